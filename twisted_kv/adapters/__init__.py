@@ -1,5 +1,5 @@
-"""The public clients, for Twisted, for asyncio and for blocking programs.
+"""The public clients for Twisted, asyncio and blocking programs.
 
-Begin with ``deferred``, which connects the Clerk of ``twisted_kv.client`` to a real network. ``asyncio_client`` runs it
+Start with ``deferred``, which connects the Clerk of ``twisted_kv.client`` to a real network. ``asyncio_client`` runs it
 on an event loop, and ``blocking_client`` runs that loop in a thread.
 """

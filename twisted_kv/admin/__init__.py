@@ -1,10 +1,9 @@
-"""What administrators do with a cluster, as a library for the command line, the console and the simulator.
+"""The administration library behind the command line, the console and the simulator.
 
-``group_changes`` lets groups join and changes their addresses; begin there. ``group_servers`` adds, removes and
-replaces servers, with the steps of ``member_admin``. ``backup``, ``restore`` and ``import_export`` copy keys.
-``inspect`` and ``recover`` work on the directories of servers. ``server_configurations`` and ``certs`` prepare a new
-cluster.
+Start with ``group_changes``, which joins groups and changes their addresses. ``group_servers`` adds, removes and
+replaces servers, using the steps in ``member_admin``. ``backup``, ``restore`` and ``import_export`` copy keys.
+``inspect`` and ``recover`` work on server directories. ``server_configurations`` and ``certs`` prepare a new cluster.
 
-Nothing here prints, asks questions or handles signals: callers pass in functions for progress and warnings. ``cli`` and
-``__main__`` are only former names of the command line.
+Nothing here prints, prompts or handles signals. Callers pass in callbacks for progress and warnings instead. ``cli``
+and ``__main__`` are only former names of the command line.
 """

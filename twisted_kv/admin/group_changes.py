@@ -52,7 +52,7 @@ async def join(
     Args:
         network, controllers: to collect the status of the cluster.
         groups: gid → endpoints. Servers of these groups that are not named are found, and join too.
-        timeout: of each step, in seconds.
+        timeout: the timeout for each step, in seconds.
         warn: called with each line for the user.
 
     Raises:
@@ -88,15 +88,15 @@ async def readdress(
 ) -> Configuration:
     """Check the servers at the new endpoints of a group, change its endpoints, and return the new configuration.
 
-    A group that was recovered gets the claim of the gid, and serves again.
+    A recovered group is registered as the owner of its gid, and starts serving again.
 
     Args:
-        timeout: of each step, in seconds.
-        claim_seconds: replaces the timeout for the claim of a recovered group.
+        timeout: the timeout for each step, in seconds.
+        claim_seconds: the timeout to use instead when registering a recovered group.
         newer_servers_lost: as in ``verify_readdress``.
         warn: called with each warning.
         on_wait: called with the reason before a step that takes several seconds.
-        accept_missing: gets the new endpoints that do not answer, and returns whether to make the change all the same.
+        accept_missing: called with the new endpoints that do not answer. It returns whether to make the change anyway.
 
     Raises:
         CommandRefused: a check has failed; nothing was changed.

@@ -1,8 +1,8 @@
-"""The command line ``twisted-kv``: parses arguments, runs a command, and prints its result.
+"""The ``twisted-kv`` command line, which parses arguments, runs a command, and prints its result.
 
-The commands are in ``commands``; begin there. They get their connections from ``options``, run on the reactor through
-``command_runner``, and print through ``render``. The work of the longer ones is done in ``twisted_kv.admin``. ``main``
-imports only the command that is given, so that a simple one starts quickly.
+Start with the commands, in ``commands``. They get their connections from ``options``, run on the reactor through
+``command_runner``, and print through ``render``. The longer ones do their work in ``twisted_kv.admin``. ``main``
+imports only the requested command, so that simple commands start quickly.
 """
 
 import gc

@@ -12,7 +12,7 @@ INTERRUPTED = 130
 
 
 def exit_at_once(signum: int, _: object) -> NoReturn:
-    """End after a signal, as its handler; for a process that has nothing to clean up."""
+    """Exit without any cleanup. This is a signal handler for a process that has nothing to clean up."""
     if _is_in_foreground():
         signal.signal(signum, signal.SIG_DFL)
         os.kill(os.getpid(), signum)
@@ -20,7 +20,7 @@ def exit_at_once(signum: int, _: object) -> NoReturn:
 
 
 def exit_interrupted() -> NoReturn:
-    """End after Ctrl-C, by the signal if it came from a terminal: otherwise a shell would continue its loop or script.
+    """Exit after Ctrl-C. In a terminal, exit by the signal, so that the shell does not continue its loop or script.
 
     The status is 130 in a shell in both cases.
     """

@@ -1,5 +1,5 @@
-"""The status of a whole cluster. It is collected from the single servers, so it needs no majority.
+"""The status of a whole cluster. It is collected from the individual servers, so it needs no majority.
 
-Begin with ``report``, which defines the status of a member and the report of a cluster. ``collector`` makes the report,
-and ``problems`` lists what is wrong in it. The command line and the console show both.
+Start with ``report``, which defines a member's status and the cluster report. ``collector`` builds the report, and
+``problems`` lists the problems that it shows. The command line and the console display both.
 """

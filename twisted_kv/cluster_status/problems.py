@@ -197,7 +197,7 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
 
 
 def _of_redundancy(report: ClusterReport) -> Iterator[Problem]:
-    """Yield what makes the next failure more dangerous."""
+    """Yield the problems that reduce the cluster's redundancy."""
     for learner in (*report.joining, *(spare for spare in report.spares if not spare.is_ready_spare)):
         text = _learner_text(learner)
         yield Problem(ProblemKind.LEARNER, Severity.NOTICE, text, learner.group, learner.node, learner.endpoint)

@@ -2,6 +2,9 @@
 
 Each message is a job in the queue of the same name. To retry a message, the broker requeues its job with a delay and
 the updated message. A message that Dramatiq gives up on becomes a failed job.
+
+Start with ``broker``, which sends messages. ``consumer`` takes jobs for a worker, and ``delivery`` stores their
+outcomes.
 """
 
 try:

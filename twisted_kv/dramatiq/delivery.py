@@ -163,7 +163,7 @@ class JobDelivery(dramatiq.MessageProxy):
             raise
 
     def fail_follow_up(self, error: Exception) -> None:
-        """Make the job fail when it ends, because something that follows the task is lost otherwise."""
+        """Make the job fail when it ends, because a pipeline step or callback would otherwise be lost."""
         self._send_error = describe_error(error)
 
     def conclude(self) -> bool:

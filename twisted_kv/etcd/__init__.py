@@ -1,5 +1,5 @@
-"""The listener of ``--etcd``: etcd's API by gRPC and as JSON, for programs written for etcd.
+"""The ``--etcd`` listener, which serves etcd's API over gRPC and JSON to programs written for etcd.
 
-Begin with ``gateway``, which executes each call for both protocols. ``store`` maps etcd's keys to those of one shard.
-See docs/other-clients/etcd.md.
+Start with ``gateway``, which executes each call for both protocols. ``store`` maps etcd's keys to the keys of one
+shard. See docs/other-clients/etcd.md.
 """

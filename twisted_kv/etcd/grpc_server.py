@@ -1,7 +1,7 @@
-"""gRPC on a connection of HTTP/2, whose frames the package h2 reads and writes.
+"""A gRPC server on HTTP/2, using h2 for framing.
 
-Each call is a stream: headers, messages with a prefix of five bytes, and at the end headers with the status. The HTTP/2
-server of Twisted cannot send these.
+Each call is a stream of headers, messages with a five-byte prefix, and trailers with the status. Twisted's HTTP/2
+server cannot send trailers.
 
 Source: doc/PROTOCOL-HTTP2.md of gRPC.
 """

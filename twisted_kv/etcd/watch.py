@@ -60,7 +60,7 @@ class EtcdWatch:
         self._begun: list[bytes] = []
 
     def begins_after(self, revision: int) -> bool:
-        """Return whether a client that continues after a revision would get changes from before its start."""
+        """Return whether resuming after ``revision`` would replay changes from before this watch's position."""
         return self._revision > revision + 1
 
     async def create(self, refused: str = "") -> bool:

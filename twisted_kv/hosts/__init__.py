@@ -1,11 +1,12 @@
-"""Hosts: one supervisor on each machine, and a leader of the controllers that tells them what to run.
+"""Host management: a supervisor on each machine, and the controller code that decides what each one runs.
 
-At the controllers, begin with ``arranger``, which executes the steps of placement/. ``registry`` answers hosts and
-administrators, and ``observer`` keeps what the leader knows. On a host, begin with ``supervisor``, which follows the
-host's row of the table. These four and ``gateway`` get their clock and network from outside, and run in the simulator.
+On the controller side, start with ``arranger``, which executes the steps from placement/. ``registry`` answers hosts
+and administrators, and ``observer`` keeps the leader's view of them. On the host side, start with ``supervisor``, which
+follows the host's row of the table. These four modules and ``gateway`` have their clock and network injected, and also
+run in the simulator.
 
 ``backup_schedule`` decides when the leader takes a scheduled backup, and ``backup_process`` takes it.
 
-``host_start``, ``processes``, ``host_directory``, ``certificates``, ``machine`` and ``tokens`` are the parts of a real
+``host_start``, ``processes``, ``host_directory``, ``certificates``, ``machine`` and ``tokens`` deal with the real
 machine. server/host assembles them into ``twistd kv-host``.
 """

@@ -1,6 +1,7 @@
 """MapReduce over the store's keys, built on Dask. See docs/programming/mapreduce.md.
 
-The entry point is ``run``, in the ``job`` module. ``partitions`` reads the input, and ``output`` writes the results.
+Start with ``run``, the entry point, in the ``job`` module. ``partitions`` reads the input, and ``output`` writes the
+results.
 """
 
 from importlib.util import find_spec

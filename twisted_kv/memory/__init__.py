@@ -1,1 +1,4 @@
-"""The memory of a process: its limit, the guard for requests, and its heap. Begin with ``process_memory``."""
+"""Memory and disk space limits for processes, requests and groups, and hints for the allocator.
+
+Start with ``process_memory``, which finds how much memory a process may use.
+"""

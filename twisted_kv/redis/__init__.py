@@ -1,4 +1,4 @@
-"""The listener of ``--redis``: Redis' protocol, for programs that were written for Redis (docs/other-clients/redis.md).
+"""The ``--redis`` listener, which serves the Redis protocol to Redis clients (docs/other-clients/redis.md).
 
-Begin with ``dispatch``, which finds and runs a command.
+Start with ``dispatch``, which finds and runs a command.
 """

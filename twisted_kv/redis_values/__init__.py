@@ -1,4 +1,4 @@
-"""The form in which the keys and values of Redis are stored. The listener and the commands that copy keys share it.
+"""The storage format of Redis keys and values, shared by the Redis listener and the commands that copy keys.
 
-Begin with ``stored_keys``. ``tree`` is the form of all collections.
+Start with ``stored_keys``. ``tree`` implements the B+ tree that stores every collection.
 """

@@ -1,4 +1,5 @@
-"""What the process of every server needs beside its replicas: its reactor, its log, and its ties to the system.
+"""Process setup for every server: its reactor, its logging, and its integration with the operating system.
 
-The modules are independent of each other, except that ``event_buffer`` keeps events in the form of ``json_log``.
+Start with ``reactor_setup``. The modules are independent of each other, except that ``event_buffer`` stores events in
+the format of ``json_log``.
 """

@@ -1,1 +1,1 @@
-"""Former name of ``twisted_kv.server``: the twistd plugin of an installed version names them."""
+"""Former name of ``twisted_kv.server``, which the twistd plugins of older installations still import."""

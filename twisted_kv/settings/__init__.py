@@ -1,1 +1,1 @@
-"""What clients and servers read from options, files and the environment. Begin with ``server_settings``."""
+"""Client and server settings from options, files and the environment. Start with ``server_settings``."""

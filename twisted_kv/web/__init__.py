@@ -1,4 +1,4 @@
-"""The web server of ``--web``: metrics and health checks for monitoring, and a console of the whole cluster.
+"""The ``--web`` server, which provides metrics, health checks, and a console for the whole cluster.
 
-Begin with ``server``, which routes the requests. The pages of the console are in the folder ``console``.
+Start with ``server``, which routes the requests. The console's pages are in the ``console`` folder.
 """

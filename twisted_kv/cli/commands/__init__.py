@@ -1,5 +1,5 @@
-"""The commands of ``twisted-kv``: their arguments, help texts and output.
+"""The ``twisted-kv`` commands, with their arguments, help text and output.
 
-Each module adds a section to the help, or a part of one; ``COMMANDS`` in ``cli.main`` lists which commands it has.
-Begin with ``get`` in ``data``, the simplest command.
+Each module provides a section of the help, or part of one. ``COMMANDS`` in ``cli.command_groups`` lists each module's
+commands. Start with ``get`` in ``data``, the simplest command.
 """

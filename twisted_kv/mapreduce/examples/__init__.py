@@ -1,1 +1,1 @@
-"""Example jobs that ``twisted-kv mapreduce`` can run by name."""
+"""Example jobs that ``twisted-kv mapreduce`` can run by name. Start with ``word_count``."""

@@ -1,4 +1,4 @@
-"""The commands of Redis, with a module for each type of value. Begin with ``table``.
+"""The Redis commands, with a module for each data type. Start with ``table``.
 
-Most commands are functions of a view (redis/execution/view), and get their keys in the stored form.
+Most commands are functions of a view (redis/execution/view), and receive their keys in the stored form.
 """

@@ -1,11 +1,11 @@
-"""The listener's side of a script: executes its commands on the view of its job, or lends that view to its process.
+"""The listener's side of a script, which runs its commands on the job's view, or lets its process use that view.
 
-The first commands come here one by one. The process of a longer script executes the others itself
-(redis/commands/process_commands), asks for the keys and pages that it lacks, and returns its changes.
+The first commands are sent here one by one. A longer script's process executes the rest itself
+(redis/commands/process_commands), requests the keys and pages that it is missing, and returns its changes.
 
-To read thousands of undeclared keys one after the other would take too long. So after some such reads the run goes on
-as a *trial*: it takes unread keys for absent, and only reports their names. They are then read together, and the script
-begins again.
+Reading thousands of undeclared keys one at a time would take too long. After a few such reads, the script therefore
+continues as a speculative run, or *trial*, which treats unread keys as missing and only reports their names. Those keys
+are then read together, and the script starts again.
 """
 
 from __future__ import annotations

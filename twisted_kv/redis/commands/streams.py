@@ -65,7 +65,7 @@ class Stream(Container):
         return len(self) if id_ > ID_MAX else self.tree.rank(stored_id(id_))
 
     def between(self, start: int, stop: int) -> list[Reply]:
-        """Return the entries at some positions, as they are replied."""
+        """Return the entries in a range of positions, in reply format."""
         return replied(*self.entries(start, stop))
 
     def first_id(self) -> int:
@@ -73,7 +73,7 @@ class Stream(Container):
         return int.from_bytes(b"".join(self.tree.slice(0, 1)[0]))
 
     def after(self, id_: int, count: int) -> Entries:
-        """Return so many of the entries with higher ids; 0: all."""
+        """Return up to ``count`` entries with higher IDs, or all of them if it is 0."""
         start = self.rank(id_ + 1)
         return ([], []) if start == len(self) else self.entries(start, start + count if count else len(self))
 
@@ -158,7 +158,7 @@ def end_of_range(word: bytes, is_highest: bool) -> int:
 
 
 def replied(ids: Sequence[bytes], values: Sequence[bytes | None]) -> list[Reply]:
-    """Return entries as they are replied. None stands for one that was deleted."""
+    """Convert entries to reply format. None stands for a deleted entry."""
     return [
         [id_text(int.from_bytes(id_)), NO_ARRAY if fields is None else FIELDS.decode(fields)]
         for id_, fields in zip(ids, values, strict=True)

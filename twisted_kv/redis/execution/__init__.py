@@ -1,4 +1,4 @@
-"""Executes commands on the store: reads what they need, commits their changes, and serves waiters and subscribers.
+"""Executes Redis commands on the store, and serves blocked clients and subscribers.
 
-Begin with ``view``, on which commands run, then ``batches`` and ``command_queue``.
+Start with ``view``, on which commands run, then read ``batches`` and ``command_queue``.
 """

@@ -74,7 +74,10 @@ class PageChanges:
         return number
 
     def _delete_below(self, nodes: Sequence[TreeNode], count_max: int) -> bool:
-        """Delete about so many pages below old nodes that the new trees do not have; return whether these are all."""
+        """Delete about ``count_max`` pages below old nodes that the new trees do not use.
+
+        Return True if none remain.
+        """
         inner: list[bytes] = []
         while nodes:
             for node in nodes:

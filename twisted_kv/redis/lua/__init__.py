@@ -1,1 +1,1 @@
-"""Runs Lua scripts in child processes. Begin with ``processes``; ``sandbox.lua`` decides what a script can reach."""
+"""Runs Lua scripts in child processes. Start with ``processes``; ``sandbox.lua`` limits what a script can access."""

@@ -1,4 +1,4 @@
-"""Checkers: invariants that are verified at every step, and checks of the whole history of client calls.
+"""The simulator's checkers, which verify invariants at every step, and the whole history of client calls.
 
-Begin with ``invariants`` for the former, and with ``linearizability`` for the latter.
+Start with ``invariants`` for the former, and with ``linearizability`` for the latter.
 """

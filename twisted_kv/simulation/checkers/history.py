@@ -70,7 +70,8 @@ class CallHistory:
 
     Attributes:
         writes_count: number of writes that succeeded.
-        before_losses: key and number of the last event → the calls until some writes were lost (``lose``).
+        before_losses: copies of a key's calls from just before ``lose`` discarded writes to it. Each is stored under
+            the key and the number of the last event.
     """
 
     def __init__(self, on_event: Callable[[str, str], object] = lambda who, what: None) -> None:

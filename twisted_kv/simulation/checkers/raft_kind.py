@@ -167,9 +167,9 @@ class RaftInvariants:
 def is_durable(durable: DurableState, message: Any) -> bool:
     """Whether votes and acknowledged entries are on disk ("updated on stable storage before responding", Figure 2).
 
-    Also true if the last save ended the term of the message. One save can cover several iterations, in which entries
-    were accepted and then replaced by a leader of a later term. Their acknowledgment is sent after this save, and is
-    outdated like one that was delayed by the network.
+    This is also true if the last save moved past the message's term. For example, one save can cover several reactor
+    iterations, in which entries were accepted and then replaced by a later leader. Their acknowledgment is sent after
+    that save, and is merely outdated, like one that the network delayed.
     """
     match message:
         case AppendAck(term=term, index=index):

@@ -1,4 +1,4 @@
 """A simulated cluster: the production members and clients in the simulated environment.
 
-Begin with ``cluster``. ``member_factory`` creates each member, with the checkers that observe it.
+Start with ``cluster``. ``member_factory`` creates each member, with the checkers that observe it.
 """

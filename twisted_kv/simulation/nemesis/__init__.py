@@ -1,4 +1,4 @@
 """Fault injection: what goes wrong during a simulation, when, and for how long.
 
-Begin with ``plans``, which lists the faults of each plan. ``nemesis`` chooses among them.
+Start with ``plans``, which lists the faults of each plan. ``nemesis`` chooses among them.
 """

@@ -1,4 +1,4 @@
-"""Complete runs: setup, recovery after the faults, reports, and series of many runs.
+"""Complete simulation runs: setup, recovery after the faults, reports, and series of many runs.
 
-Begin with ``single_run``.
+Start with ``single_run``.
 """

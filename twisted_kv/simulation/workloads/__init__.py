@@ -1,5 +1,5 @@
-"""What clients and administrators do during a simulation.
+"""The workloads that clients and administrators run during a simulation.
 
-Begin with ``actor``, the base of them all, and ``keys``, the clients that read and write. ``runner/clients.py`` and
-``runner/single_run.py`` choose the workloads of a run.
+Start with ``actor``, the base of all workloads, and ``keys``, the clients that read and write. ``runner/clients.py``
+and ``runner/single_run.py`` choose the workloads of a run.
 """

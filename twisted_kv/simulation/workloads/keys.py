@@ -235,7 +235,7 @@ class _SharedKey:
 
 
 class RandomClient(Client):
-    """Calls any operation with any shared key.
+    """Runs random operations on random shared keys.
 
     Args:
         concurrent_calls: number of concurrent calls, if there are as many keys.

@@ -1,4 +1,4 @@
-"""Random runs of a few consensus cores, with disks and a network in memory.
+"""Random runs of a few consensus cores, with in-memory disks and network.
 
-Begin with ``cluster``.
+Start with ``cluster``.
 """

@@ -1,4 +1,4 @@
-"""Exhaustive search of all schedules of a few consensus cores, within limits.
+"""A bounded, exhaustive search of the schedules of a few consensus cores.
 
-Begin with ``model``, which defines the states and steps. ``engine`` searches them.
+Start with ``model``, which defines the states and steps. ``engine`` searches them.
 """

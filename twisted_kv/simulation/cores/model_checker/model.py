@@ -308,7 +308,7 @@ class ClusterModel(NodeReactions):
     def _state_after(
         self, nodes: list[int], place: int, past: int, sent: int, left: int, outcome: Outcome, begun: int
     ) -> bytes:
-        """Return the state after an outcome at one node. ``begun``: the token of a read that began with it."""
+        """Return the state after an outcome at one node. ``begun`` is the token of a read that started in this step."""
         after, messages, _, wrong = outcome
         if wrong == self._no_violation:
             past, wrong = self._update_history(past, place, outcome, begun)
