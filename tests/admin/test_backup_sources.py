@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from twisted_kv.admin.backup_sources import FoundCopy, is_complete, parse_copy, select_copies
 from twisted_kv.state_machine.configuration import ShardOwner
 from twisted_kv.state_machine.shards.migration import Absent, Handing, Leaving, Parked, Pulling, Serving, State
-from twisted_kv.state_machine.shards.shard_table import LocalShard
+from twisted_kv.state_machine.shards.shard_table import LocalShard, ShardTable
 
 ONE, TWO, THREE = ShardOwner(1, 1, 1), ShardOwner(2, 1, 2), ShardOwner(3, 3, 3)
 
@@ -54,7 +54,7 @@ def test_shards_without_a_complete_copy_are_left_out() -> None:
 
 
 def test_a_copy_is_parsed_from_its_row() -> None:
-    copy = LocalShard(5, 1)
+    copy = LocalShard(ShardTable(), 5, 1)
     copy.set_state(2, Leaving(THREE))
     assert parse_copy(5, copy.row_value, 7) == FoundCopy(5, 2, Leaving(THREE), 7, 1)
 

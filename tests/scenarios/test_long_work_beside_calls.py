@@ -46,7 +46,7 @@ class Store:
         return self.cluster._open_cluster.machine(self.cluster.leader(GID))
 
     def keys_left(self):
-        return sum(len(copy.contents.keys) for copy in self.machine.copies if copy.shard == HELD)
+        return sum(len(copy.unchecked.keys) for copy in self.machine.copies if copy.shard == HELD)
 
     def wait_until(self, condition):
         assert self.cluster._pass_until(condition, 30.0)

@@ -8,7 +8,7 @@ Core, state machine, disk, network and clock are passed in (``MemberParts``), so
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar, NamedTuple, Protocol, cast
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.logger import Logger
@@ -40,7 +40,6 @@ from twisted_kv.replica.running_member import RunningMember
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.reconciler import Tasks
 from twisted_kv.state_machine.commands import Outcome, Read
-from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.members import Members
 from twisted_kv.transport.protocol import (
     FIND_LEADER,
@@ -334,7 +333,7 @@ class Member:
             self.cluster,
             members.former_identities,
             members.former_epochs,
-            cast(GroupMachine, parts.machine).configuration.num if parts.kind == "group" else 0,
+            0 if parts.group_machine is None else parts.group_machine.configuration.num,
             tuple([(voter.node, voter.endpoint) for voter in members.voters]),
             members.recovered_index,
         )

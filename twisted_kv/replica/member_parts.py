@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -18,7 +18,10 @@ from twisted_kv.memory.disk_space import DiskSpace
 from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.recent_commits import RecentCommits
 from twisted_kv.replica.stats import Stats
+from twisted_kv.state_machine.commands import Write, WrongGroup
+from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.state_machine.slices import Work
 
 Kind = Literal["controller", "group"]
 MakeCore = Callable[[NodeID, frozenset[NodeID], Restored, int], IConsensus]
@@ -45,6 +48,26 @@ class IDirectory(Protocol):
 
     def close(self) -> None:
         """Close the files and release the lock."""
+
+
+class IShardedMachine(IStateMachine, Protocol):
+    """The methods that the log needs only from a group's state machine (state_machine/group/shard_group)."""
+
+    @property
+    def configuration(self) -> Configuration:
+        """The applied configuration."""
+
+    def hold(self, shards: frozenset[int]) -> None:
+        """Set the held shards."""
+
+    def as_holder(self, work: Work[Any]) -> Work[Any]:
+        """Reserve the held shards for this work, from now until it ends."""
+
+    def uses_held(self, value: Any) -> bool:
+        """Return whether a command or a query uses a held shard."""
+
+    def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None:
+        """Return the outcomes of a write if none of its shards is served here, and otherwise None."""
 
 
 @dataclass(frozen=True)
@@ -100,6 +123,11 @@ class MemberParts:
     memory: GroupMemory = field(default_factory=GroupMemory)
     disk_space: DiskSpace = field(default_factory=DiskSpace)
     commits: RecentCommits = field(default_factory=RecentCommits)
+
+    @property
+    def group_machine(self) -> IShardedMachine | None:
+        """The state machine if this is a member of a group; None for a controller."""
+        return cast(IShardedMachine, self.machine) if self.kind == "group" else None
 
     @property
     def extra_seconds(self) -> float:

@@ -1,20 +1,18 @@
 """Counts the jobs of the queues that a leader serves, for its metrics.
 
-The keys of a shard must be sorted for this. If that takes longer than one slice of work, it goes on between the
-entries of the log, and the metrics have the last complete result meanwhile. Shards without queues are never sorted.
+The counting runs between the entries of the log, and must first sort the keys of each shard that has queues. If it
+has to wait or takes longer than one slice of work, the metrics show the last complete result meanwhile.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
 from typing import Final
 
 from twisted_kv.replica.member import Member
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.job_names import COUNTED_KINDS, JobCounts, counts_from, range_by_time
 from twisted_kv.state_machine.keys.jobs import queue_of, range_of_kind
-from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.slices import SLICE_WORK, STEP_WORK, Work
 
 QUEUES_MAX: Final = 100
@@ -40,9 +38,8 @@ class QueueCounts:
         if not isinstance(machine, GroupMachine) or replica is None or not replica.is_leader:
             self._found, self.has_more = {}, False
         elif self._counting is None:
-            copies = sorted(machine.served_copies, key=lambda copy: copy.shard)
-            self._counting = self._count([copy.contents.keys for copy in copies])
-            self._continue(True)
+            self._counting = self._count(machine)
+            replica.between_jobs().addCallback(self._continue)
         return {name: counts_from(keys, first, time.time()) for name, (keys, first) in self._found.items()}
 
     def _continue(self, is_possible: bool) -> None:
@@ -55,10 +52,10 @@ class QueueCounts:
                     return
         self._counting = None
 
-    def _count(self, tables: Iterable[KeyTable]) -> Work[None]:
+    def _count(self, machine: GroupMachine) -> Work[None]:
         found: dict[str, tuple[dict[str, int], str]] = {}
-        for keys in tables:
-            start = "queue/{"
+        for copy in sorted(machine.served_copies, key=lambda copy: copy.shard):
+            keys, start = copy.contents.keys, "queue/{"
             while keys.may_have_queues and len(found) <= QUEUES_MAX:
                 order = keys.order
                 yield from order.sort()

@@ -32,6 +32,6 @@ class LoadHandlers(Handlers):
         machine = self._machine
         shards = tuple([(each.shard, each.keys, each.bytes, each.writes + each.reads) for each in machine.loads()])
         is_moving = machine.status()["migrations"] > 0
-        needs = tuple([memory_need(copy.contents) for copy in machine.copies])
+        needs = tuple([memory_need(copy.unchecked) for copy in machine.copies])
         capacity = self._memory.storable_bytes(sum(needs))
         return self._answer(GroupLoad(self._node, machine.configuration.num, is_moving, shards, needs, capacity))

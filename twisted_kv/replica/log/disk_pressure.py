@@ -100,7 +100,7 @@ class DiskPressure(Periodic):
         if self._disk.spare_bytes is None:
             return
         self._admitted_bytes = self._checkpoints.catch_up.applied_bytes  # admitted writes may have been dropped
-        tables = [copy.contents.keys for copy in self._machine.copies]
+        tables = [copy.unchecked.keys for copy in self._machine.copies]
         self._live_bytes = sum([keys.bytes + keys.history.bytes for keys in tables])
         self._overhead_bytes = max(0, self._overhead_bytes + min(0, self._obsolete_bytes()))
         self._checkpoints.begin_if_due()  # otherwise the window would stay closed until the next entry

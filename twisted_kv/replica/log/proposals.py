@@ -26,7 +26,7 @@ from twisted_kv.consensus.types import NotLeader, Ticket
 from twisted_kv.constants import ELECTION_TICKS, KIB
 from twisted_kv.replica.log.fair_queue import FairQueue
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, PendingCommands
-from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.member_parts import IShardedMachine, MemberParts
 from twisted_kv.scheduling.callers import BEGUN_WORK, Caller
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers, Write
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
@@ -107,8 +107,7 @@ class Proposals:
         pending: PendingCommands,
         on_released: Callable[[], Deferred[Any]],
     ) -> None:
-        self._machine: Any = parts.machine  # only that of a group gets holds and fragments
-        self._is_group = parts.kind == "group"
+        self._group = parts.group_machine
         self._random = parts.random
         self._propose = propose
         self._pending = pending
@@ -117,6 +116,11 @@ class Proposals:
         self._fragmenting: _Proposal | None = None
         self._is_releasing = False
         self.hold: Hold | None = None
+
+    @property
+    def _holding_group(self) -> IShardedMachine:
+        assert self._group is not None, "only a group has shards to hold"
+        return self._group
 
     def submit(self, command: bytes, caller: Caller | None, hold: Hold | None, keys: int) -> Deferred[Any]:
         """As ``Replica.submit``."""
@@ -128,7 +132,7 @@ class Proposals:
         """End a hold. All that have waited for its shards go on before the next long request may hold any."""
         if hold is self.hold:
             self.hold, self._is_releasing = None, True
-            self._machine.hold(frozenset())
+            self._holding_group.hold(frozenset())
             self._queue.advance()
             self._on_released().addCallback(self._allow_holds)
 
@@ -166,7 +170,7 @@ class Proposals:
         if hold is None or proposal.hold is not None:
             return hold is not None
         if proposal.shards is None:
-            count = len(self._machine.configuration.shards)
+            count = len(self._holding_group.configuration.shards)
             proposal.shards = frozenset(used_shards(GROUP_COMMANDS.decode(proposal.command), count))
         return not hold.shards.isdisjoint(proposal.shards)
 
@@ -174,9 +178,9 @@ class Proposals:
         """Log a command. A write without fragments is not logged if all its shards have left while it waited."""
         if proposal.is_large:
             return ensureDeferred(self._submit_fragments(proposal))
-        if proposal.has_waited and self._is_group:
+        if proposal.has_waited and self._group is not None:
             write = GROUP_COMMANDS.decode(proposal.command)
-            if isinstance(write, Write) and (misrouted := self._machine.wrong_group_outcomes(write)) is not None:
+            if isinstance(write, Write) and (misrouted := self._group.wrong_group_outcomes(write)) is not None:
                 return succeed(misrouted)
         if proposal.hold is not None:
             return self._append_held(proposal.command, proposal.hold)
@@ -184,7 +188,7 @@ class Proposals:
 
     def _may_fragment(self, command: bytes) -> bool:
         """A SetMembers stays whole, since recovery looks for it in the entries of a log."""
-        if not self._is_group or self._machine.level < PIECES_LEVEL:
+        if self._group is None or self._group.level < PIECES_LEVEL:
             return False
         try:
             _SET_MEMBERS.decode(command)
@@ -233,7 +237,7 @@ class Proposals:
             return fail(Overwritten())
         if hold is not None:
             self.hold, hold.ticket = hold, ticket
-            self._machine.hold(hold.shards)
+            self._holding_group.hold(hold.shards)
         return self._pending.add(ticket)
 
     def _append_held(self, logged: bytes, hold: Hold) -> Deferred[Any]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
@@ -96,6 +96,7 @@ class Replica:
         self._stats = parts.stats
         self._core = core
         self._machine = parts.machine
+        self._group = parts.group_machine
         self._messenger = messenger
         self._clock = parts.clock
         self._listener = listener
@@ -503,7 +504,7 @@ class Replica:
                 self._queue.add(self._answer(query, done), done, partial(self._uses_held, query))
 
     def _uses_held(self, query: Any) -> bool:
-        return bool(cast(Any, self._machine).uses_held(query))  # only the state machine of a group has held shards
+        return self._group is not None and self._group.uses_held(query)
 
     def _has_foreign(self, entries: tuple[Entry, ...]) -> bool:
         """Return whether another leader has made one of these entries, so that it may use the held shards."""
@@ -575,8 +576,9 @@ class Replica:
             if not hold.result.called:
                 hold.result.callback(result)
 
+        assert self._group is not None, "only a group has shards to hold"
         hold.has_begun = True
-        self._queue.add_long(hold.complete(work), Deferred().addBoth(on_end))
+        self._queue.add_long(self._group.as_holder(hold.complete(work)), Deferred().addBoth(on_end))
 
     def _change_members(self, proposed: Members, entry: Entry) -> Done:
         epoch = self.members.epoch

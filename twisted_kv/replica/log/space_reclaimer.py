@@ -71,6 +71,6 @@ class SpaceReclaimer(Periodic):
 
     def _sizes(self) -> dict[Copy, int]:
         return {
-            (copy.shard, copy.rows_num): memory_need(copy.contents) + copy.contents.keys.history.bytes
+            (copy.shard, copy.rows_num): memory_need(copy.unchecked) + copy.unchecked.keys.history.bytes
             for copy in self._machine.copies
         }

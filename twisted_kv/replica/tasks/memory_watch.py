@@ -125,7 +125,7 @@ class MemoryWatch:
         """
         if not self._memory.is_limited:
             return 0, ()
-        needs = sorted([(memory_need(copy.contents), copy.shard) for copy in self._machine.copies], reverse=True)
+        needs = sorted([(memory_need(copy.unchecked), copy.shard) for copy in self._machine.copies], reverse=True)
         largest = [(need, shard) for need, shard in needs[:REPORTED_SHARDS_MAX] if need]
         total = sum([need for need, _ in needs])
         factor = total / max(1, sum([need for need, _ in largest])) / KIB
@@ -151,7 +151,7 @@ class MemoryWatch:
     def _arrived(self) -> dict[Copy, int]:
         """Return the size of what has arrived of each copy that this group receives."""
         arriving = [copy for copy in self._machine.copies if isinstance(copy.state, Pulling)]
-        return {(copy.shard, copy.num): memory_need(copy.contents) for copy in arriving}
+        return {(copy.shard, copy.num): memory_need(copy.unchecked) for copy in arriving}
 
     def _planned_bytes(self) -> int:
         """Return the size of the data when the admitted copies are complete."""

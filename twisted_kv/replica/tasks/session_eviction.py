@@ -75,7 +75,7 @@ class SessionEviction(Periodic):
         capacity = self._memory.group_bytes()
         if not capacity:
             return False
-        need = sum([sessions_need(copy.contents) for copy in self._machine.served_copies])
+        need = sum([sessions_need(copy.unchecked) for copy in self._machine.served_copies])
         return need > max(capacity // CAPACITY_DIVISOR, capacity - self._machine.memory_need())
 
     def _unused_since(self, mark: Mapping[int, int], nonce_start: bytes = b"") -> tuple[tuple[int, int, int], ...]:
@@ -83,10 +83,10 @@ class SessionEviction(Periodic):
         found: list[tuple[int, int, int]] = []
         objects = 0
         for copy in self._machine.served_copies:
-            unused = copy.contents.sessions.unused_since(mark.get(copy.shard, 0), nonce_start)
+            unused = copy.unchecked.sessions.unused_since(mark.get(copy.shard, 0), nonce_start)
             if not unused:
                 continue
-            waiting = {number for _, number, _ in copy.contents.keys.coordinated.rows}
+            waiting = {number for _, number, _ in copy.unchecked.keys.coordinated.rows}
             for number, used, results in unused:
                 if number not in waiting:
                     found.append((copy.shard, number, used))

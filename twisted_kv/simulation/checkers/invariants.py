@@ -281,7 +281,7 @@ class InvariantChecker:
         Each member shortens a common part that is too large at its own time (state_machine/keys/history). From the
         first time that a member has done so, all digests leave out the history of that shard.
         """
-        histories = {copy.contents.keys.history: copy.shard for copy in getattr(machine, "copies", ())}
+        histories = {copy.unchecked.keys.history: copy.shard for copy in getattr(machine, "copies", ())}
         if limited := {shard for history, shard in histories.items() if history.was_limited} - self._limited_shards:
             self._limited_shards |= limited
             self._digests.clear()

@@ -208,11 +208,13 @@ class ClientRequests:
             elif caller and not key.startswith(readable):
                 denied += 1
                 outcomes.append(ErrorOutcome("NotAuthorized", missing_right_text(caller, "read this key")))
-            elif copy.contents.keys.locks.rows and key in copy.contents.keys.locks.written:
-                outcomes.append(LOCKED)
             else:
-                copy.contents.reads += 1
-                keys = copy.contents.keys
+                contents = copy.contents
+                keys = contents.keys
+                if keys.locks.rows and key in keys.locks.written:
+                    outcomes.append(LOCKED)
+                    continue
+                contents.reads += 1
                 if query.entries:
                     entry = keys.entry(key)
                     value = None if entry is None else entry.value
@@ -308,7 +310,7 @@ class ClientRequests:
             if copy is None:
                 missing.append(position.shard)
                 continue
-            keys = copy.contents.keys
+            keys = copy.unchecked.keys
             if position.revision == FROM_NOW_ON:
                 position = ShardPosition(position.shard, keys.revision + 1)
             elif (yield from _is_lost(query, keys.history.dropped_keys(position.revision), is_visible)):

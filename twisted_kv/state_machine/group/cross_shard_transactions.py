@@ -170,7 +170,7 @@ class CrossShardTransactions:
         return tuple([self._decision(id_, query.caller) for id_ in query.ids])
 
     def _decision(self, id_: TransactionId, caller: str) -> Outcome:
-        coordinator = self._served(id_[0])
+        coordinator = self._served_unchecked(id_[0])
         if coordinator is None:
             return self._wrong_group(id_[0])
         if type(coordinator.keys.coordinated.rows.get(id_)) is Begun:
@@ -327,7 +327,7 @@ class CrossShardTransactions:
         The row of a transaction exists from before its first lock until all locks of its decision are finished. So a
         lock that no row names was taken by a delayed request.
         """
-        coordinator = self._served(step.id[0])
+        coordinator = self._served_unchecked(step.id[0])
         if coordinator is None:
             return self._wrong_group(step.id[0])
         row = coordinator.keys.coordinated.rows.get(step.id)
@@ -354,19 +354,19 @@ class CrossShardTransactions:
         for shard in shards:
             if shard not in serving:
                 return False
-            is_missing = is_missing or id_ not in serving[shard].contents.keys.locks.rows
+            is_missing = is_missing or id_ not in serving[shard].unchecked.keys.locks.rows
         return is_missing
 
     def extent_of_lock(self, id_: TransactionId, shard: int) -> Extent:
         """Return the extent of finishing the lock of a transaction in a shard; it is empty if there is no such lock."""
-        contents = self._served(shard)
+        contents = self._served_unchecked(shard)
         if contents is None or id_ not in contents.keys.locks.rows:
             return Extent(0, [])
         return extent_of(contents.keys.locks.part_of(id_)[0])
 
     def access_of(self, lock: AskHome) -> Access:
         """Return what one of ``locks`` covers."""
-        return self.shard_table.serving[lock.shard].contents.keys.locks.part_of(lock.id)[1]
+        return self.shard_table.serving[lock.shard].unchecked.keys.locks.part_of(lock.id)[1]
 
     def are_open(self, ids: Iterable[TransactionId]) -> bool:
         """Return whether all these transactions are open, in a coordinator shard that is served here."""
@@ -378,29 +378,30 @@ class CrossShardTransactions:
 
     def has_lock(self, id_: TransactionId, shards: Iterable[int]) -> bool:
         """Return whether a transaction has a lock in one of these shards."""
-        return any(id_ in contents.keys.locks.rows for contents in map(self._served, shards) if contents is not None)
+        served = map(self._served_unchecked, shards)
+        return any(id_ in contents.keys.locks.rows for contents in served if contents is not None)
 
     def row_of(self, id_: TransactionId) -> Begun | Decided | None:
         """Return the row of a transaction; None if there is none, or its coordinator shard is not served here."""
-        coordinator = self._served(id_[0])
+        coordinator = self._served_unchecked(id_[0])
         return None if coordinator is None else coordinator.keys.coordinated.rows.get(id_)
 
     def coordinated(self) -> list[tuple[TransactionId, Begun | Decided]]:
         """Return the transactions whose coordinator shard is served here, with their rows."""
         return [
-            item for copy in self.shard_table.serving.values() for item in copy.contents.keys.coordinated.rows.items()
+            item for copy in self.shard_table.serving.values() for item in copy.unchecked.keys.coordinated.rows.items()
         ]
 
     def locks(self) -> Iterator[AskHome]:
         """Yield the locks in the served shards."""
         for shard, copy in self.shard_table.serving.items():
-            for id_, lock in copy.contents.keys.locks.rows.items():
+            for id_, lock in copy.unchecked.keys.locks.rows.items():
                 yield AskHome(id_, shard, lock.token)
 
     @property
     def has_locks(self) -> bool:
         """Whether any complete copy has a lock, also one that is not served any more."""
-        return any(copy.contents.keys.locks.rows for copy in self.shard_table if not isinstance(copy.state, Pulling))
+        return any(copy.unchecked.keys.locks.rows for copy in self.shard_table if not isinstance(copy.state, Pulling))
 
     # ── shards ─────────────────────────────────────────────────────────────────────────────────────
 
@@ -428,6 +429,11 @@ class CrossShardTransactions:
     def _served(self, shard: int) -> Shard | None:
         copy = self.shard_table.serving.get(shard)
         return None if copy is None else copy.contents
+
+    def _served_unchecked(self, shard: int) -> Shard | None:
+        """Like ``_served``, for reading the locks, open transactions and stored results of a shard that may be held."""
+        copy = self.shard_table.serving.get(shard)
+        return None if copy is None else copy.unchecked
 
     def _tables_of(self, transaction: Transaction) -> Work[dict[str, KeyTable] | WrongGroup]:
         """Return the table of each key of a transaction, or the outcome for a shard that is not served here."""

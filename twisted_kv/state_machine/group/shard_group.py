@@ -200,7 +200,8 @@ class GroupMachine:
         self._moves.forget_tasks()
 
     def unchanged_keys(self) -> Mapping[SpaceKey, UnchangedRows]:
-        return {(copy.shard, copy.rows_num, KEY_SPACE): copy.contents.keys.unchanged for copy in self.shard_table}
+        # Held shards are included: the checkpoint writes every row again that changes while it reads these.
+        return {(copy.shard, copy.rows_num, KEY_SPACE): copy.unchecked.keys.unchanged for copy in self.shard_table}
 
     def clear(self) -> None:
         self.group_state.clear()
@@ -217,7 +218,7 @@ class GroupMachine:
     def digest(self) -> int:
         total = self.group_state.digest()
         for copy in self.shard_table:
-            facts = f"{copy.shard}/{copy.rows_num}/{copy.row_value}/{copy.contents.digest()}"
+            facts = f"{copy.shard}/{copy.rows_num}/{copy.row_value}/{copy.unchecked.digest()}"
             total = zlib.crc32(facts.encode(), total)
         return total
 
@@ -304,11 +305,11 @@ class GroupMachine:
 
     def memory_need(self) -> int:
         """Return an estimate of the memory that all copies need; it is no part of the replicated state."""
-        return sum([memory_need(copy.contents) for copy in self.shard_table])
+        return sum([memory_need(copy.unchecked) for copy in self.shard_table])
 
     def index_need(self) -> int:
         """Return the part of ``memory_need`` for the indexes of queues and locks."""
-        return sum([index_need(copy.contents) for copy in self.shard_table])
+        return sum([index_need(copy.unchecked) for copy in self.shard_table])
 
     @property
     def operations(self) -> Mapping[str, int]:
@@ -332,6 +333,10 @@ class GroupMachine:
         """Set ``held``. That changes the result of no command."""
         self.shard_table.held = shards
 
+    def as_holder(self, work: Work[Any]) -> Work[Any]:
+        """Reserve the held shards for this work, from now until it ends (state_machine/shards/shard_table)."""
+        return self.shard_table.as_holder(work)
+
     def uses_held(self, value: Any) -> bool:
         """Return whether a command or a query must wait until no shard is held."""
         return bool(self.held) and not self.held.isdisjoint(used_shards(value, len(self.configuration.shards)))
@@ -339,7 +344,7 @@ class GroupMachine:
     def count_leased(self, key: str, lease: int) -> int:
         """Return the number of keys that a lease has in the shard of a key."""
         copy = self.shard_table.serving.get(shard_of(key, len(self.configuration.shards) or 1))
-        return 0 if copy is None else len(copy.contents.keys.expiries.keys_of(lease))
+        return 0 if copy is None else len(copy.unchecked.keys.expiries.keys_of(lease))
 
     def count_due(self, shard: int, now: int) -> int:
         """Return for about how many keys of a served shard the clock would work, if it advanced to this time."""
@@ -366,7 +371,7 @@ class GroupMachine:
 
     def session_uses(self) -> dict[int, int]:
         """Return shard → the uses of its sessions so far, for the served shards that have any, in ascending order."""
-        tables = [(shard, copy.contents.sessions) for shard, copy in sorted(self.shard_table.serving.items())]
+        tables = [(shard, copy.unchecked.sessions) for shard, copy in sorted(self.shard_table.serving.items())]
         return {shard: sessions.uses for shard, sessions in tables if len(sessions)}
 
     @property
@@ -391,13 +396,13 @@ class GroupMachine:
     def next_clock_time(self) -> int | None:
         """Return the time to which the clock should advance next, for keys or for sessions; None: it may stand."""
         deadline, ends = self.next_deadline(), self.session_ages.ends
-        if self.level < EVICTION_LEVEL or not any(len(copy.contents.sessions) for copy in self.served_copies):
+        if self.level < EVICTION_LEVEL or not any(len(copy.unchecked.sessions) for copy in self.served_copies):
             return deadline
         return ends if deadline is None else min(deadline, ends)
 
     def next_deadline(self) -> int | None:
         """Return the time at which the next key expires; None: none does. 0: the clock should advance at once."""
-        tables = [copy.contents.keys for copy in self.shard_table.serving.values()]
+        tables = [copy.unchecked.keys for copy in self.shard_table.serving.values()]
         deadlines = [keys.expiries.next_deadline() for keys in tables] + [
             keys.leases.next_deadline() for keys in tables
         ]
@@ -406,16 +411,16 @@ class GroupMachine:
     def revisions(self, shards: Iterable[int]) -> tuple[int, ...]:
         """Return the present revision of each of these shards, NO_REVISION if it is not served here."""
         serving = self.shard_table.serving
-        return tuple([serving[shard].contents.keys.revision if shard in serving else NO_REVISION for shard in shards])
+        return tuple([serving[shard].unchecked.keys.revision if shard in serving else NO_REVISION for shard in shards])
 
     def changed_keys(self, shard: int, revision: int) -> Iterable[str] | None:
         """Return the keys of a shard that changed after a revision; None: not all are recorded, or not served here."""
         copy = self.shard_table.serving.get(shard)
-        return None if copy is None else copy.contents.keys.history.keys_after(revision)
+        return None if copy is None else copy.unchecked.keys.history.keys_after(revision)
 
     def shards_with_history(self) -> Mapping[int, History]:
         """Return shard → history, of the served shards whose changes are recorded."""
-        histories = [(shard, copy.contents.keys.history) for shard, copy in self.shard_table.serving.items()]
+        histories = [(shard, copy.unchecked.keys.history) for shard, copy in self.shard_table.serving.items()]
         return {shard: history for shard, history in histories if history.is_kept}
 
     def observe_histories(self, on_growth: Callable[[History, int], Work[None] | None]) -> None:
@@ -430,7 +435,7 @@ class GroupMachine:
 
         self.shard_table.on_history_growth = unless_held
         for copy in self.shard_table:
-            copy.contents.keys.history.on_growth = unless_held
+            copy.unchecked.keys.history.on_growth = unless_held
 
     def is_frozen(self, shard: int, num: int) -> bool:
         """Return whether the group has this copy and it will never change again."""
@@ -460,11 +465,11 @@ class GroupMachine:
     def revision_of_copy(self, shard: int, num: int) -> int:
         """Return the revision of a copy in any phase; 0 if there is no such copy."""
         copy = self.shard_table.find(shard, num)
-        return 0 if copy is None else copy.contents.keys.revision
+        return 0 if copy is None else copy.unchecked.keys.revision
 
     def highest_revision(self) -> int:
         """Return the highest revision of any copy; 0 if there is none."""
-        return max([copy.contents.keys.revision for copy in self.shard_table], default=0)
+        return max([copy.unchecked.keys.revision for copy in self.shard_table], default=0)
 
     def shards_status(self) -> list[dict[str, Any]]:
         """Describe each shard copy in plain values (state_machine/shards/status)."""

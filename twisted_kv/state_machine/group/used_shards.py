@@ -1,4 +1,7 @@
-"""Which shards a command or a query uses. Two commands that use different shards can be applied in any order."""
+"""Determines which shards a command or a query uses. Commands that use different shards can be applied in any order.
+
+The simulator asserts that no command or query accesses any other shard (simulation/nemesis/observed_member).
+"""
 
 from __future__ import annotations
 

@@ -3,12 +3,16 @@
 A shard has at most one *current* copy, which configurations refer to. Beside it there may be copies that are LEAVING,
 for example if the shard moved away and came back before the other group confirmed the first move. If a group gets back
 a shard that it had parked, the copy gets a new number, but its rows stay stored under the old one.
+
+This module also enforces the rule for *held* shards. The leader applies a long command alongside later commands, while
+the followers apply all of them in log order (replica/log/proposals). The replicas stay identical only if the long job
+uses no other shards than the ones it holds, and no other job uses those. ``LocalShard.contents`` asserts both.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -39,19 +43,25 @@ if TYPE_CHECKING:
 COPY_SPACE: Final = "copy"
 KEYS_FREED_AT_ONCE: Final = 5000
 
+T = TypeVar("T")
+
 
 class ShardTable:
     """All shard copies of a group.
 
     Attributes:
         serving: shard → the copy that is served; updated by ``set_state``.
-        held: the shards of a long command, which may be applied in part (replica/log/proposals); not replicated.
+        held: the shards of a long command, from its proposal until its job ends; not replicated. Earlier commands may
+            still use them until that job begins.
+        forbidden: the shards whose contents the running code must not access. While a long job is paused, these are
+            its shards; while it runs, they are all the others.
         on_history_growth: becomes ``on_growth`` of each new history.
     """
 
     def __init__(self) -> None:
         self.serving: dict[int, LocalShard] = {}
         self.held: frozenset[int] = frozenset()
+        self.forbidden: frozenset[int] = frozenset()
         self.on_history_growth: Callable[[History, int], Work[None] | None] | None = None
         self._first_change = 0
         self._by_shard: dict[int, list[LocalShard]] = {}
@@ -63,6 +73,30 @@ class ShardTable:
         """In ascending order of (shard, rows_num), so that all replicas have the same order."""
         for _, copies in sorted(self._by_shard.items()):
             yield from sorted(copies, key=lambda copy: copy.rows_num)
+
+    def as_holder(self, work: Work[T]) -> Work[T]:
+        """Reserve the held shards for this work, from now until it ends. If it fails, they stay reserved."""
+        assert not self.forbidden, "there is one long job at a time"
+        self.forbidden = self.held
+        return self._release_after(self.forbidding(frozenset(self._by_shard) - self.held, work))
+
+    def _release_after(self, work: Work[T]) -> Work[T]:
+        result = yield from work
+        self.forbidden = frozenset()
+        return result
+
+    def forbidding(self, shards: frozenset[int], work: Work[T]) -> Work[T]:
+        """Run work with ``forbidden`` set to these shards, and restore the previous value at each pause."""
+        while True:
+            previous, self.forbidden = self.forbidden, shards
+            try:
+                amount = next(work)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+            finally:
+                self.forbidden = previous
+            yield amount
 
     def clear(self) -> None:
         """Discard all copies."""
@@ -95,7 +129,7 @@ class ShardTable:
         """Free some memory of discarded copies; return whether any is left. All at once would block the reactor."""
         left = KEYS_FREED_AT_ONCE
         while self._garbage and left > 0:
-            left -= len(self._garbage[-1].contents.keys)
+            left -= len(self._garbage[-1].unchecked.keys)
             if self._garbage[-1].free(KEYS_FREED_AT_ONCE):
                 break
             self._garbage.pop()
@@ -138,15 +172,15 @@ class ShardTable:
             (shard,) = served
             return self.serving[shard].contents.keys.order
         if self._order is None or self._order.is_outdated:
-
+            # The order includes held shards. It tolerates changes at any pause, and callers skip those shards' keys.
             def exists(key: str) -> bool:
                 copy = self.serving.get(shard_of(key, shards))
-                return copy is not None and key in copy.contents.keys
+                return copy is not None and key in copy.unchecked.keys
 
-            tables = [part for copy in self.serving.values() for part in copy.contents.keys.records.parts]
+            tables = [part for copy in self.serving.values() for part in copy.unchecked.keys.records.parts]
             self._order = KeyOrder(tables, exists)
             for copy in self.serving.values():
-                copy.contents.keys.group_order = self._order
+                copy.unchecked.keys.group_order = self._order
         return self._order
 
     def pending(self) -> list[dict[str, Any]]:
@@ -197,7 +231,7 @@ class ShardTable:
         return self._add(shard, rows_num) if copy is None else copy
 
     def _add(self, shard: int, rows_num: int) -> LocalShard:
-        copy = LocalShard(shard, rows_num)
+        copy = LocalShard(self, shard, rows_num)
         copy.contents.keys.history.on_growth = self.on_history_growth
         copy.number_changes_after(self._first_change)
         self._by_shard.setdefault(shard, []).append(copy)
@@ -219,18 +253,32 @@ class LocalShard:
         shard, num: identify the copy.
         rows_num: the number under which its rows are stored: the first one that it had.
         state: its migration state.
-        contents: its keys and sessions.
+        unchecked: the same object as ``contents``, without the assertion. A long command may have changed only part of
+            it, so use it only for:
+
+            - sizes, counts and deadlines, for status, estimates and timers;
+            - locks, open transactions and sessions, when the leader decides what to log. Each of these rows changes in
+              one step, and the logged command checks it again;
+            - the history and the revision, which change only after all keys of a revision are stored;
+            - data that are not replicated, such as hashes and key orders.
     """
 
-    def __init__(self, shard: int, rows_num: int) -> None:
+    def __init__(self, table: ShardTable, shard: int, rows_num: int) -> None:
+        self._table = table
         self.shard = shard
         self.num = rows_num
         self.rows_num = rows_num
         self.state: State = Absent()
-        self.contents = Shard()
+        self.unchecked = Shard()
         self._is_changed = False
         self._saved_revision = 0
         self._export: ShardExport | None = None
+
+    @property
+    def contents(self) -> Shard:
+        """The keys and sessions. Only the job that holds a shard may access them while that job is in progress."""
+        assert self.shard not in self._table.forbidden, f"shard {self.shard} is accessed by a job that must not use it"
+        return self.unchecked
 
     @property
     def export(self) -> ShardExport:
@@ -245,17 +293,17 @@ class LocalShard:
         if self._export is not None and self._export.free():
             return True
         self._export = None
-        self.contents.forget_changes()
-        return self.contents.keys.free(keys_max)
+        self.unchecked.forget_changes()
+        return self.unchecked.keys.free(keys_max)
 
     @property
     def row_value(self) -> str:
         """Number, state and revision as JSON text: the value of its row in the space "copy"."""
-        return msgspec.json.encode(CopyRow(self.num, self.state, self.contents.keys.revision)).decode()
+        return msgspec.json.encode(CopyRow(self.num, self.state, self.unchecked.keys.revision)).decode()
 
     def describe(self) -> dict[str, Any]:
         """Describe a copy that is not simply served, for ``pending``."""
-        state, contents = self.state, self.contents
+        state, contents = self.state, self.unchecked
         gid, total = 0, {}
         if isinstance(state, Pulling):
             gid, total = state.source.gid, {"total_bytes": state.total_bytes}
@@ -341,11 +389,11 @@ class ContentHashes:
             return None
         found: list[ContentHash] = []
         for copy in self.shard_table:
-            content = copy.contents.content
+            content = copy.unchecked.content
             if content is None:
                 return None
             owned = isinstance(copy.state, Serving | Handing | Parked)
-            found.append(ContentHash(copy.shard, copy.num, len(copy.contents.keys), content, owned))
+            found.append(ContentHash(copy.shard, copy.num, len(copy.unchecked.keys), content, owned))
         return tuple(found)
 
     def request_at(self, index: int) -> None:
@@ -381,7 +429,7 @@ class ContentHashes:
         """Forget all hashes and requests, so that writes no longer update them."""
         self.clear_requests()
         for copy in self.shard_table:
-            copy.contents.forget_hash()
+            copy.unchecked.forget_hash()
 
     def clear_requests(self) -> None:
         """Forget all requests, because the state was replaced."""

@@ -68,7 +68,7 @@ def shard_stats(copies: Iterable[LocalShard]) -> list[ShardStats]:
     return [
         ShardStats(copy.shard, len(contents.keys), contents.bytes, contents.writes, contents.reads)
         for copy in copies
-        for contents in (copy.contents,)
+        for contents in (copy.unchecked,)
     ]
 
 
@@ -99,8 +99,8 @@ def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) 
         {"shard": shard, "num": num, "phase": "owed", "gid": gid} for (shard, num), gid in sorted(drops.items())
     ]
     return {
-        "keys": sum(len(copy.contents.keys) for copy in copies),
-        "bytes": sum(copy.contents.bytes for copy in copies),
+        "keys": sum(len(copy.unchecked.keys) for copy in copies),
+        "bytes": sum(copy.unchecked.bytes for copy in copies),
         "shards": sum(isinstance(copy.state, Serving | Handing | Parked) for copy in copies),
         "copies": len(copies),
         "migrations": sum(isinstance(copy.state, Pulling | Handing | Leaving) for copy in copies) + len(drops),
@@ -108,7 +108,7 @@ def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) 
             {
                 "shard": copy.shard,
                 "from": copy.state.source.gid,
-                "bytes": copy.contents.bytes,
+                "bytes": copy.unchecked.bytes,
                 "total_bytes": copy.state.total_bytes,
             }
             for copy in copies
@@ -116,12 +116,12 @@ def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) 
         ],
         "pending": pending[:PENDING_TOLD_MAX],
         "pending_untold": max(0, len(pending) - PENDING_TOLD_MAX),
-        "sessions": sum(len(copy.contents.sessions) for copy in copies),
-        "expiring": sum(len(copy.contents.keys.expiries) for copy in copies),
-        "leases": sum(len(copy.contents.keys.leases) for copy in copies),
-        "locks": sum(len(copy.contents.keys.locks) for copy in copies),
-        "open_transactions": sum(len(copy.contents.keys.coordinated) for copy in copies),
-        "history_bytes": sum(copy.contents.keys.history.bytes for copy in copies),
+        "sessions": sum(len(copy.unchecked.sessions) for copy in copies),
+        "expiring": sum(len(copy.unchecked.keys.expiries) for copy in copies),
+        "leases": sum(len(copy.unchecked.keys.leases) for copy in copies),
+        "locks": sum(len(copy.unchecked.keys.locks) for copy in copies),
+        "open_transactions": sum(len(copy.unchecked.keys.coordinated) for copy in copies),
+        "history_bytes": sum(copy.unchecked.keys.history.bytes for copy in copies),
     }
 
 
@@ -132,9 +132,9 @@ def shard_statuses(copies: Iterable[LocalShard]) -> list[dict[str, Any]]:
             "shard": copy.shard,
             "num": copy.num,
             **msgspec.to_builtins(copy.state),
-            "keys": len(copy.contents.keys),
-            "bytes": copy.contents.bytes,
-            "sessions": len(copy.contents.sessions),
+            "keys": len(copy.unchecked.keys),
+            "bytes": copy.unchecked.bytes,
+            "sessions": len(copy.unchecked.sessions),
         }
         for copy in copies
     ]
