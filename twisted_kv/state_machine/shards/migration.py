@@ -3,6 +3,22 @@
 A copy is identified by (shard, num): ``num`` is the number of the configuration that gave the shard to the group. So a
 late message about an older copy cannot affect a shard that the group has got back since. A configuration that
 contradicts the state of a copy has no transition and must be refused.
+
+In a normal move, the two copies go through these states:
+
+    source:       Serving -Lost-> Handing -Frozen-> Leaving -Released-> Absent
+    destination:  Absent -Gained-> Pulling -ChunkReceived-> Pulling -LastChunkReceived-> Serving
+
+``TRANSITIONS`` is indexed by the type of the state, so it does not show two flags that divide a state in two.
+``ShardMoves`` (state_machine/group/shard_moves) sets both, outside the table:
+
+- ``Leaving.is_offered`` marks a copy that is not served but not frozen either, so its move can still be canceled. From
+  MOVES_LEVEL on, it is set when a configuration gives away a copy that was not being served, and when a recovery stops
+  a Handing copy. An offered copy ignores Released. Frozen clears the flag.
+- ``Pulling.is_rescue`` marks a copy whose source was abandoned, and which receives an older copy of the shard, or an
+  empty one, instead. The switch is not an event: an Install with a ``rescue`` discards the rows received so far and
+  replaces the source in the Pulling state. Its chunk then goes through the table as usual. After the last chunk, the
+  shard's history is discarded, because watches may have seen writes that are now lost.
 """
 
 from __future__ import annotations
@@ -297,6 +313,7 @@ def _last_chunk(state: Pulling, event: LastChunkReceived) -> State:
     return state if event.chunk != state.chunk else Serving()
 
 
+# None: the event contradicts the state. The module's docstring explains is_offered and is_rescue.
 TRANSITIONS: Final[Mapping[tuple[type[State], type[Event]], _Transition | None]] = {
     (Absent, StartedEmpty): _to_serving,
     (Absent, Gained): _to_pulling,
