@@ -9,17 +9,15 @@ from tests.replica.fake_parts import some_parts
 from twisted_kv.consensus.types import PeerStatus
 from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded
-from twisted_kv.replica.log.catch_up import (
+from twisted_kv.replica.log.catch_up import BYTES_PER_SECOND_MIN, KEPT_TIMES, SLOWED_FROM, CatchUpThrottle
+from twisted_kv.replica.log.retention import (
     ADVANCING_SECONDS,
-    BYTES_PER_SECOND_MIN,
     GIVEN_UP_FROM,
     INSTALLED_BYTES_PER_SECOND,
-    KEPT_TIMES,
     LATE_BUDGET_BYTES_MIN,
     LATE_SECONDS,
-    SLOWED_FROM,
     STALLED_SECONDS,
-    CatchUp,
+    LogRetention,
     SentChunk,
 )
 
@@ -32,26 +30,32 @@ class Leader:
 
     def __init__(self, log_bytes_max=LOG):
         self.clock, self.index, self.matched, self.answers = Clock(), SNAPSHOT, 0, True
-        self.catch_up = CatchUp(some_parts(clock=self.clock, log_bytes_max=log_bytes_max), self.peers)
-        self.catch_up.on_checkpoint(SNAPSHOT)
+        parts = some_parts(clock=self.clock, log_bytes_max=log_bytes_max)
+        self.retention = LogRetention(parts, self.peers)
+        self.throttle = CatchUpThrottle(parts, self.retention)
+        self.retention.on_checkpoint(SNAPSHOT)
         self.send(0.0)
 
     def peers(self):
         return PeerStatus(2, self.matched, True, self.answers), PeerStatus(3, 0, True, False)
 
+    def needed_after(self):
+        self.retention.update()
+        return self.retention.needed_after()
+
     def send(self, share, size=0, snapshot=1, node=2):
-        self.catch_up.on_sent(SentChunk(node, snapshot, SNAPSHOT, size, share))
+        self.retention.on_sent(SentChunk(node, snapshot, SNAPSHOT, size, share))
 
     def write(self, size):
         """Return whether it was accepted."""
         try:
-            self.catch_up.throttle_write(size)
+            self.throttle.throttle_write(size)
         except Overloaded:
             return False
         self.index += 1
-        self.catch_up.applied_bytes += size
-        if self.catch_up.applied_bytes % LOG < size:
-            self.catch_up.on_checkpoint(self.index)
+        self.retention.applied_bytes += size
+        if self.retention.applied_bytes % LOG < size:
+            self.retention.on_checkpoint(self.index)
         return True
 
     def write_for(self, seconds, size):
@@ -65,12 +69,12 @@ class Leader:
 
 def test_the_log_is_kept_until_the_receiver_has_reached_the_newest_checkpoint():
     leader = Leader()
-    assert leader.write_for(0.2, MIB) == SLOWED_FROM * LOG and leader.catch_up.needed_after() == SNAPSHOT
+    assert leader.write_for(0.2, MIB) == SLOWED_FROM * LOG and leader.needed_after() == SNAPSHOT
     leader.send(1.0)
     for leader.matched in (SNAPSHOT, SNAPSHOT + 15):
-        assert leader.catch_up.needed_after() == leader.matched
+        assert leader.needed_after() == leader.matched
     leader.matched = SNAPSHOT + 20
-    assert leader.catch_up.needed_after() == inf and leader.write_for(1, MIB) == 100 * MIB
+    assert leader.needed_after() == inf and leader.write_for(1, MIB) == 100 * MIB
 
 
 def test_writes_are_slowed_down_so_that_the_log_lasts_for_transfer_and_installation():
@@ -82,7 +86,7 @@ def test_writes_are_slowed_down_so_that_the_log_lasts_for_transfer_and_installat
         else:
             leader.answers = False
     assert min(written) > 2 * BYTES_PER_SECOND_MIN and SLOWED_FROM * LOG < sum(written) < KEPT_TIMES * LOG
-    assert leader.catch_up.needed_after() == SNAPSHOT
+    assert leader.needed_after() == SNAPSHOT
 
 
 def test_writes_stay_slowed_down_when_the_lag_falls_below_the_starting_point():
@@ -92,7 +96,7 @@ def test_writes_stay_slowed_down_when_the_lag_falls_below_the_starting_point():
     leader.send(1.0)
     assert leader.write_for(0.3, MIB) < 30 * MIB
     leader.matched = SNAPSHOT + 1
-    assert leader.write_for(0.03, MIB) < 3 * MIB and leader.catch_up.needed_after() == leader.matched
+    assert leader.write_for(0.03, MIB) < 3 * MIB and leader.needed_after() == leader.matched
 
 
 def test_small_writes_do_not_wait_for_large_ones_but_are_limited_too():
@@ -111,14 +115,14 @@ def test_a_receiver_that_stands_still_slows_writes_only_for_a_moment():
     leader.send(0.1)
     assert leader.write_for(0.3, MIB) < 30 * MIB
     leader.clock.advance(ADVANCING_SECONDS)
-    assert leader.write_for(0.1, MIB) == 10 * MIB and leader.catch_up.needed_after() == SNAPSHOT
+    assert leader.write_for(0.1, MIB) == 10 * MIB and leader.needed_after() == SNAPSHOT
 
 
 @pytest.mark.parametrize("node", [2, 0], ids=["named", "older"])
 def test_a_receiver_that_begins_again_slows_writes_only_when_it_gets_further(node):
     """Its disk may be full."""
     leader = Leader()
-    leader.catch_up.give_up()
+    leader.retention.give_up()
     leader.send(0.5, node=node)
     leader.send(0.5, snapshot=2, node=node)
     assert leader.write_for(0.3, MIB) == 30 * MIB
@@ -129,9 +133,9 @@ def test_a_receiver_that_begins_again_slows_writes_only_when_it_gets_further(nod
 def test_a_receiver_that_has_died_slows_nothing_down_and_the_log_stays_bounded():
     leader = Leader()
     leader.answers = False
-    assert leader.write_for(0.5, MIB) == GIVEN_UP_FROM * LOG and leader.catch_up.needed_after() == SNAPSHOT
+    assert leader.write_for(0.5, MIB) == GIVEN_UP_FROM * LOG and leader.needed_after() == SNAPSHOT
     leader.write(1)
-    assert leader.catch_up.needed_after() == inf
+    assert leader.needed_after() == inf
 
 
 @pytest.mark.parametrize(("share", "seconds"), [(0.5, STALLED_SECONDS), (1.0, STALLED_SECONDS + 10)])
@@ -139,29 +143,29 @@ def test_nothing_is_kept_without_progress(share, seconds):
     leader = Leader()
     leader.send(share, 10 * INSTALLED_BYTES_PER_SECOND)
     leader.clock.advance(seconds)
-    assert leader.catch_up.needed_after() == SNAPSHOT
+    assert leader.needed_after() == SNAPSHOT
     leader.clock.advance(1)
-    assert leader.catch_up.needed_after() == inf
+    assert leader.needed_after() == inf
 
 
 def test_nothing_is_kept_for_a_snapshot_whose_following_entries_are_deleted():
     leader = Leader()
     leader.write(LOG)
-    leader.catch_up.give_up()
-    leader.catch_up.on_compacted(SNAPSHOT + 1)
+    leader.retention.give_up()
+    leader.retention.on_compacted(SNAPSHOT + 1)
     leader.send(0.5)
-    assert leader.catch_up.needed_after() == inf
+    assert leader.needed_after() == inf
 
 
 def outrun_leader(answers=True):
     """Return a leader with a tiny log, whose writes have outrun every snapshot of node 2 for LATE_SECONDS."""
     leader = Leader(log_bytes_max=1000)
-    leader.catch_up.on_compacted(SNAPSHOT)
+    leader.retention.on_compacted(SNAPSHOT)
     leader.answers = answers
     for snapshot in range(int(LATE_SECONDS)):
         leader.send(0.5, snapshot=snapshot)
         leader.write_for(0.99, 1000)
-        assert leader.catch_up.needed_after() == inf
+        assert leader.needed_after() == inf
     leader.answers = True
     return leader
 
@@ -170,27 +174,27 @@ def needed_after_next_transfer(leader):
     leader.clock.advance(1)
     leader.send(0.5, snapshot=99)
     leader.write_for(1, 1000)
-    return leader.catch_up.needed_after()
+    return leader.needed_after()
 
 
 @pytest.mark.parametrize("answers", [True, False], ids=["answers", "silent while it installs"])
 def test_a_tiny_log_is_exceeded_within_a_bound_for_a_member_that_writes_keep_outrunning(answers):
     leader = outrun_leader(answers)
     assert needed_after_next_transfer(leader) == SNAPSHOT
-    assert leader.write(GIVEN_UP_FROM * LATE_BUDGET_BYTES_MIN) and leader.catch_up.needed_after() == inf
+    assert leader.write(GIVEN_UP_FROM * LATE_BUDGET_BYTES_MIN) and leader.needed_after() == inf
 
 
 def test_a_member_that_has_caught_up_loses_the_larger_budget():
     leader = outrun_leader()
     leader.matched = leader.index
-    assert leader.catch_up.needed_after() == inf
+    assert leader.needed_after() == inf
     leader.matched = 0
     assert needed_after_next_transfer(leader) == inf
 
 
 def test_a_full_disk_ends_the_larger_budget():
     leader = outrun_leader()
-    leader.catch_up.give_up()
+    leader.retention.give_up()
     assert needed_after_next_transfer(leader) == inf
 
 
@@ -203,8 +207,8 @@ def test_a_distant_member_that_never_reaches_the_latest_checkpoint_stops_slowing
     for _ in range(2000):
         leader.clock.advance(0.1)
         accepted.append([leader.write(4000) for _ in range(5)])
-        leader.catch_up.on_checkpoint(leader.index)
+        leader.retention.on_checkpoint(leader.index)
         indexes.append(leader.index)
         leader.matched = indexes[-3] if len(indexes) > 50 else SNAPSHOT
     assert not all(map(all, accepted[:50])) and all(map(all, accepted[60:]))
-    assert leader.catch_up.needed_after() == leader.matched < leader.index
+    assert leader.needed_after() == leader.matched < leader.index

@@ -15,6 +15,7 @@ from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.log.checkpoints import Checkpoints, merge, slices
+from twisted_kv.replica.log.retention import LogRetention
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.large_dict import LargeDict
 from twisted_kv.state_machine.rows import BATCH_ROWS, ChangedRows, Changes, EncodedRows
@@ -53,7 +54,9 @@ class Env:
         disks = {"log_disk": InlineDisk(), "data_disk": InlineDisk()}
         others = {"machine": self.machine, "clock": self.clock, "stats": self.counts, "log_bytes_max": log_bytes_max}
         parts = some_parts(self.directory.log, self.data, **disks, **others)
-        return Checkpoints(parts, RecordingListener([]), self.compacted.append, self.failures.append)
+        return Checkpoints(
+            parts, RecordingListener([]), LogRetention(parts, tuple), self.compacted.append, self.failures.append
+        )
 
     def apply(self, index, size=1, **rows):
         for name, value in rows.items():

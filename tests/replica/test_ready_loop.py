@@ -53,7 +53,7 @@ class Env:
         self.counts = Stats()
         log = RecordingLog(self.events)
         parts = some_parts(log, machine=self.machine, log_disk=self.disk, clock=self.clock, stats=self.counts)
-        self.replica = Replica(parts, self.core, RecordingMessenger(self.events), 0, self.listener)
+        self.replica = Replica(parts, self.core, RecordingMessenger(self.events), 0, self.listener, throttles=())
 
     def lead(self):
         self.core.readys.append(LEADING)

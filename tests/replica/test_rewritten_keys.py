@@ -13,6 +13,7 @@ from twisted_kv.consensus.types import Entry
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.log import checkpoints
 from twisted_kv.replica.log.checkpoints import Checkpoints
+from twisted_kv.replica.log.retention import LogRetention
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.rows import ChangedRows, Changes
 from twisted_kv.storage.directory import open_directory
@@ -95,7 +96,7 @@ def test_stored_keys_are_those_of_one_index(tmp_path, monkeypatch, logged_errors
     parts = some_parts(
         log, data, machine=machine, log_disk=InlineDisk(), data_disk=disk, clock=clock, log_bytes_max=1000
     )
-    written = Checkpoints(parts, replica, lambda index: None, failures.append)
+    written = Checkpoints(parts, replica, LogRetention(parts, tuple), lambda index: None, failures.append)
     states, positions = {0: {}}, set()
     for index in range(1, 600):
         # The disk is full for a while. Then there are suddenly more keys, so that a checkpoint has only changed ones.

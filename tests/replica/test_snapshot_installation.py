@@ -24,6 +24,7 @@ from twisted_kv.consensus.types import (
 )
 from twisted_kv.interfaces import LostAnswer, SaveRefused
 from twisted_kv.replica.log.checkpoints import NEVER, Checkpoints
+from twisted_kv.replica.log.retention import LogRetention
 from twisted_kv.replica.log.snapshot_installation import CHUNK_SIZES
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.rows import Row
@@ -121,7 +122,7 @@ class Env:
         parts = some_parts(
             self.log, self.data, machine=self.memory, network=peer, clock=clock, stats=self.counts, **disks
         )
-        checkpoints = Checkpoints(parts, replica, None, failed)
+        checkpoints = Checkpoints(parts, replica, LogRetention(parts, tuple), None, failed)
         checkpoints.install_snapshot(SnapshotSource(2, index, term), "tcp:peer")
         for _ in range(20):
             clock.advance(0)

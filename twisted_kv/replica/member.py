@@ -23,9 +23,9 @@ from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.leader_finder import LeaderFinder
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.relay import RelayHandlers
-from twisted_kv.replica.log.catch_up import SentChunk
 from twisted_kv.replica.log.loading import load_state
 from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.log.retention import SentChunk
 from twisted_kv.replica.log.snapshots import Snapshots
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.admission import Admission
@@ -344,7 +344,7 @@ class Member:
 
     def _on_chunk_sent(self, chunk: SentChunk) -> None:
         if self._running is not None:
-            self._running.checkpoints.catch_up.on_sent(chunk)
+            self._running.retention.on_sent(chunk)
 
     def _term(self) -> int:
         """Return the current term; 0 for Paxos, where a chosen value stays chosen in every ballot."""

@@ -24,9 +24,12 @@ from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.replica.log.catch_up import CatchUpThrottle
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.disk_pressure import DiskPressure
+from twisted_kv.replica.log.loop_interfaces import IThrottle
 from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.log.retention import LogRetention
 from twisted_kv.replica.log.space_reclaimer import SpaceReclaimer
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.epochs import Epochs
@@ -94,10 +97,17 @@ class RunningMember:
         self._committed = (reported.index, reported.term)
         self._stopped = False
         self._is_new = not restored.entries and not applied  # an old log also has level 0 until it is applied
-        self._epochs = epochs = Epochs(parts, record, self, restored, applied, reported)
-        self.replica = replica = epochs.replica
+        self.retention = retention = LogRetention(parts, lambda: self.replica.status().peers)
+        group = self._group
+        pressure = [] if group is None else [DiskPressure(parts, group, retention, lambda: self.checkpoints)]
+        throttles: list[IThrottle] = [CatchUpThrottle(parts, retention), *pressure]
+        self._epochs = epochs = Epochs(parts, record, self, throttles, restored, applied, reported)
+        self.replica: Replica = epochs.replica
+        replica = self.replica
         first_bytes = int(parts.random.random() * parts.log_bytes_max)
-        self.checkpoints = Checkpoints(parts, replica, self._compact_log, server.on_failed, first_bytes)
+        self.checkpoints: Checkpoints = Checkpoints(
+            parts, replica, retention, self._compact_log, server.on_failed, first_bytes
+        )
         self._tasks = server.make_tasks(replica)
         self._reconciler = Reconciler(replica, self._due_tasks, self._tasks.work, parts.clock)
         self._changes = MemberChanges(parts, record, server.handshakes, epochs, self._may_act, self._stop_for_good)
@@ -108,9 +118,7 @@ class RunningMember:
             self._expiry_clock = ExpiryClock(replica, self._group, parts.clock)
             self._background.append(self._expiry_clock)
             self._background.append(SpaceReclaimer(parts, self._group, self.checkpoints))
-            pressure = DiskPressure(parts, self._group, self.checkpoints, replica.throttle_write)
-            replica.throttle_write = pressure.throttle_write
-            self._background.append(pressure)
+            self._background += pressure
         self._raiser: LevelRaiser | None = None
         if parts.raises_level:
             self._raiser = LevelRaiser(

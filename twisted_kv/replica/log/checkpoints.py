@@ -3,7 +3,7 @@
 A checkpoint contains the rows that changed, as of one index, and counts as a whole or not at all. It is written in
 slices, so that the reactor is never blocked for long. The log is compacted only after its commit, and only up to the
 checkpoint before, so that a follower which is slightly behind needs no snapshot. More is kept for one that has
-fetched a snapshot (catch_up). Then the store may merge what it has written before.
+fetched a snapshot (retention). Then the store may merge what it has written before.
 
 The log grows in memory meanwhile. So the more of it there is, the larger the slices are, and merging is continued after
 the next checkpoint when another ``log_bytes_max`` have been applied.
@@ -31,8 +31,8 @@ from twisted_kv.interfaces import (
     IMaintenance,
     SaveRefused,
 )
-from twisted_kv.replica.log.catch_up import CatchUp
 from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.log.retention import LogRetention
 from twisted_kv.replica.log.snapshot_installation import NEEDED, VOTERS_CHANGED, SnapshotInstaller
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.rows import BATCH_BYTES, BATCH_ROWS, Batch, ChangedRows, Changes
@@ -60,7 +60,6 @@ class Checkpoints:
         first_bytes: count as applied already, so that the members of a group do not write at the same time.
 
     Attributes:
-        catch_up: must be told of the snapshots that are sent.
         has_unfinished_merge: whether the last merge or compaction gave way to a checkpoint, or ran out of space.
     """
 
@@ -68,6 +67,7 @@ class Checkpoints:
         self,
         parts: MemberParts,
         replica: Replica,
+        retention: LogRetention,
         compact: Callable[[int], None],
         failed: Callable[[Failure], None],
         first_bytes: int = 0,
@@ -75,6 +75,7 @@ class Checkpoints:
         self._log_fields = parts.log_fields
         self._stats = parts.stats
         self._replica = replica
+        self._retention = retention
         self._machine = parts.machine
         self._log_store, self._log_disk = parts.directory.log, parts.log_disk
         self._data_store, self._data_disk = parts.directory.data, parts.data_disk
@@ -97,8 +98,6 @@ class Checkpoints:
         self._written_rows = 0
         self._written_seconds = 0.0
         self._installer = SnapshotInstaller(parts, replica, self._on_installed, self._abort)
-        self.catch_up = CatchUp(parts, lambda: replica.status().peers)
-        replica.throttle_write = self.catch_up.throttle_write
 
     @property
     def busy(self) -> bool:
@@ -139,7 +138,7 @@ class Checkpoints:
         for entry in entries:
             size += ENTRY_OVERHEAD_BYTES + sum(map(len, entry.commands))
         self._bytes += size
-        self.catch_up.applied_bytes += size
+        self._retention.applied_bytes += size
         self._disk_space.on_logged(size)
         self.begin_if_due()
 
@@ -162,7 +161,7 @@ class Checkpoints:
         is the maintenance of the file, which needs space. One that waits for its turn begins after this.
         """
         waiting, self._next_snapshot = self._next_snapshot, None
-        self.catch_up.give_up()
+        self._retention.give_up()
         must_cancel = self._installer.give_way(NEEDED)
         if self._busy is not None and (self._is_maintaining or must_cancel):
             self._busy.cancel()
@@ -298,7 +297,7 @@ class Checkpoints:
                 raise CancelledError
             changes = self._unwritten = merge(self._unwritten, self._machine.take_changes())
             index, term = self._last
-            self.catch_up.on_checkpoint(index)
+            self._retention.on_checkpoint(index)
             for shard, num in changes.dropped:
                 await run(partial(checkpoint.drop, shard, num))
             for _ in changes.rows.sort_in_steps():
@@ -366,12 +365,13 @@ class Checkpoints:
     async def _drop_entries(self, spared: int) -> None:
         """Compact the log up to a checkpoint, except the so many last ones and those that a member has not reached."""
         self._kept_bytes = 0
-        positions, needed_after, dropped = self._checkpoint_positions, self.catch_up.needed_after(), None
+        self._retention.update()
+        positions, needed_after, dropped = self._checkpoint_positions, self._retention.needed_after(), None
         while len(positions) > spared and positions[0][0] <= needed_after:
             dropped = positions.popleft()
         if dropped is not None:
             self._compact(dropped[0])
-            self.catch_up.on_compacted(dropped[0])
+            self._retention.on_compacted(dropped[0])
             await self._trim_log(*dropped)
 
     async def _trim_log(self, index: int, term: int) -> None:

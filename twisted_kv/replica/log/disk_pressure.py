@@ -18,6 +18,7 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.memory.disk_space import DATA_DIVISOR
 from twisted_kv.replica.log.catch_up import RETRY_SECONDS_MAX, SMALL_BYTES
 from twisted_kv.replica.log.checkpoints import NEVER, Checkpoints
+from twisted_kv.replica.log.retention import LogRetention
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -40,14 +41,14 @@ WINDOW_DIVISOR: Final = 8
 
 
 class DiskPressure(Periodic):
-    """Compacts one member's data file when disk space is short.
+    """Compacts one member's data file and throttles its writes when disk space is short.
 
     Args:
-        check_other: the other check of each write (replica/log/catch_up).
+        checkpoints: returns the member's Checkpoints. They are created later, because they need the throttled replica.
     """
 
     def __init__(
-        self, parts: MemberParts, machine: GroupMachine, checkpoints: Checkpoints, check_other: Callable[[int], None]
+        self, parts: MemberParts, machine: GroupMachine, retention: LogRetention, checkpoints: Callable[[], Checkpoints]
     ) -> None:
         super().__init__(parts.clock, CHECK_SECONDS, self._check)
         self._disk = parts.disk_space
@@ -55,7 +56,7 @@ class DiskPressure(Periodic):
         self._now = parts.clock.seconds
         self._machine = machine
         self._checkpoints = checkpoints
-        self._check_other = check_other
+        self._retention = retention
         self._live_bytes = self._overhead_bytes = self._admitted_bytes = 0
         # Of the compaction in progress: when it started, and the live and the applied bytes at that time.
         self._started: tuple[float, int, int] | None = None
@@ -65,20 +66,19 @@ class DiskPressure(Periodic):
 
     def throttle_write(self, size: int) -> None:
         """Raise Overloaded if the leader must not log a client's write of this size yet."""
-        self._check_other(size)
         if size > SMALL_BYTES:
             self._check_window()
         if self._memory.disk_spare_bytes < 0 and self._is_behind():
             self._check_rate(size)
-        self._admitted_bytes = max(self._admitted_bytes, self._checkpoints.catch_up.applied_bytes) + size
+        self._admitted_bytes = max(self._admitted_bytes, self._retention.applied_bytes) + size
 
     def _check_window(self) -> None:
         """Limit the data that have been admitted but are not in the file yet, since no measurement includes them."""
-        checkpoints = self._checkpoints
+        checkpoints = self._checkpoints()
         if self._disk.spare_bytes is None or checkpoints.log_bytes_max == NEVER:
             return
         free_bytes = self._memory.disk_spare_bytes + self._disk.reading.free_bytes - self._disk.spare_bytes
-        pending_bytes = checkpoints.unwritten_bytes + self._admitted_bytes - checkpoints.catch_up.applied_bytes
+        pending_bytes = checkpoints.unwritten_bytes + self._admitted_bytes - self._retention.applied_bytes
         # The window exceeds the size at which a checkpoint starts, so it always opens again.
         if pending_bytes > max(2 * checkpoints.log_bytes_max, free_bytes // WINDOW_DIVISOR):
             raise Overloaded("writes wait for a checkpoint, because disk space is short", BURST_SECONDS)
@@ -99,17 +99,17 @@ class DiskPressure(Periodic):
     def _check(self) -> None:
         if self._disk.spare_bytes is None:
             return
-        self._admitted_bytes = self._checkpoints.catch_up.applied_bytes  # admitted writes may have been dropped
+        self._admitted_bytes = self._retention.applied_bytes  # admitted writes may have been dropped
         tables = [copy.unchecked.keys for copy in self._machine.copies]
         self._live_bytes = sum([keys.bytes + keys.history.bytes for keys in tables])
         self._overhead_bytes = max(0, self._overhead_bytes + min(0, self._obsolete_bytes()))
-        self._checkpoints.begin_if_due()  # otherwise the window would stay closed until the next entry
-        if self._checkpoints.busy:
+        self._checkpoints().begin_if_due()  # otherwise the window would stay closed until the next entry
+        if self._checkpoints().busy:
             return
         if self._started is not None:
             self._compact([])  # it has given way to a checkpoint, and continues where it stopped
         elif self._is_due(self._disk.spare_bytes):
-            self._started = self._now(), self._live_bytes, self._checkpoints.catch_up.applied_bytes
+            self._started = self._now(), self._live_bytes, self._retention.applied_bytes
             self._compact([(copy.shard, copy.rows_num) for copy in self._machine.copies])
 
     def _is_due(self, spare_bytes: int) -> bool:
@@ -119,16 +119,16 @@ class DiskPressure(Periodic):
         return is_worthwhile and (is_urgent or self._now() >= self._next_compaction_at)
 
     def _compact(self, copies: list[tuple[int, int]]) -> None:
-        self._checkpoints.compact_files(copies, self._live_bytes).addCallback(self._on_compacted, bool(copies))
+        self._checkpoints().compact_files(copies, self._live_bytes).addCallback(self._on_compacted, bool(copies))
 
     def _on_compacted(self, has_run: bool, is_first: bool) -> None:
         self._disk.measure()
         if not has_run and is_first:
             self._started = None
-        elif has_run and self._started is not None and not self._checkpoints.has_unfinished_merge:
+        elif has_run and self._started is not None and not self._checkpoints().has_unfinished_merge:
             (started_at, live_bytes, applied_bytes), self._started = self._started, None
             self._next_compaction_at = started_at + (self._now() - started_at) / COMPACTING_SHARE
             # Anything that was written meanwhile may have made records obsolete again.
-            written_bytes = 2 * (self._checkpoints.catch_up.applied_bytes - applied_bytes)
+            written_bytes = 2 * (self._retention.applied_bytes - applied_bytes)
             self._overhead_bytes = max(0, self._disk.reading.file_bytes - live_bytes - written_bytes)
             self._free_at = {False: 0.0, True: 0.0}

@@ -49,6 +49,13 @@ class IReplicaListener(Protocol):
         """The replica has stopped after an error; nothing was answered since."""
 
 
+class IThrottle(Protocol):
+    """Limits the writes of clients (replica/log/catch_up and disk_pressure)."""
+
+    def throttle_write(self, size: int) -> None:
+        """Count a write of this size, or raise Overloaded if it must not be logged now."""
+
+
 class IMessenger(Protocol):
     """Exchanges the messages of the core with peers (replica/log/peer_messages)."""
 

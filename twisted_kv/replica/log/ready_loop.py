@@ -9,7 +9,7 @@ on saving and sending meanwhile, so long work causes no election.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
 from enum import Enum
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -40,7 +40,7 @@ from twisted_kv.constants import HEARTBEAT_TICKS, TICK_SECONDS
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import IConsensus
 from twisted_kv.replica.log.log_writer import LogWriter
-from twisted_kv.replica.log.loop_interfaces import IMessenger, IReplicaListener
+from twisted_kv.replica.log.loop_interfaces import IMessenger, IReplicaListener, IThrottle
 from twisted_kv.replica.log.pending import LeadershipLost, PendingCommands, PendingReads, ReadAbandoned
 from twisted_kv.replica.log.proposals import Hold, Proposals
 from twisted_kv.replica.log.work_queue import Conflicts, WorkQueue, always
@@ -78,19 +78,24 @@ class Replica:
 
     Args:
         applied: index of the last entry that the state machine contains.
-        listener: is notified.
+        listener: is notified of what the replica does.
+        throttles: can reject the writes of clients; they are consulted in this order.
 
     Attributes:
         members: of its group; the listener keeps them up to date.
-        throttle_write: gets the size of each write, and may raise Overloaded. Work in pieces calls it before it begins.
         is_replacing_state: whether a snapshot is replacing the state, which belongs to no index meanwhile.
     """
 
     def __init__(
-        self, parts: MemberParts, core: IConsensus, messenger: IMessenger, applied: int, listener: IReplicaListener
+        self,
+        parts: MemberParts,
+        core: IConsensus,
+        messenger: IMessenger,
+        applied: int,
+        listener: IReplicaListener,
+        throttles: Sequence[IThrottle],
     ) -> None:
         self.members = Members()
-        self.throttle_write: Callable[[int], None] = lambda size: None
         self.is_replacing_state = False
         self._log_fields = parts.log_fields
         self._stats = parts.stats
@@ -100,6 +105,7 @@ class Replica:
         self._messenger = messenger
         self._clock = parts.clock
         self._listener = listener
+        self._throttles = throttles
         self._commands = PendingCommands(parts.stats)
         self._proposals: Proposals = Proposals(parts, self._propose, self._commands, self._on_released)
         self._reads = PendingReads()
@@ -244,6 +250,11 @@ class Replica:
         if caller is not None and caller is not BEGUN_WORK:
             self.throttle_write(len(command))
         return self._proposals.submit(command, caller, hold, keys)
+
+    def throttle_write(self, size: int) -> None:
+        """Raise Overloaded if a write of this size must wait. Work in pieces calls this once, before it begins."""
+        for throttle in self._throttles:
+            throttle.throttle_write(size)
 
     def _propose(self, command: bytes) -> Ticket:
         if not self._takes_requests:

@@ -22,7 +22,7 @@ from twisted_kv.codec import Malformed
 from twisted_kv.constants import STREAM_CHUNK_BYTES
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import IDataStore, IDisk, ISnapshot
-from twisted_kv.replica.log.catch_up import SentChunk
+from twisted_kv.replica.log.retention import SentChunk
 from twisted_kv.replica.stats import Stats
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.rows import Row, RowKey

@@ -10,7 +10,7 @@ on.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -20,7 +20,7 @@ from twisted.logger import Logger
 
 from twisted_kv.consensus.types import LearnerSeen, NodeID, Position, Restored
 from twisted_kv.interfaces import IConsensus
-from twisted_kv.replica.log.loop_interfaces import IReplicaListener
+from twisted_kv.replica.log.loop_interfaces import IReplicaListener, IThrottle
 from twisted_kv.replica.log.peer_messages import PeerMessenger
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
@@ -61,6 +61,7 @@ class Epochs:
         parts: MemberParts,
         record: MemberRecord,
         listener: IEpochListener,
+        throttles: Sequence[IThrottle],
         restored: Restored,
         applied: int,
         reported: Position,
@@ -73,7 +74,7 @@ class Epochs:
         self._directories = _directories(record.members)
         self.reported = reported
         core, messenger = self._make_core(restored, applied)
-        self.replica = Replica(parts, core, messenger, applied, listener)
+        self.replica = Replica(parts, core, messenger, applied, listener, throttles)
         self.replica.members = record.members
 
     def start(self) -> None:
