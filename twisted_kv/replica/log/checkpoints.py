@@ -1,12 +1,12 @@
 """Writes checkpoints of the state machine and compacts the log behind them.
 
-A checkpoint contains the rows that changed, as of one index, and counts as a whole or not at all. It is written in
-slices, so that the reactor is never blocked for long. The log is compacted only after its commit, and only up to the
-checkpoint before, so that a follower which is slightly behind needs no snapshot. More is kept for one that has
-fetched a snapshot (retention). Then the store may merge what it has written before.
+A checkpoint atomically stores the rows that have changed up to one log index. It is written in slices, so that it never
+blocks the reactor for long. After it commits, the log is compacted, but only up to the previous checkpoint, so that a
+follower that is slightly behind needs no snapshot. More of the log is kept for a follower that has fetched a snapshot
+(retention). Finally, the store may merge the rows of earlier checkpoints.
 
-The log grows in memory meanwhile. So the more of it there is, the larger the slices are, and merging is continued after
-the next checkpoint when another ``log_bytes_max`` have been applied.
+The log keeps growing in memory meanwhile. The slices therefore grow with it, and a merge is suspended until after the
+next checkpoint once another ``log_bytes_max`` have been applied.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ _log: Final = Logger("twisted_kv.replica.checkpoints.Checkpoints")
 ENTRY_OVERHEAD_BYTES = 32
 TRIMMED_AT_ONCE = 500
 LOG_KEPT_TIMES_MAX = 4
-"""Up to so many times ``log_bytes_max`` of the log are kept for followers that are slightly behind."""
+"""Up to this many times ``log_bytes_max`` of the log are kept for followers that are slightly behind."""
 NEVER = -1
 STOPPING_SECONDS = 1.0
 PACE_PER_LOG: Final = 8
-"""A slice grows by so many times its size for each ``log_bytes_max`` that were applied since the checkpoint began."""
+"""A slice grows by this multiple of its size for each ``log_bytes_max`` applied since the checkpoint began."""
 PACE_MAX: Final = 16
 FOLLOWERS_SECONDS: Final = 1.0
-"""Followers have so long to get the last entries, before a log is emptied."""
+"""How long followers are given to fetch the last entries before the log is emptied."""
 
 
 class Checkpoints:
@@ -57,7 +57,7 @@ class Checkpoints:
     Args:
         compact: deletes the log up to an index.
         failed: called after a write of unknown outcome: the replica must stop.
-        first_bytes: count as applied already, so that the members of a group do not write at the same time.
+        first_bytes: the initial count of applied bytes, which staggers the checkpoints of a group's members.
 
     Attributes:
         has_unfinished_merge: whether the last merge or compaction gave way to a checkpoint, or ran out of space.
@@ -101,7 +101,7 @@ class Checkpoints:
 
     @property
     def busy(self) -> bool:
-        """Whether a transaction is open."""
+        """Whether a checkpoint, compaction or snapshot installation is in progress."""
         return self._busy is not None
 
     @property
@@ -155,10 +155,10 @@ class Checkpoints:
             self._next_snapshot = (source, endpoint)
 
     def free_disk_space(self) -> Deferred[None]:
-        """The disk is full: write a checkpoint and compact the log up to it. Fires when that has succeeded or failed.
+        """Write a checkpoint and compact the log up to it, because the disk is full. Fire when that has ended.
 
-        A snapshot that is being installed is cancelled, since it would wait for the very save that waits for space. So
-        is the maintenance of the file, which needs space. One that waits for its turn begins after this.
+        A snapshot installation is canceled, because it would wait for the save that is waiting for space. File
+        maintenance is canceled because it needs space. A snapshot that is still queued starts afterward.
         """
         waiting, self._next_snapshot = self._next_snapshot, None
         self._retention.give_up()
@@ -175,7 +175,7 @@ class Checkpoints:
         return idle
 
     def cancel_snapshot(self) -> Deferred[None]:
-        """The voters change: cancel the installation of a snapshot, if there is one; fires when it has ended."""
+        """Cancel any snapshot installation, because the voters are changing. Fire when it has ended."""
         self._next_snapshot = None
         if self._installer.give_way(VOTERS_CHANGED) and self._busy is not None:
             self._busy.cancel()
@@ -202,10 +202,10 @@ class Checkpoints:
         raise Overloaded("this replica stops", STOPPING_SECONDS)
 
     def compact_files(self, copies: Collection[tuple[int, int]], data_bytes: int) -> Deferred[bool]:
-        """Write a checkpoint, and give the space of deleted rows back. Not to be called while ``busy``.
+        """Write a checkpoint, and reclaim the space of deleted rows. Do not call this while ``busy``.
 
         Args:
-            copies: (shard, num) of those that have lost much.
+            copies: the (shard, num) of each shard copy that has shrunk considerably.
             data_bytes: the size of all remaining data.
 
         Returns:
@@ -242,7 +242,7 @@ class Checkpoints:
         self._run(self._write())
 
     async def _write(self) -> bool:
-        """Write a checkpoint and compact the log. Return False if the disk is full: the next one has the changes."""
+        """Write a checkpoint and compact the log. If the disk is full, return False and keep the changes."""
         self._kept_bytes += self._bytes
         self._writing_bytes, self._bytes = self._bytes, 0
         begun = self._clock.seconds()
@@ -285,7 +285,7 @@ class Checkpoints:
         run, keys = self._data_disk.run, self._machine.unchanged_keys()
         checkpoint = await run(partial(self._data_store.checkpoint, key_counts=count_keys(keys)))
         try:
-            # The state may change meanwhile: what changes is written again, as it is after this.
+            # The state may change meanwhile. Every row that changes is written again below, with its new value.
             unchanged = (
                 Batch(*space_key, rows).parts() for space_key in checkpoint.replaced for rows in keys[space_key]
             )
@@ -348,7 +348,7 @@ class Checkpoints:
             self._is_maintaining = False
 
     def _pace(self) -> int:
-        """Return how many times its usual size the next slice has."""
+        """Return the size of the next slice, as a multiple of the usual size."""
         return min(PACE_MAX, 1 + PACE_PER_LOG * self._bytes // max(self.log_bytes_max, MIB))
 
     async def _compact_log(self, index: int, term: int) -> None:
@@ -363,7 +363,7 @@ class Checkpoints:
             await self._drop_entries(spared=1)
 
     async def _drop_entries(self, spared: int) -> None:
-        """Compact the log up to a checkpoint, except the so many last ones and those that a member has not reached."""
+        """Compact the log up to the latest checkpoint that no member still needs, but spare the last ``spared``."""
         self._kept_bytes = 0
         self._retention.update()
         positions, needed_after, dropped = self._checkpoint_positions, self._retention.needed_after(), None
@@ -385,7 +385,7 @@ class Checkpoints:
                 await self._trim_log(*installed)
 
     def _on_installed(self, index: int, term: int) -> None:
-        """A snapshot has replaced data and log."""
+        """Reset the bookkeeping after a snapshot has replaced the data and the log."""
         self._bytes = 0
         self._unwritten = Changes([], ChangedRows())
         self._checkpoint_positions = deque([(index, term)])

@@ -27,7 +27,7 @@ CHECK_SECONDS: Final = 0.5
 OBSOLETE_BYTES_MIN: Final = 256 * KIB
 """The smallest amount of obsolete data for which the file is compacted."""
 URGENT_DIVISOR: Final = 2 * DATA_DIVISOR
-"""Obsolete data that reach the file's size divided by this cannot wait, or they would use up the disk's margin."""
+"""Compaction is urgent at the file's size divided by this: more obsolete data would use up the disk's margin."""
 COMPACTING_SHARE: Final = 0.1
 """Smaller amounts are compacted for at most this share of the time."""
 BEHIND_DIVISOR: Final = 4
@@ -58,7 +58,7 @@ class DiskPressure(Periodic):
         self._checkpoints = checkpoints
         self._retention = retention
         self._live_bytes = self._overhead_bytes = self._admitted_bytes = 0
-        # Of the compaction in progress: when it started, and the live and the applied bytes at that time.
+        # When the current compaction started, and the live and applied bytes at that time.
         self._started: tuple[float, int, int] | None = None
         self._next_compaction_at = 0.0
         # Small and large writes are limited separately, so that locks do not wait for bulk data.

@@ -1,8 +1,8 @@
 """Keeps the entries for one peer in order, and sends each only once, while a large message to it is in transit.
 
-Heartbeats overtake that message, so the core takes it for lost and repeats it. On a slow link each copy would delay
-the others, which causes still more copies. Later entries would overtake it too, and be refused. To a core, what happens
-here is a network that delays and loses messages.
+Heartbeats overtake that message, so the core assumes that it was lost and resends it. On a slow link, each duplicate
+would delay the others and cause still more duplicates. Later entries would also overtake it, and be rejected. To the
+core, this module looks like a network that delays and loses messages.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from twisted_kv.consensus.settings import DEFAULTS
 
 WAITING_BYTES_MAX: Final = DEFAULTS.window_bytes
 ANSWER_SECONDS: Final = 0.5
-"""After a message has arrived, the core may take it for lost for so long, until it has the answer."""
+"""How long duplicates are still dropped after a message has arrived, while the core waits for the response."""
 _ENTRY_TYPES: Final = frozenset({Append, Accept, ChosenAnswer})
 
 Send = Callable[[Sequence[Any]], "Deferred[None] | None"]
@@ -37,12 +37,13 @@ class EntriesInTransit:
         self._is_busy = False
         self._waiting: deque[Any] = deque()
         self._waiting_bytes = 0
-        # (index, term) of an entry that waits or was in a large message → until when a repetition is dropped.
+        # (index, term) of each entry that is waiting or was in a large message → the time until which duplicates are
+        # dropped.
         self._on_the_way: dict[tuple[int, int], float] = {}
         self._last_until = 0.0
 
     def send(self, messages: Sequence[Any]) -> None:
-        """Send some messages together, except those that must wait or are repetitions."""
+        """Send messages together, except for duplicates and messages that must wait."""
         if self._on_the_way or self._is_busy:
             now = self._clock.seconds()
             if now >= self._last_until and not self._is_busy:
@@ -54,7 +55,7 @@ class EntriesInTransit:
 
     def _admit(self, message: Any, now: float) -> bool:
         """Return whether a message with entries may be sent now; otherwise keep or drop it."""
-        if not message.entries:  # it asks what has arrived
+        if not message.entries:  # a probe of the peer's log
             return not self._is_busy
         if now < self._on_the_way.get((message.entries[0].index, message.entries[0].term), -inf):
             return False

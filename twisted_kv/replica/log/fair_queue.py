@@ -1,19 +1,18 @@
 """The queue in which commands wait for the log (docs/internals/design.md, "Request scheduling").
 
-Three ranks go in this order:
+There are three ranks, in order of priority:
 
-1. The *system commands* of the group, and the commands whose turn has come while they were blocked.
-2. The *pieces* of work that has begun, in the order of their arrival.
-3. The commands of callers. That of the caller that has used least goes first, however many the others have sent. This
-   is start-time fair queueing (Goyal, Vin and Cheng, 1996).
+1. The group's *system commands*, and commands that reached the front of the queue while they were blocked.
+2. The *pieces* of work that has already started, in order of arrival.
+3. The commands of callers. The caller that has used the least goes first, however many commands the others have sent.
+   This is start-time fair queueing (Goyal, Vin and Cheng, 1996).
 
-Pieces and callers each have a *window*: only so many bytes of them are in progress. So neither can stop the other, and
-a small command waits behind little. The windows do not follow the measured delay, because a leader cannot tell a slow
-link from a long queue. The window of the pieces is halved while callers send commands.
+Pieces and callers each have a *window*, which limits their bytes in progress. So neither can starve the other, and a
+small command never waits long. The windows do not adapt to the measured delay, because a leader cannot tell a slow link
+from a long queue. The window for pieces is halved while callers are sending commands.
 
-A system command starts at once, and so does a small command of a caller that has few of them in progress. A command
-that is *blocked*, for example by a held shard, is passed over and takes no room in a window. Reads have a queue of
-their own.
+A system command starts immediately, and so does a small command whose caller has few in progress. A command that is
+*blocked*, for example by a held shard, is skipped and does not count against a window. Reads have a separate queue.
 """
 
 from __future__ import annotations
@@ -34,13 +33,15 @@ from twisted_kv.scheduling.callers import Share
 REQUEST_BYTES: Final = 256
 """The cost of a request besides its bytes."""
 SMALL_BYTES: Final = 8 * KIB
-"""A caller may have so much in progress outside the window."""
+"""The bytes that one caller may have in progress outside the window."""
 ALL_SMALL_BYTES: Final = 256 * KIB
-"""All callers together may have so much in progress outside the window."""
+"""The bytes that all callers together may have in progress outside the window."""
 WAIT_SECONDS: Final = 0.5
 WAIT_BYTES_PER_SECOND: Final = 2 * MIB
-"""A caller's request is refused after it has waited for WAIT_SECONDS, and longer according to its size. The client
-would soon send it again in any case, and then not know whether it was executed."""
+"""A caller's request is rejected after it has waited for WAIT_SECONDS, plus an allowance for its size.
+
+Otherwise the client would soon resend it, and would then not know whether it was executed.
+"""
 WAITING_BYTES_MAX: Final = 64 * MIB
 QUIET_WINDOWS: Final = 2
 """After a caller's command, the window of the pieces stays halved for this many windows of bytes."""
@@ -70,11 +71,11 @@ class _Waiting:
 class FairQueue:
     """The requests that wait at one member.
 
-    The methods that take a function ``start`` call it now or at the request's turn, and count the request until the
-    Deferred of that call has fired. They return a Deferred with the same result.
+    Each ``run`` method calls ``start``, now or when the request reaches the front, and returns a Deferred with its
+    result. The request counts as in progress until then.
 
     Args:
-        window_bytes: of the callers, and of the pieces.
+        window_bytes: the size of each of the two windows.
     """
 
     def __init__(self, clock: IReactorTime, window_bytes: int) -> None:
@@ -90,20 +91,20 @@ class FairQueue:
         self._is_advancing = self._has_changed = False
 
     def run_system_command(self, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
-        """Run a command of the group itself."""
+        """Run a system command, as soon as it is not blocked."""
         return self._add(_SYSTEM, None, 0, start, is_blocked).done if is_blocked() else start()
 
     def run_piece(self, size: int, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
-        """Run a command of work that has begun. With the size 0, it needs no room in the window."""
+        """Run a piece of work that has already started. A piece of size 0 does not wait for the window."""
         request = self._add(_PIECE, None, size, start, is_blocked)
         self.advance()
         return request.done
 
     def run(self, share: Share, size: int, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
-        """Run a request of a caller. The Deferred fails with Overloaded if its turn has not come in time.
+        """Run a request of a caller. The Deferred fails with Overloaded if it waits too long.
 
         Raises:
-            whatever ``start`` raises if it is called at once.
+            whatever ``start`` raises if it is called immediately.
         """
         cost = size + REQUEST_BYTES
         self._halved_for_bytes = QUIET_WINDOWS * self._window
@@ -112,7 +113,7 @@ class FairQueue:
             share.small_bytes += cost
             self._small_bytes += cost
             return done.addBoth(self._end_small, share, cost)
-        # A caller saves nothing up while it is idle. But one that was refused keeps its position.
+        # An idle caller accumulates no credit, but one whose request was rejected keeps its position.
         begins_at = share.used_until if share.kept_number else max(share.used_until, self._now)
         number, share.kept_number, share.used_until = share.kept_number or self._count + 1, 0, begins_at + cost
         if not self._waiting_bytes and self._running_bytes < self._window and not is_blocked():
@@ -127,9 +128,9 @@ class FairQueue:
         return request.done
 
     def advance(self) -> None:
-        """Start the requests that fit and are not blocked. The owner calls this when a cause of blocking has ended."""
+        """Start the requests that fit and are not blocked. Call this when a request may have been unblocked."""
         self._has_changed = True
-        if self._is_advancing:  # a request has ended at once; a recursion would overflow the stack
+        if self._is_advancing:  # a request ended synchronously; recursing could overflow the stack
             return
         self._is_advancing = True
         try:

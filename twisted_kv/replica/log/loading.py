@@ -14,7 +14,7 @@ from twisted_kv.state_machine.rows import take_batches
 
 
 async def load_state(parts: MemberParts, disk: IDisk, is_stopped: Callable[[], bool] = lambda: False) -> None:
-    """Replace the state in steps, so that requests are answered meanwhile. The former one is freed first."""
+    """Replace the state in steps, so that requests are answered meanwhile. The previous one is freed first."""
     machine = parts.machine
     machine.clear()
     while machine.free_memory():

@@ -31,10 +31,10 @@ class LogWriter:
         free_disk_space: called before a save is repeated.
         on_saved: called with each ``Ready`` that is on disk.
         on_event: called with the event for the core when a problem begins or ends.
-        on_failed: called after any other error than a full disk.
+        on_failed: called after any error other than a full disk.
 
     Attributes:
-        problem: why the present save does not finish; None: the disk keeps up.
+        problem: why the current save has not finished; None if the disk is keeping up.
     """
 
     def __init__(
@@ -62,18 +62,18 @@ class LogWriter:
 
     @property
     def is_saving_much(self) -> bool:
-        """Whether a save runs that takes long because of its size, on a disk that keeps up."""
+        """Whether a large save is in progress on a disk that is keeping up."""
         return self._large_bytes > 0 and self._begun_at is not None and self.problem is None
 
     def save(self, ready: Ready) -> None:
-        """Begin to save; repeat it as long as the disk is full."""
+        """Start a save, and retry it for as long as the disk is full."""
         self._begun_at, size = self._clock.seconds(), 0
         for entry in ready.entries:
             for command in entry.commands:
                 size += len(command)
         self._large_bytes = size if size > LARGE_BYTES else 0
         if self._large_bytes and hasattr(self._disk, "expect_delays"):
-            self._disk.expect_delays()  # a disk that is quick otherwise would save it in the reactor's thread
+            self._disk.expect_delays()  # a fast disk would otherwise save it in the reactor's thread
         self._attempt(ready)
 
     def check(self) -> None:
@@ -87,7 +87,7 @@ class LogWriter:
             self._on_event(self.problem)
 
     def abandon(self) -> None:
-        """Report nothing more about the present save."""
+        """Report nothing more about the current save."""
         self._begun_at = None
         self._retry.stop()
 
@@ -108,7 +108,7 @@ class LogWriter:
         self._on_saved(ready)
 
     def _on_refused(self, failure: Failure, ready: Ready) -> None:
-        """The disk is full and nothing was saved."""
+        """Report a full disk, try to free space, and retry the save. Nothing was saved."""
         failure.trap(SaveRefused)
         if self._begun_at is None:
             return

@@ -1,4 +1,4 @@
-"""What the loop of a replica (ready_loop) expects of the objects around it."""
+"""The interfaces through which a replica's loop (ready_loop) calls its collaborators."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ from twisted_kv.state_machine.members import Members
 
 
 class IReplicaListener(Protocol):
-    """Is notified of what the replica has done."""
+    """Receives a replica's notifications and requests."""
 
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
-        """These entries were applied."""
+        """Called after these entries were applied."""
 
     def on_released(self) -> None:
-        """The shards of a long command are no longer held, and its changes are complete."""
+        """Called when a long command has finished and its shards are no longer held."""
 
     def on_soft_state(self, soft_state: SoftState) -> None:
-        """Role, term or leader changed."""
+        """Called when the role, term or leader has changed."""
 
     def on_fetch_requested(self, source: SnapshotSource) -> None:
-        """The core is behind the log of a peer and needs its snapshot."""
+        """Called when the core needs a peer's snapshot, because that peer has compacted the missing entries."""
 
     def free_disk_space(self) -> Deferred[None]:
         """Free disk space after a failed save; fires when the save should be tried again."""
 
     def on_directory_outdated(self, index: int) -> None:
-        """The log lacks entries up to this index that this member had acknowledged: the replica must stop."""
+        """Called if the log is missing acknowledged entries up to this index. The replica must stop."""
 
     def change_members(self, proposed: Members, position: Position) -> bool:
-        """A command at this position sets the members; return whether it has that effect.
+        """Apply the membership change at this log position. Return whether it took effect.
 
         If it changes the voters, this core ends, and the listener continues with another one.
         """
@@ -46,7 +46,7 @@ class IReplicaListener(Protocol):
         """As in the replica."""
 
     def on_failed(self, failure: Failure) -> None:
-        """The replica has stopped after an error; nothing was answered since."""
+        """Called when the replica has stopped after an error. It has answered nothing since that error."""
 
 
 class IThrottle(Protocol):
@@ -63,7 +63,7 @@ class IMessenger(Protocol):
         """Send each message to its receiver."""
 
     def repeat_heartbeats(self) -> None:
-        """Send each peer the last heartbeat, or the last answer to one, again."""
+        """Resend the last heartbeat, or heartbeat response, to each peer."""
 
     def decode(self, body: bytes) -> tuple[Any, ...]:
         """Return the messages in a request."""

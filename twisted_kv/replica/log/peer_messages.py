@@ -1,7 +1,7 @@
-"""Encodes and addresses consensus messages, one request per peer and reactor iteration, and decodes those of peers.
+"""Encodes and decodes consensus messages, sending one request per peer in each reactor iteration.
 
-A message is dropped unless it is for this node and comes from a directory that belongs to the group: a member whose
-directory was deleted has a new incarnation, and must not count as the voter that it was.
+A message is dropped unless it is addressed to this node and comes from a directory that belongs to the group. A member
+whose directory was deleted has a new incarnation, and must not count as the voter that it used to be.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ class PeerMessenger:
     Args:
         me: this node's id, negative for a learner.
         incarnation: random id of this directory.
-        directories: id for the core → incarnation, of every voter and learner; updated when learners change.
-        epoch: of the core; messages of other epochs are dropped.
+        directories: the incarnation of each voter and learner, by its id in the core; updated when learners change.
+        epoch: the core's epoch. Messages from other epochs are dropped.
         on_later_epoch: called for each message of a later epoch.
 
     Attributes:
-        levels: node → feature level that its program supports, from its last message, learners included.
-        from_voters: number of requests of voters so far.
+        levels: the feature level that each peer supports, according to its last message. Learners are included.
+        from_voters: the number of requests received from voters so far.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class PeerMessenger:
         self._directories = {}
 
     def send(self, messages: Iterable[Any]) -> None:
-        """Send each message to its ``to``; those to one receiver are sent together, in order."""
+        """Send each message to its receiver. Messages for the same receiver are sent together, in order."""
         by_receiver: dict[NodeID, list[Any]] = {}
         for message in messages:
             by_receiver.setdefault(message.to, []).append(message)
@@ -103,13 +103,13 @@ class PeerMessenger:
         return self._network.send(endpoint, PEER_STEP, STEP.encode(step))
 
     def repeat_heartbeats(self) -> None:
-        """Send each peer the last heartbeat, or the last answer to one, again. The network may do that too."""
+        """Resend the last heartbeat, or heartbeat response, to each peer. The cores tolerate duplicates."""
         self.send([*self._heartbeats.values()])
 
     def decode(self, body: bytes) -> tuple[Any, ...]:
         """Return the messages in a request; none if it is for another node, or not from a member.
 
-        There are none either while the data of their sender do not fit into this member's memory.
+        Messages are also dropped while the sender's data would not fit into this member's memory.
 
         Raises:
             Malformed: it cannot be decoded.

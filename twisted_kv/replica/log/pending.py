@@ -1,7 +1,7 @@
-"""Calls that wait in one replica: commands until their entry is applied, reads until their index is.
+"""The commands and reads that are waiting for an entry to be applied.
 
-A command waits under (index, position) with the term in which it was proposed. If an entry of another term is applied
-at that index, the command was overwritten and never executed. All calls end when the leadership is lost.
+A command is registered by (index, position), with the term in which it was proposed. If an entry of another term is
+applied at that index, the command was overwritten and never executed. All calls end when leadership is lost.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from twisted_kv.scheduling.twisted_internals import FastDeferred
 
 
 class Overwritten(Exception):
-    """The command was not executed: it has not reached the log, or another leader's entry took its place there."""
+    """The command was not executed: it never reached the log, or another leader's entry replaced it."""
 
 
 class LeadershipLost(Exception):
@@ -78,7 +78,7 @@ class PendingCommands:
                 done.errback(Overwritten())
 
     def abandon(self, leader: NodeID) -> None:
-        """The leadership is lost: fail all calls."""
+        """Fail all commands with LeadershipLost."""
         released, self._pending = self._pending, {}
         self._stats.abandoned += len(released)
         for _, done in released.values():
@@ -87,7 +87,7 @@ class PendingCommands:
 
 
 class PendingReads:
-    """Reads that wait for the confirmation of a quorum, then until their index is applied."""
+    """Reads that wait first for a quorum's confirmation, and then for their index to be applied."""
 
     def __init__(self) -> None:
         self._tokens = 0
@@ -118,7 +118,7 @@ class PendingReads:
         return done
 
     def confirm(self, token: int, index: int) -> None:
-        """The read may be answered once ``index`` is applied."""
+        """Record that the read may be answered once ``index`` is applied."""
         waiting = self._unconfirmed.pop(token, None)
         if waiting is not None:
             self._confirmed[token] = waiting
@@ -135,14 +135,14 @@ class PendingReads:
         return due
 
     def abandon(self, leader: NodeID) -> None:
-        """The leadership is lost: fail all unconfirmed reads. Confirmed ones remain valid."""
+        """Fail all unconfirmed reads, because leadership is lost. Confirmed reads remain valid."""
         released, self._unconfirmed = self._unconfirmed, {}
         for _, done in released.values():
             if not done.called:
                 done.errback(ReadAbandoned(leader))
 
     def fail_all(self) -> None:
-        """Fail all reads, also confirmed ones: this replica has stepped down, or stops applying entries."""
+        """Fail all reads, even confirmed ones, because this replica has stepped down or stopped applying entries."""
         confirmed, self._confirmed, self._order = self._confirmed, {}, []
         self.abandon(NOBODY)
         for _, done in confirmed.values():

@@ -1,15 +1,15 @@
 """Puts the commands of a leader into its log, so that no command delays the others for long.
 
-Each command waits for its turn in one queue (fair_queue). Two kinds of commands exclude others meanwhile:
+All commands wait in one queue (fair_queue). Two kinds of commands also block others:
 
 - A large command is logged in *fragments*, between which other commands pass (state_machine/fragments). The state
   machine collects the fragments of one command at a time.
-- A command whose execution takes long *holds* its shards. The leader applies it beside the later commands, and until
-  then proposes none that uses these shards. Commands on different shards commute, so the followers reach the same
-  state although they apply all of them in order. There is one hold at a time.
+- A long command *holds* its shards. The leader applies it alongside later commands, and proposes none that uses these
+  shards until it has finished. Commands on different shards commute, so the followers reach the same state although
+  they apply everything in log order. There is one hold at a time.
 
-A command that has begun its fragments never waits for a hold, since all other large commands would wait with it. So it
-begins only when no hold is in its way, and no such hold begins before its last fragment.
+Once a command's first fragment is logged, it must not wait for a hold, because all other large commands would wait with
+it. It therefore starts only when no hold conflicts with it, and no conflicting hold starts before its last fragment.
 """
 
 from __future__ import annotations
@@ -38,22 +38,22 @@ from twisted_kv.state_machine.slices import Work, returning
 LARGE_BYTES = 640 * KIB
 """A longer command is logged in fragments. A Clerk's batch of several calls is shorter."""
 FRAGMENT_BYTES = 128 * KIB
-"""Neither is a constant: in some simulated runs they are small."""
+"""Some simulated runs lower both."""
 WINDOW_BYTES: Final = 512 * KIB
-"""A group logs at most so much of its callers in one round trip. It grows with ``--round-trip-ms``."""
+"""The most bytes of client commands that a group logs in one round trip. It grows with ``--round-trip-ms``."""
 PIECE_BYTES: Final = 64 * KIB
-"""To apply the keys of one piece of long work takes about as long as to log so many bytes."""
+"""Applying one piece of long work takes about as long as logging this many bytes."""
 _SET_MEMBERS: Codec[SetMembers] = Codec(SetMembers)
 
 
 class Hold:
-    """The shards of a command that takes long.
+    """A long command's exclusive claim on its shards.
 
     Args:
-        then: returns further work on these shards from the reply to the command. Its result replaces the reply.
+        then: takes the command's reply, and returns more work on these shards. Its result replaces the reply.
 
     Attributes:
-        ticket: of the command, once it is proposed.
+        ticket: the command's position in the log, once it is proposed.
         has_begun: whether the command is being applied.
         result: fires when the work has ended.
     """
@@ -66,17 +66,17 @@ class Hold:
         self.result: Deferred[Any] = Deferred()
 
     def complete(self, applying: Work[Any]) -> Work[Any]:
-        """Apply the command, and do the further work."""
+        """Apply the command, and then run the work that ``then`` returns."""
         reply = yield from applying
         return (yield from self._then(reply))
 
 
 class _Proposal:
-    """A command that waits.
+    """A command that is waiting to be logged.
 
     Attributes:
         is_large: whether it needs fragments.
-        shards: the shards that it uses; None until it has met a hold.
+        shards: the shards that it uses; None until they are first compared with a hold.
     """
 
     __slots__ = ("command", "has_waited", "hold", "is_large", "shards")
@@ -94,10 +94,11 @@ class Proposals:
 
     Args:
         propose: passes a command to the core; raises NotLeader.
-        on_released: called when shards are no longer held. Fires when the calls that waited for them have gone on.
+        on_released: called when shards are no longer held. Its result fires when the calls that waited for them have
+            resumed.
 
     Attributes:
-        hold: of the one long command that is in the log.
+        hold: the hold of the long command that is in the log, if there is one.
     """
 
     def __init__(
@@ -123,13 +124,13 @@ class Proposals:
         return self._group
 
     def submit(self, command: bytes, caller: Caller | None, hold: Hold | None, keys: int) -> Deferred[Any]:
-        """As ``Replica.submit``."""
+        """Queue a command for the log. See ``Replica.submit``."""
         is_large = len(command) > LARGE_BYTES and self._may_fragment(command)
         size = len(command) + (keys and keys * PIECE_BYTES // piece_keys())
         return self._enqueue(_Proposal(command, is_large, hold), caller, size)
 
     def release(self, hold: Hold) -> None:
-        """End a hold. All that have waited for its shards go on before the next long request may hold any."""
+        """End a hold. All calls that waited for its shards resume before a client can start the next hold."""
         if hold is self.hold:
             self.hold, self._is_releasing = None, True
             self._holding_group.hold(frozenset())
@@ -141,7 +142,7 @@ class Proposals:
         self._queue.advance()
 
     def stop(self) -> None:
-        """Let all waiting commands fail. The shards stay held, since their command may be applied only in part."""
+        """Fail all waiting commands. The shards stay held, because their command may be only partly applied."""
         self.hold = None
         self._queue.advance()
 
@@ -166,7 +167,7 @@ class Proposals:
         return self._conflicts(proposal, self.hold)
 
     def _conflicts(self, proposal: _Proposal, hold: Hold | None) -> bool:
-        """Return whether a command cannot be logged during a hold."""
+        """Return whether a command must wait for this hold: it uses one of the held shards, or needs a hold itself."""
         if hold is None or proposal.hold is not None:
             return hold is not None
         if proposal.shards is None:
@@ -175,7 +176,7 @@ class Proposals:
         return not hold.shards.isdisjoint(proposal.shards)
 
     def _start(self, proposal: _Proposal) -> Deferred[Any]:
-        """Log a command. A write without fragments is not logged if all its shards have left while it waited."""
+        """Log a command. An unfragmented write is rejected instead if all its shards moved away while it waited."""
         if proposal.is_large:
             return ensureDeferred(self._submit_fragments(proposal))
         if proposal.has_waited and self._group is not None:
@@ -187,7 +188,7 @@ class Proposals:
         return self._append(proposal.command)
 
     def _may_fragment(self, command: bytes) -> bool:
-        """A SetMembers stays whole, since recovery looks for it in the entries of a log."""
+        """Return whether a command may be fragmented. SetMembers may not, because recovery searches the log for it."""
         if self._group is None or self._group.level < PIECES_LEVEL:
             return False
         try:
@@ -214,7 +215,7 @@ class Proposals:
         failures: list[Failure] = []
         last, self._fragmenting = len(starts) - 1, proposal
         try:
-            for number in range(last):  # only one waits at a time, so other pieces go in between
+            for number in range(last):  # queue one at a time, so that other pieces can interleave
                 started: Deferred[None] = Deferred()
                 self._queue.run_piece(FRAGMENT_BYTES, partial(log, number, started)).addErrback(failures.append)
                 await started

@@ -1,10 +1,10 @@
-"""Drives the consensus core of one replica: saves, sends and applies each ``Ready``, then answers those who wait.
+"""Drives the consensus core of one replica: saves, sends and applies each ``Ready``, then answers waiting calls.
 
 The loop runs at most once per reactor iteration, after all messages of that iteration were stepped. So an iteration
 costs one transaction, one append per peer and one answer per batch, however many commands arrived in it.
 
-Entries are applied, and reads answered, by a queue that may need many iterations for them (work_queue). The loop goes
-on saving and sending meanwhile, so long work causes no election.
+Entries are applied and reads are answered by a queue (work_queue), which may need many iterations for them. The loop
+keeps saving and sending meanwhile, so long-running work does not cause an election.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ T = TypeVar("T")
 
 
 class Phase(Enum):
-    """What a replica does with its core."""
+    """Whether a replica is running its core."""
 
     RUNNING = "running"
     BETWEEN_EPOCHS = "the core has ended, because the voters were changed, and the next one does not run yet"
@@ -70,11 +70,11 @@ class Phase(Enum):
 class Replica:
     """Runs one consensus core with its log, its state machine and its network.
 
-    Three independent things can keep it from its work:
+    Three independent conditions can suspend it:
 
-    - Its ``Phase`` is not RUNNING. It then takes no requests, and no ``Ready`` of the core.
-    - ``disk_stalled``: it takes no requests and no messages until the save has finished.
-    - ``is_replacing_state``: it takes no ``Ready``, and nothing may use the state machine.
+    - Its ``Phase`` is not RUNNING. It accepts no requests, and processes no ``Ready``.
+    - ``disk_stalled``: it accepts no requests or messages until the save has finished.
+    - ``is_replacing_state``: it processes no ``Ready``, and nothing may use the state machine.
 
     Args:
         applied: index of the last entry that the state machine contains.
@@ -82,8 +82,8 @@ class Replica:
         throttles: can reject the writes of clients; they are consulted in this order.
 
     Attributes:
-        members: of its group; the listener keeps them up to date.
-        is_replacing_state: whether a snapshot is replacing the state, which belongs to no index meanwhile.
+        members: the members of its group; the listener keeps them up to date.
+        is_replacing_state: whether a snapshot is being loaded. The state corresponds to no log index meanwhile.
     """
 
     def __init__(
@@ -115,7 +115,8 @@ class Replica:
         self._ticks: Periodic = Periodic(parts.clock, TICK_SECONDS, self._tick)
         self._phase = Phase.RUNNING
         self._queue: WorkQueue = WorkQueue(parts.clock)
-        # The one that is being saved, whether entries are in the queue, and who waits for the end of both.
+        # The Ready that is being saved, whether entries are queued for applying, and the callers that wait for both to
+        # finish.
         self._ready: Ready | None = None
         self._is_applying = self._was_applied_first = False
         self._waiting_until_idle: list[Deferred[None]] = []
@@ -127,7 +128,7 @@ class Replica:
 
     @property
     def identity(self) -> str:
-        """Identity of its group; tells it from another group with the same gid."""
+        """The group's identity, which distinguishes it from another group with the same gid."""
         return self.members.identity
 
     @property
@@ -152,12 +153,12 @@ class Replica:
 
     @property
     def has_epoch_ended(self) -> bool:
-        """Whether it waits for the core of the next epoch."""
+        """Whether the replica is waiting for the core of the next epoch."""
         return self._phase is Phase.BETWEEN_EPOCHS
 
     @property
     def is_stopped(self) -> bool:
-        """Whether it has stopped for good."""
+        """Whether the replica has stopped permanently."""
         return self._phase is Phase.STOPPED
 
     @property
@@ -212,7 +213,7 @@ class Replica:
         self._ticks.start(now=True)
 
     def stop(self) -> None:
-        """Stop for good: fail all waiting calls and accept no new ones."""
+        """Stop permanently: fail all waiting calls and accept no new ones."""
         self._phase = Phase.STOPPED
         self._writer.abandon()
         self._ticks.stop()
@@ -233,12 +234,13 @@ class Replica:
     def submit(
         self, command: bytes, caller: Caller | None = None, hold: Hold | None = None, keys: int = 0
     ) -> Deferred[Any]:
-        """Append a command to the log, when it is its turn (proposals).
+        """Queue a command for the log (proposals).
 
         Args:
-            caller: whose share it uses, or BEGUN_WORK; None: it is a system command of the group.
-            hold: given if the command takes long.
-            keys: the number of keys that it visits, as far as its size does not show them.
+            caller: the client whose share of the queue it uses; BEGUN_WORK for admitted work; None for a system
+                command.
+            hold: the shards to hold, if the command is long.
+            keys: the number of keys that it visits, if its size does not reflect them.
         Returns:
             a Deferred with the machine's reply; fails with Overwritten or LeadershipLost (replica/log/pending), or with
             Overloaded if it has waited too long.
@@ -280,7 +282,7 @@ class Replica:
         return self._reads.add(token, query)
 
     def read_at_once(self, query: Any) -> Any:
-        """Return the answer of ``read`` to a short query if that needs no peer and no waiting; otherwise None."""
+        """Answer a short query like ``read``, but synchronously. Return None if that would need a peer or a wait."""
         if self._core.lone_read_index() != self._applied or not self._takes_requests:
             return None
         if self.is_replacing_state or not self._queue.is_idle:
@@ -289,7 +291,7 @@ class Replica:
         return self._machine.query(query)
 
     def read_at(self, index: int, query: Any) -> Deferred[Any]:
-        """Answer a query with the state after entry ``index`` or a later one, also if this replica does not lead.
+        """Answer a query with the state after entry ``index`` or a later one, even on a follower.
 
         This is linearizable if the leader has confirmed the index since the query arrived.
 
@@ -307,18 +309,18 @@ class Replica:
         return done
 
     def query(self, query: Any) -> Any:
-        """Answer from the local state, which may be old. In a group, wait for ``between_jobs`` first."""
+        """Answer from the local state, which may be stale. In a group, wait for ``between_jobs`` first."""
         return self._machine.query(query)
 
     def query_in_slices(self, query: Any) -> Work[Any]:
-        """Answer from the local state, as a part of the work for ``run``."""
+        """Return work that answers from the local state, for use with ``run``."""
         return self._machine.query_in_slices(query)
 
     def run(self, work: Work[T], conflicts: Conflicts = always) -> Deferred[T]:
-        """Do work on the local state, while no entry is applied.
+        """Run work on the local state as a job, so that no entry is applied meanwhile.
 
         Args:
-            conflicts: returns whether it uses a shard that is held, and so must wait for the long command.
+            conflicts: returns whether the work uses a held shard, and therefore must wait for the long job.
         Returns:
             a Deferred with its result; fails with ReadAbandoned if the replica stops or its state is being replaced.
         """
@@ -330,10 +332,10 @@ class Replica:
         return done
 
     def between_jobs(self, amount: int = 0) -> Deferred[bool]:
-        """Fire with True at a moment at which the callbacks can use the local state; with False where ``run`` fails.
+        """Fire with True when the callbacks can safely use the local state, or with False if ``run`` would fail.
 
         Args:
-            amount: the work that they will do.
+            amount: how much work the callbacks will do.
         """
         return self.run(returning(True, amount)).addErrback(lambda _: False)
 
@@ -376,11 +378,14 @@ class Replica:
         return done
 
     def wait_for_members(self) -> Deferred[None]:
-        """Fire when all applied changes of the members are on disk: a checkpoint does not contain them."""
+        """Fire when all applied membership changes are on disk. They are saved separately from checkpoints."""
         return self._listener.wait_for_members()
 
     def learn_members(self, endpoint: str) -> Deferred[bool]:
-        """Save the members that a peer knows, since its snapshot does not contain them; False if that is impossible."""
+        """Fetch and save a peer's membership record, which its snapshot does not contain.
+
+        Fire with False on failure.
+        """
         return self._listener.learn_members(endpoint)
 
     def compact(self, index: int) -> None:
@@ -393,13 +398,13 @@ class Replica:
 
     async def end_epoch(self) -> None:
         """Stop this core when no ``Ready`` is being processed; ``start_epoch`` continues with another one."""
-        # Not ``begin_replacing``: a snapshot may be complete meanwhile, and calls that itself.
+        # This cannot use ``begin_replacing``, because a snapshot that completes meanwhile calls it too.
         await self._wait_until_idle()
         self._enter(Phase.BETWEEN_EPOCHS)
         self._continue()
 
     async def leave_epoch(self) -> None:
-        """As ``end_epoch``, but the next one may be long in coming: report that there is no leader."""
+        """Like ``end_epoch``, but also report that there is no leader, because the next epoch may not start soon."""
         await self.end_epoch()
         self._on_soft_state(SoftState(Role.FOLLOWER, self._soft_state.term, NOBODY))
 
@@ -417,7 +422,7 @@ class Replica:
     # ── the loop ───────────────────────────────────────────────────────────────────────────────────
 
     def begin_replacing(self) -> Deferred[None]:
-        """Take no further ``Ready``, since a snapshot will replace the state; fires when nothing uses it any more."""
+        """Suspend the loop so that a snapshot can replace the state. Fire when nothing uses the state any more."""
         assert not self.is_replacing_state
         self.is_replacing_state = True
         return self._wait_until_idle().addCallback(self._wait_for_reads)
@@ -474,7 +479,7 @@ class Replica:
             self._writer.save(ready)
 
     def _on_saved(self, ready: Ready) -> None:
-        """The ``Ready`` is on disk: do what depends on that, in this order."""
+        """Send, apply and advance, in this order, now that the ``Ready`` is on disk."""
         if self.is_stopped:
             return
         self._messenger.send(ready.messages)
@@ -500,7 +505,7 @@ class Replica:
             self._answer_reads()
 
     def _continue(self) -> None:
-        """A ``Ready`` was saved, or its entries were applied."""
+        """Resume the loop after a ``Ready`` was saved or its entries were applied."""
         if self._is_idle:
             if self.has_epoch_ended:
                 self._fail_waiting()
@@ -518,7 +523,7 @@ class Replica:
         return self._group is not None and self._group.uses_held(query)
 
     def _has_foreign(self, entries: tuple[Entry, ...]) -> bool:
-        """Return whether another leader has made one of these entries, so that it may use the held shards."""
+        """Return whether any of these entries is from another term than the hold, and so may use the held shards."""
         hold = self._proposals.hold
         return hold is None or hold.ticket is None or any(entry.term != hold.ticket.term for entry in entries)
 
@@ -535,9 +540,9 @@ class Replica:
         return answer
 
     def _apply(self, entries: tuple[Entry, ...]) -> Work[None]:
-        """Apply entries, then answer: after an exception none of them has been answered.
+        """Apply entries, and only then answer their commands, so that an exception leaves all of them unanswered.
 
-        What follows the end of an epoch is not applied: it belongs to a log that nobody continues.
+        Entries after the end of an epoch are skipped, because the next epoch replaces them.
         """
         begun, counts = self._clock.seconds(), self._stats
         settled = []
@@ -575,7 +580,7 @@ class Replica:
         return self.between_jobs()  # a call with a range first orders its keys in a job
 
     def _begin_long(self, work: Work[Any], hold: Hold) -> None:
-        """Apply a command beside the later ones."""
+        """Start the long job that applies a command alongside later ones."""
 
         def on_end(result: Any) -> None:
             if isinstance(result, Failure):
@@ -599,15 +604,15 @@ class Replica:
         return Done(has_effect)
 
     async def tell_last_index(self, index: int) -> None:
-        """Let the others know that the last entry of this epoch is committed, as far as they answer soon.
+        """Tell the followers that the last entry of this epoch is committed, waiting only briefly for them.
 
-        Else they would have to ask later, and be missing in the next epoch meanwhile. A leader that has learned of the
-        end from them tells nothing. What it sends here is never saved.
+        Otherwise they would have to ask for it later, and would join the next epoch late. A leader that learned of the
+        end from its followers sends nothing. Nothing that is sent here is saved.
         """
         deadline = self._clock.seconds() + LAST_ENTRY_SECONDS
         has_all = False
         while self._applied >= index and self._core.status().role is Role.LEADER and not self.is_stopped:
-            # Heartbeats contain the commit index, as far as the receiver has acknowledged the entries.
+            # Heartbeats contain the commit index, up to the last entry that the receiver has acknowledged.
             for _ in range(HEARTBEAT_TICKS):
                 self._core.tick()
             ready = self._core.ready()
@@ -654,7 +659,7 @@ class Replica:
         self.wake()
 
     def _on_disk_event(self, event: DiskFull | SaveStalled | SaveResumed) -> None:
-        """Neither lead nor vote until the save has finished."""
+        """Pass a disk event to the core, which neither leads nor votes while a save is stalled."""
         self._core.step(event)
         if self.disk_stalled:
             self._fail_waiting()
@@ -663,7 +668,7 @@ class Replica:
         """Stop and answer nothing more: after a failed fsync, or any unexpected error, the state cannot be trusted."""
         if self.is_stopped:
             return
-        if not failure.check(StartRefused):  # its text alone says what to do
+        if not failure.check(StartRefused):  # its message already says what to do
             _log.failure("This replica stops", failure, event="replica_stopped", **self._log_fields)
         self.stop()
         self._listener.on_failed(failure)

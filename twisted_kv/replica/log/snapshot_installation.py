@@ -1,7 +1,7 @@
-"""Replaces the state of a replica by the snapshot of a peer, whose log no longer has the entries that are missing here.
+"""Replaces a replica's state with a peer's snapshot, when that peer's log no longer has the missing entries.
 
-First the data are replaced, then the log: after a crash in between the data are ahead of the log, which a start can
-mend. The snapshot goes only to the disk, and is loaded from there when the former state is freed.
+The data are replaced first, and then the log. A crash in between leaves the data ahead of the log, which the next start
+repairs. The snapshot is written only to disk, and is loaded from there after the old state is freed.
 
 With Paxos, the log keeps the slots beyond the snapshot: they may belong to a write that no other surviving member has.
 """
@@ -33,11 +33,11 @@ from twisted_kv.transport.protocol import PEER_ROWS, ROWS_ANSWER, ROWS_REQUEST, 
 
 _log: Final = Logger("twisted_kv.replica.snapshot_installation.SnapshotInstaller")
 ROWS_TIMEOUT_SECONDS = 5.0
-"""Without progress."""
+"""How long a request for a chunk may go without progress."""
 CHUNK_SECONDS: Final = 1.0
-"""Chunks take about so long at most: the peer sees only their requests, and keeps snapshot and log while they come."""
+"""The target duration of a chunk. The peer keeps its snapshot and log only while requests for chunks keep arriving."""
 CHUNK_SIZES: Final = (STREAM_CHUNK_BYTES // 16, STREAM_CHUNK_BYTES // 4, STREAM_CHUNK_BYTES)
-"""Few, since the peer reads the next chunk in advance, with the size of the last one."""
+"""There are only a few sizes, because the peer reads each chunk in advance, using the size of the previous one."""
 DISK_FULL_PAUSE_SECONDS = 2.0
 """Pause before a snapshot that did not fit on the disk is requested again."""
 NEEDED = "a save needs the room"
@@ -46,18 +46,18 @@ MEMBERS_UNKNOWN = "the peer does not name the members of this epoch"
 
 
 class SnapshotUnusable(Exception):
-    """The snapshot of a peer is incomplete, or not newer than the own state."""
+    """The snapshot of a peer is incomplete, or not newer than this replica's state."""
 
 
 class SnapshotInstaller:
     """Installs one snapshot at a time, while no checkpoint is written.
 
     Args:
-        installed: called with index and term when data and log are those of the snapshot.
+        installed: called with the snapshot's index and term once it has replaced the data and the log.
         abort: rolls back a transaction of the data file.
 
     Attributes:
-        fetched_bytes: received of the snapshot that is being installed.
+        fetched_bytes: the bytes received so far of the snapshot that is being installed.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class SnapshotInstaller:
         self._log_fields = parts.log_fields
         self._installed = installed
         self._abort = abort
-        # A snapshot is being installed; its transaction is open; it must be cancelled.
+        # Whether a snapshot is being installed, whether its transaction is open, and whether it must be canceled.
         self._installing = self._transaction_open = self._cancelled = False
         self._reason = ""
         self._stopped = False
@@ -90,13 +90,13 @@ class SnapshotInstaller:
         return self._installing
 
     def give_way(self, reason: str) -> bool:
-        """Give up the snapshot, for this reason. Return whether the caller must cancel ``install`` now."""
+        """Abandon the installation for this reason. Return whether the caller must cancel ``install`` now."""
         self._reason = reason
         self._cancelled = self._installing
         return self._installing and self._transaction_open
 
     def stop(self) -> None:
-        """The replica stops: a cancelled installation ends without a report."""
+        """Note that the replica is stopping, so that a canceled installation is not reported as a failure."""
         self._stopped = True
 
     async def install(self, source: SnapshotSource, endpoint: str) -> tuple[int, int] | None:
@@ -126,7 +126,7 @@ class SnapshotInstaller:
         return None
 
     async def _wait_for_room(self, source: SnapshotSource, refused: SaveRefused) -> None:
-        """The disk is full: keep the old state and ask again later, unless the data are replaced already."""
+        """Handle a full disk: keep the old state and retry later, unless the data have already been replaced."""
         index, _ = await self._data_disk.run(self._data_store.position)
         if index > self._replica.applied:
             raise refused  # memory and log are not replaced yet: a restart completes that, in the reserved space
@@ -144,7 +144,7 @@ class SnapshotInstaller:
         run = self._data_disk.run
         checkpoint = await run(partial(self._data_store.checkpoint, True))
         held = False
-        self._transaction_open = True  # cancelled before, the transaction would stay open
+        self._transaction_open = True  # an earlier cancellation would leave the transaction open
         try:
             if self._cancelled:
                 raise SnapshotUnusable(self._reason)
@@ -163,7 +163,8 @@ class SnapshotInstaller:
             if held:
                 self._replica.end_replacing(self._replica.applied)
             raise
-        # Until the release no entry is applied: the two files and the memory change together. Nothing may cancel that.
+        # No entry is applied until ``end_replacing``, so both files and the memory change together. Nothing may cancel
+        # this.
         self._transaction_open = False
         await run(partial(checkpoint.commit, answer.index, answer.term))
         await self._log_disk.run(partial(self._log_store.reset, answer.index, answer.term))
@@ -217,7 +218,7 @@ class SnapshotInstaller:
             await written  # if a write failed too, report that
             raise
         except GeneratorExit:
-            # Python frees a simulated server that was killed. To cancel the request would resume this coroutine.
+            # Python frees a simulated server that was killed. Canceling the request would resume this coroutine.
             request.addErrback(lambda _: None)
             request = succeed(b"")
             raise

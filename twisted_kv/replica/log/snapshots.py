@@ -1,9 +1,9 @@
 """Sends the newest checkpoint in chunks: to a peer that is too far behind for the log, or to a backup.
 
-A peer gets runs (state_machine/runs) as they are on disk, a backup single rows. A snapshot is
-a read-only transaction of SQLite. It is closed when nobody asks for more, or when the disk is full, since the
-write-ahead log cannot be truncated meanwhile. The next chunk is read while one is being sent. While the replica
-serves clients, each chunk waits for as long as its reading has taken, so that they have at least half of the time.
+A peer receives runs (state_machine/runs) as they are stored on disk, and a backup receives individual rows. A snapshot
+is a read-only SQLite transaction, which prevents the write-ahead log from being truncated. It is therefore closed when
+it is idle, or when the disk is full. The next chunk is read while the previous one is being sent. While the replica
+serves clients, each chunk is delayed for as long as it took to read, which leaves them at least half of the time.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer,
 
 _log: Final = Logger("twisted_kv.replica.snapshots.Snapshots")
 SNAPSHOT_SECONDS_MAX = 120.0
-"""A snapshot that is not read for so long is closed, and the follower requests a new one."""
+"""A snapshot that is not read for this long is closed, and the follower requests a new one."""
 SNAPSHOTS_MAX = 4
-"""Beyond it, the least recently used snapshot is closed."""
+"""If more are opened, the least recently used snapshot is closed."""
 PAUSE_SECONDS_MAX: Final = 0.5
 
 At = RowKey | int | None
-"""Where a chunk begins: after this row, None: with the first one; or with the run of this number."""
+"""Where a chunk begins: after the row with this key, at the run with this number, or at the first row (None)."""
 Chunk = Sequence[Row] | Sequence[Run]
 
 
 class Page(NamedTuple):
-    """Rows or runs of a snapshot; none at its end. The other fields as in RowsAnswer."""
+    """A chunk of a snapshot's rows or runs, which is empty at the end. See RowsAnswer for the other fields."""
 
     snapshot: int
     position: tuple[int, int] = (0, 0)
@@ -54,11 +54,11 @@ EXPIRED = Page(0)
 
 
 def is_of_later_term(known: int, rows_term: int, sender_term: int) -> bool:
-    """Return whether a snapshot is of a later term than ``known``, the replica's own, and must not be installed yet.
+    """Return whether a snapshot is from a later term than the replica's (``known``), and must not be installed yet.
 
-    Entries that were committed in a later term may be missing in the log of the leader that the replica knows; after
-    the installation that leader would take the two logs for equal. In Raft, InstallSnapshot carries its sender's term
-    for this reason (Figure 13). Here the replica waits until it has learned of that term.
+    The leader that the replica follows may lack entries that were committed in a later term, yet after the installation
+    it would consider the two logs equal. Raft's InstallSnapshot carries its sender's term for this reason (Figure 13).
+    Here the replica waits until it has learned of that term.
     """
     return max(rows_term, sender_term) > known
 
@@ -70,7 +70,7 @@ class Snapshots:
         seconds_max: how long a snapshot stays open without a request.
         identity: returns the identity of the group; only its members get rows.
         term: returns the current term, which is sent along.
-        stats: show whether clients are served.
+        stats: the member's counters, which show whether it is serving clients.
         on_sent: called with each chunk for a peer.
     """
 
@@ -116,12 +116,12 @@ class Snapshots:
         return Page(number, (snapshot.index, snapshot.term))
 
     def stop(self) -> None:
-        """Close all snapshots, also one that is being opened."""
+        """Close all snapshots, including one that is being opened."""
         self._stopped = True
         self.close_all()
 
     def close_all(self) -> None:
-        """Close all snapshots; who reads one has to begin again."""
+        """Close all snapshots. Their readers have to start again."""
         for number in list(self._open):
             self._close(number)
 
@@ -190,7 +190,8 @@ class Snapshots:
         opened = self._open.pop(number, None)
         if opened is not None:
             opened.discard()
-            # After all reads that are already queued on this disk: on a closed snapshot they would fail as if damaged.
+            # Close it after the reads that are already queued on this disk. Otherwise they would fail as if the file
+            # were damaged.
             closed = self._disk.run(opened.snapshot.close)
             closed.addErrback(
                 lambda failure: _log.failure("A snapshot could not be closed", failure, event="snapshot_close_failed")
@@ -204,7 +205,7 @@ class _OpenSnapshot:
         sender_term: term of this replica when it was opened.
         next_read: the scheduled start of reading in advance.
         next_chunk: where the chunk begins, its maximum size, and its content.
-        read_seconds, pause: how long the last chunk was read, and the wait before it is sent.
+        read_seconds, pause: how long the last chunk took to read, and the delay before it is sent.
     """
 
     def __init__(self, snapshot: ISnapshot, clock: IReactorTime, sender_term: int) -> None:
@@ -217,7 +218,7 @@ class _OpenSnapshot:
         self.pause: Deferred[None] = succeed(None)
 
     def take(self, at: At, size: int) -> Deferred[Chunk] | None:
-        """Return the chunk that was read in advance if it is the requested one; else discard it and return None."""
+        """Return the prefetched chunk if it is the requested one. Otherwise discard it and return None."""
         ahead = self.next_chunk
         if ahead is not None and ahead[:2] == (at, size):
             self.next_chunk = None

@@ -1,9 +1,10 @@
-"""Gives memory and disk space back after the data of a group have shrunk: by deletions, by expiry or by moves.
+"""Reclaims memory and disk space after a group's data have shrunk through deletions, expiry or moves.
 
-Checkpoints are due by the size of the log, but one small command can delete any amount. So each member follows the size
-of its data by itself. The work is proportional to what was deleted, since it is done only when a fixed part is gone.
+Checkpoints are triggered by the size of the log, but one small command can delete any amount of data. Each member
+therefore monitors the size of its data. It reclaims space only when a fixed fraction is gone, so the work is
+proportional to what was deleted.
 
-With ``--log-bytes-max -1``, only memory is given back. If scattered keys were deleted, part of their memory stays with
+With ``--log-bytes-max -1``, only memory is reclaimed. If scattered keys were deleted, part of their memory stays with
 the process for new values, until a restart.
 """
 
@@ -23,13 +24,13 @@ from twisted_kv.state_machine.shards.memory_need import memory_need
 
 CHECK_SECONDS: Final = 1.0
 DELETED_BYTES_MIN = 8 * MIB
-"""No constant: in some simulated runs it is small."""
+"""Some simulated runs lower it."""
 REMAINING_MAX: Final = 0.8
-"""Space is reclaimed when the data have at most this part of their largest size since the last time."""
+"""Space is reclaimed when the data have shrunk to this fraction of their peak since it was last reclaimed."""
 _STEADY: Final = 0.9
-"""Data that have kept less of their size since the last check are still being deleted."""
+"""If less than this fraction remains since the last check, the deletion is probably still in progress."""
 _FILE_SIZES: Final = 3
-"""A data file is at most so many times as large as its data, unless these were deleted."""
+"""A data file is larger than this multiple of its data only if data were deleted."""
 
 Copy = tuple[int, int]
 
@@ -49,7 +50,7 @@ class SpaceReclaimer(Periodic):
             self._peak, self._peaks = former, dict.fromkeys(self._peaks, former)
 
     def _check(self) -> None:
-        if self._has_free_memory:  # not before this check, since large tables are freed a part at a time
+        if self._has_free_memory:  # delayed until now, because large tables are freed gradually
             self._has_free_memory = False
             return_free_memory()
         sizes = self._sizes()

@@ -1,10 +1,10 @@
 """Runs the work on the state machine of one replica, in slices (state_machine/slices).
 
-One job runs at a time, and the next one begins when it has ended. So no job sees a part of an entry, and no entry
-changes what a long read has begun to read. Between two slices the reactor serves the consensus core.
+One job runs at a time, and the next one begins when it has ended. So no job sees a partly applied entry, and no entry
+changes the data under a read that is in progress. Between two slices the reactor serves the consensus core.
 
-The exception is one *long* job, whose shards the leader holds (proposals). Its slices take turns with the jobs that do
-not use these shards. The other jobs wait for its end.
+The exception is one *long* job, whose shards the leader holds (proposals). Its slices alternate with the jobs that do
+not use these shards. All other jobs wait until it ends.
 """
 
 from __future__ import annotations
@@ -26,11 +26,14 @@ from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.slices import Work
 
 SLICE_WORK = slices.SLICE_WORK
-"""No constant: in some simulated runs it is small."""
+"""Some simulated runs lower it."""
 PAUSE_SECONDS: Final = 0.001
-"""Between two whole slices. An iteration reads only 64 KiB per connection; a heartbeat may follow a large entry."""
+"""The pause between two full slices.
+
+An iteration reads only 64 KiB per connection, and a heartbeat may be queued behind a large entry.
+"""
 do_step: Callable[[Work[Any]], int] = next
-"""Does work up to its next yield. No constant: in some simulated runs the work takes time."""
+"""Runs work up to its next yield. Some simulated runs replace it, so that work takes time."""
 
 T = TypeVar("T")
 Conflicts = Callable[[], bool]
@@ -38,17 +41,17 @@ Conflicts = Callable[[], bool]
 
 
 def always() -> bool:
-    """For a job that may use any shard."""
+    """The ``Conflicts`` of a job that may use any shard."""
     return True
 
 
 def never() -> bool:
-    """For a job that leaves held shards alone."""
+    """The ``Conflicts`` of a job that can run alongside the long job."""
     return False
 
 
 async def run_in_slices(work: Work[T], clock: IReactorTime) -> T:
-    """Do work that needs no queue, since it does not use a state machine; return its result."""
+    """Run work in slices and return its result. The work bypasses the queue, so it must not use a state machine."""
     left = slices.SLICE_WORK
     try:
         while True:
@@ -64,8 +67,8 @@ async def run_in_slices(work: Work[T], clock: IReactorTime) -> T:
 class WorkQueue:
     """The jobs of one replica.
 
-    Short jobs run at once, until together they have used up a slice. So an iteration has at most the rest of one slice
-    and one whole slice, however many jobs arrive in it.
+    Jobs run immediately until together they have used up a slice. A reactor iteration therefore does at most two slices
+    of work, however many jobs arrive in it.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -80,13 +83,13 @@ class WorkQueue:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no job has begun or waits."""
+        """Whether no job is running or waiting."""
         return not self._is_busy
 
     def add(self, work: Work[Any], done: Deferred[Any], conflicts: Conflicts = always) -> None:
         """Do some work after all earlier jobs, then fire ``done`` with its result, before the next job begins.
 
-        ``done`` fails with ReadAbandoned if the queue stops. To cancel it does not cancel the work.
+        ``done`` fails with ReadAbandoned if the queue stops. Canceling it does not cancel the work.
         """
         self._jobs.append((work, done, conflicts))
         if self._is_stopped:
@@ -100,7 +103,7 @@ class WorkQueue:
         return self._after_long is not None
 
     def add_long(self, work: Work[Any], done: Deferred[Any]) -> None:
-        """Begin the long job, from within another job. ``done`` fires before the jobs that have waited begin."""
+        """Start the long job, from within another job. ``done`` fires before the jobs that waited for it start."""
         assert self._after_long is None
         self._after_long = []
 
@@ -118,7 +121,7 @@ class WorkQueue:
         self._after_long = None
 
     def stop(self) -> None:
-        """Give up all work, also that which has begun: nobody may use the state machine any more."""
+        """Abandon all jobs, even those in progress. The state machine must not be used afterward."""
         self._is_stopped = True
         self._next_slice.stop()
         self._end_long()
@@ -149,7 +152,7 @@ class WorkQueue:
                     self._next_slice.start(pause_seconds, self._run, SLICE_WORK, PAUSE_SECONDS)
                 return
             self._has_begun = False
-            if jobs:  # else the job has stopped the queue
+            if jobs:  # otherwise the job has stopped the queue
                 jobs.popleft()
             if not done.called:
                 done.callback(result)
@@ -157,7 +160,7 @@ class WorkQueue:
 
 
 def _next_slice(work: Work[Any]) -> Work[StopIteration | None]:
-    """Do one slice of some work. Return its end, which has its result, or None if it goes on."""
+    """Run one slice of work. Return the StopIteration with its result if it has ended, and otherwise None."""
     left = SLICE_WORK
     try:
         while left > 0:
