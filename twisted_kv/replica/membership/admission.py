@@ -1,11 +1,12 @@
-"""The one way into a group: a directory waits until a record of the members names it, and saves that.
+"""Admits a directory to a group: it waits until a membership record names it, and saves that record.
 
-It asks the servers in its options. If all of them wait too, with the same list, the one with the lowest number founds
-the group: it writes the first record, which the others get with their next question. Otherwise the leader of the group
-adds the directory, in place of a lost one or on a command, and sends it the record (replica/membership/member_changes).
+The server polls the peers in its options. If all of them are waiting too, with the same list, the one with the lowest
+number founds the group: it writes the first record, which the others receive at their next handshake. Otherwise the
+group's leader adds the directory, to replace a lost one or at an administrator's request, and sends it the record
+(replica/membership/member_changes).
 
 The founder of a replica group first asks the controllers. If other servers have claimed its gid, the empty directories
-have probably taken the place of lost ones, and it founds nothing.
+are probably replacements for lost ones, and no group is founded.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ from twisted_kv.transport.protocol import CTL_QUERY, Hello
 _log: Final = Logger("twisted_kv.replica.admission.Admission")
 ASK_SECONDS: Final = 0.1
 MEMBER_ASK_SECONDS: Final = 1.0
-"""A server that has a group without this directory is asked less often."""
+"""The longer polling interval for a peer that already belongs to a group."""
 WAITING_SECONDS: Final = 3.0
-"""After so long the missing peers are logged, and again each time after ten times as long."""
+"""The missing peers are logged after this long, and then at tenfold intervals."""
 
 
 class NumberRemoved(StartRefused):
@@ -62,10 +63,10 @@ class Admission:
         self._may_found = parts.ask_controllers is None
 
     async def run(self, restored: Restored, applied: int) -> Restored:
-        """Return when this directory is a member, with what its core needs. The arguments are those for a core.
+        """Wait until this directory is a member, and return the log with which its core starts.
 
         Raises:
-            StartRefused: it can never be one with its number.
+            StartRefused: its node number was removed from the group.
         """
         parts = self._parts
         if parts.joins:
@@ -96,7 +97,7 @@ class Admission:
 
     def answer(self, hello: Hello) -> Hello:
         """Return the answer to a handshake."""
-        # A first record may be that of a founder which was started twice. A later one was committed by a majority.
+        # An initial record may come from a founder that was started twice. Any later one was committed by a majority.
         if hello.membership is not None and hello.membership.members.num:
             self._accept(hello.membership)
         if self._has_ended:
@@ -116,8 +117,9 @@ class Admission:
         while not self._has_ended:
             self._asked_since_founder.add(node)
             answer = await self._handshakes.answer_of(endpoint)
-            # Otherwise this server has told another founder meanwhile that it waits, and may be a voter of that one.
-            # Equal founders before and after would not show that: the handshake of a lost one can arrive late.
+            # Ignore the answer if this server has meanwhile told another founder that it is waiting, because it may be
+            # a voter of that group. Comparing the founders before and after would not detect this, since a lost
+            # founder's handshake can arrive late.
             if node in self._asked_since_founder:
                 self._on_answer(node, endpoint, answer)
             if not self._has_ended:
@@ -125,7 +127,10 @@ class Admission:
                 await deferLater(self._parts.clock, MEMBER_ASK_SECONDS if has_group else ASK_SECONDS)
 
     async def _wait_until_unclaimed(self, ask_controllers: AskControllers) -> None:
-        """Allow the founding unless the controllers say that the gid is claimed. A group can start before them."""
+        """Allow the group to be founded once its gid is not known to be claimed.
+
+        The controllers need not be running.
+        """
         parts, is_claimed = self._parts, False
         query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, parts.gid))
         while True:

@@ -1,8 +1,9 @@
-"""What the controllers know of the entries that a group has committed.
+"""Checks at startup whether a directory lacks entries that its group has committed.
 
-The leader of a group reports its last committed entry (replica/tasks/reporter). A server reads the report when it
-starts, since its directory may have been set back to an older copy: without that entry it does not lead
-(consensus/types.Restored). While the controllers are away, it asks the leader of its group. If there is none, it waits.
+The leader of a group reports its last committed entry to the controllers (replica/tasks/reporter). A server reads that
+report when it starts, because its directory may have been replaced by an older copy, and it does not lead until it has
+that entry (consensus/types.Restored). If the controllers are unavailable, it asks the leader of its group. If there is
+none, it waits.
 
 That wait has no limit: after a power failure the machines start in any order, so a timeout would skip the check just
 when it is needed. The check cannot be made later either, because each election adds an entry and so hides the missing
@@ -35,11 +36,11 @@ if TYPE_CHECKING:
 
 log: Final = Logger("twisted_kv.replica.committed_report")
 READ_SECONDS: Final = 2.0
-"""Long enough for an election of the controllers: all machines may have started at once."""
+"""Long enough for an election of the controllers: all machines may have started together."""
 
 
 class ReportCheck:
-    """The phase of a member before it runs: it reads what its group has reported, and waits until somebody answers.
+    """The phase before a member runs, in which it waits for its group's last reported entry.
 
     Args:
         restored: the log of its directory.
@@ -108,7 +109,7 @@ class ReportCheck:
         if isinstance(answer, ConfigurationAnswer):
             if answer.is_abandoned:
                 raise StartRefused(ABANDONED)
-            # No other member could tell the only voter where it has moved.
+            # A sole voter has no peers that know its address, so look for a copy where clients expect it.
             expected = answer.configuration.groups.get(parts.gid, ())
             if len(self._record.members.voters) == 1 and (stop_reason := await self._handshakes.find_copy(expected)):
                 raise StartRefused(stop_reason.message)
@@ -121,7 +122,7 @@ class ReportCheck:
         return None
 
     async def _is_leader(self, endpoint: str) -> bool:
-        """Return whether a majority confirms that a server leads this group; any other may have been paused."""
+        """Return whether a majority confirms that a server leads this group; an unconfirmed leader may be outdated."""
         body = INDEX_REQUESTS.encode(IndexRequest(self._parts.gid, self._record.members.identity))
         try:
             answer = await self._parts.network.call(endpoint, PEER_INDEX, body, READ_SECONDS)

@@ -1,7 +1,7 @@
-"""Computes how one voter of two would end their epoch alone, from its log (replica/membership/pair).
+"""Computes from its log how one voter of two would end their epoch alone (replica/membership/pair).
 
-A majority of two is both, so its log has every entry that was committed in this epoch. All of it counts as committed
-then, up to the first gap: nobody can have applied a later slot.
+Both voters are needed for a majority, so each log has every entry that was committed in this epoch. The whole log then
+counts as committed, up to the first gap: no server can have applied a later slot.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ class EpochEnd(NamedTuple):
 
     Attributes:
         following: the record of the next epoch.
-        last: (term, index) of the last entry that it had.
-        restored: its log in the next epoch.
+        last: the (term, index) of the server's last entry before it ended the epoch.
+        restored: the server's log in the next epoch.
     """
 
     following: Membership
@@ -35,8 +35,8 @@ def end_alone(
     """Return how a voter would end an epoch; None if it must not.
 
     Args:
-        members, start: of this epoch, and the entry that began it.
-        restored: its whole log.
+        members, start: the members of this epoch, and the entry that began it.
+        restored: the voter's whole log.
     """
     boundary, hard_state = restored.boundary, restored.hard_state
     numbered = enumerate(restored.entries, boundary.index + 1)
@@ -50,8 +50,9 @@ def end_alone(
     if following.epoch == members.epoch:
         (other,) = following.incarnations.keys() - {own.node}
         following = following.without_vote_of(other)
-        # The other server may have an entry at this index, but none of this term. The next one would not do, also with
-        # Raft: as the only voter of the epoch before, it can have led in terms of which this server has not heard.
+        # The other server may have an entry at this index, but none with this term. Simply adding 1 to the term is
+        # unsafe even with Raft: if that server was the only voter of the previous epoch, it may have led in terms that
+        # this one has not seen.
         end = Position(last.index + 1, next_ballot(own.node, hard_state.term))
         hard_state, entry = last_entry(following, end, is_paxos)
         entries.append(entry)
@@ -59,7 +60,8 @@ def end_alone(
         return None  # the voters of the next epoch may lack the entry that begins it, and could not get it
     elif is_paxos:
         hard_state = HardState(hard_state.term, end.index)
-    # The other server may have committed a change of the voters that is in this log: then that is the end.
+    # If this log contains a change of the voters, the other server may have committed it, so that change ends the
+    # epoch.
     record = Membership(following, (end.index, end.term), (end.index, end.term), own.incarnation)
     log = Restored(hard_state, boundary, tuple(entries), unsaved_from=last.index + 1)
     return EpochEnd(record, (last.term, last.index), log)

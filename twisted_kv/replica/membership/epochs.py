@@ -1,11 +1,11 @@
 """Keeps the record of a running member up to date, and starts a new consensus core in each epoch.
 
-A member changes its record when it applies a command, or when another one answers with a later record. One that enters
-an epoch in the second way may vote at once. To campaign, it needs the entry that began the epoch; with Paxos, the one
-that began the epoch before. Messages of other epochs are dropped.
+A member changes its record when it applies a membership command, or when a peer responds with a later record. A member
+that learns of an epoch from a peer may vote immediately. To campaign, it needs the entry that began the epoch, or with
+Paxos the entry that began the previous one. Messages from other epochs are dropped.
 
-A voter of two can also leave an epoch before it has ended (replica/membership/pair). Its core gets no message from then
-on.
+One of two voters can also leave an epoch before it has ended (replica/membership/pair). Its core gets no message from
+then on.
 """
 
 from __future__ import annotations
@@ -33,26 +33,26 @@ ALL_ENTRIES: Final = 1 << 62
 
 
 class IEpochListener(IReplicaListener, Protocol):
-    """Is notified of what the replica has done, and of changes of the record."""
+    """Receives the replica's notifications, and those about the membership record."""
 
     def on_later_epoch(self) -> None:
-        """A message names a later epoch."""
+        """Called when a message from a later epoch arrives."""
 
     def cancel_snapshot(self) -> Deferred[None]:
-        """The epoch ends: fire when no snapshot is being installed."""
+        """Cancel any snapshot installation, because the epoch is ending. Fire when it has stopped."""
 
     def on_members_changed(self) -> None:
-        """The record has changed, perhaps to one without this member."""
+        """Called when the record has changed. It may no longer include this member."""
 
 
 class Epochs:
     """The epochs of one member.
 
     Args:
-        restored, applied: for the first core.
+        restored, applied: the log and the applied index with which the first core starts.
 
     Attributes:
-        replica: runs the core of the present epoch.
+        replica: runs the core of the current epoch.
         reported: an entry that the group had committed before this member started.
     """
 
@@ -85,7 +85,7 @@ class Epochs:
 
     @property
     def levels(self) -> Mapping[NodeID, int]:
-        """As in PeerMessenger."""
+        """The feature level that each peer supports."""
         return self._messenger.levels
 
     @property
@@ -94,7 +94,7 @@ class Epochs:
         return self._record.members.epoch, self._messenger.from_voters
 
     def change(self, proposed: Members, position: Position) -> bool:
-        """Apply a command at this position; return whether it has an effect. The record can be ahead of the log."""
+        """Apply a membership command, and return whether it took effect. The record may be ahead of the log."""
         present, start = self._record.members, self._record.start
         following = present.followed_by(proposed) if position.index > start.index else None
         if following is not None:
@@ -102,11 +102,11 @@ class Epochs:
         return following is not None
 
     def learn(self, membership: Membership) -> None:
-        """Use a record of this group if it is later than the own one."""
+        """Adopt a record of this group if it is later than the current one."""
         own, members = self._record.membership, membership.members
         assert own is not None
         if members.epoch > own.members.epoch:
-            # To enter an epoch waits for the entry that is being applied. Meanwhile every peer repeats the record.
+            # Entering an epoch waits for the entry that is being applied, and meanwhile every peer repeats the record.
             if members.epoch > self._latest_epoch:
                 self._latest_epoch = members.epoch
                 self._save(partial(self._enter, membership))
@@ -116,14 +116,14 @@ class Epochs:
             self._on_changed()
 
     def own_end(self) -> EpochEnd | None:
-        """Return how this voter of two would end the present epoch alone; None if it must not."""
+        """Return how this voter of two would end the current epoch alone; None if it must not."""
         record, is_paxos = self._record, self._parts.consensus == "paxos"
         own = record.members.find(self._parts.node)
         assert own is not None
         return end_alone(own, record.members, record.start, self.replica.restored(ALL_ENTRIES), is_paxos)
 
     def leave(self) -> Deferred[None]:
-        """Leave the present epoch for good, unless it ends meanwhile; fire when that is on disk."""
+        """Permanently leave the current epoch, unless it ends first. Fire when this is on disk."""
         self._save(partial(self._leave, self._record.members.epoch))
         return self.wait_until_saved()
 
@@ -209,5 +209,5 @@ class Epochs:
 
 
 def _directories(members: Members) -> dict[NodeID, str]:
-    """Return id for the core → incarnation."""
+    """Return the incarnation of each member, by its id in the core."""
     return {**members.incarnations, **{-learner.node: learner.incarnation for learner in members.learners}}

@@ -1,4 +1,4 @@
-"""Decides whether a server must stop, from what other servers answer to its handshakes and from its stored facts.
+"""Decides whether a server must stop, based on other servers' responses to its handshakes and on its stored facts.
 
 Directories can be copied, and a group can be recovered while its old servers still exist. Two servers then believe that
 they have the same slot, and one of them must stop before it acknowledges writes. ``RULES`` lists which checks apply at
@@ -18,13 +18,13 @@ from twisted_kv.state_machine.members import Members, Relation
 from twisted_kv.transport.protocol import Hello
 
 EXCLUDED_FACT: Final = "excluded"
-"""The identity of a group that was recovered without this directory; "": this was undone."""
+"""The identity of a group that was recovered without this directory; empty if this directory was recovered since."""
 REFUSED_FACT: Final = "refused"
 """The identity of a recovery that was refused, because the lost servers were running."""
 GROWN_FACT: Final = "grown"
-"""In the directory of the controller of a kv-node: the address of a controller of the cluster."""
+"""Stored by a kv-node's controller when a copy of it has become a cluster: the address of that cluster's controller."""
 OUTDATED_FACT: Final = "outdated"
-"""The index up to which this directory lacks entries that it had acknowledged. The consensus core finds that."""
+"""The index up to which this directory lacks entries that it had acknowledged, as detected by the consensus core."""
 
 COPIED: Final = (
     "this member already runs at {}, with a copy of this directory. If the member was moved there, delete this "
@@ -69,7 +69,7 @@ OUTDATED: Final = (
 
 
 class Moment(Enum):
-    """When a server contacts others, and which ones."""
+    """The occasions on which a server exchanges handshakes."""
 
     RUNNING = auto()
     """A running member has contacted any other member."""
@@ -80,7 +80,7 @@ class Moment(Enum):
     RECOVERED_FIRST_START = auto()
     """A recovered controller has contacted the lost servers before its first start."""
     RECOVERED_START = auto()
-    """The same before a later start."""
+    """A recovered controller has contacted the lost servers before a later start."""
     NODE = auto()
     """A kv-node has contacted a controller that had contacted it."""
 
@@ -97,8 +97,8 @@ class Evidence(NamedTuple):
 
     Attributes:
         own: its own handshake.
-        members: by its own record.
-        answers: endpoint → the answer of the server there.
+        members: the members according to its own record.
+        answers: the response from each endpoint.
     """
 
     own: Hello
@@ -112,7 +112,7 @@ class Evidence(NamedTuple):
 
 
 def _is_copied(seen: Evidence) -> StopReason | None:
-    """Another process has the same directory. A copy would help a member that is behind to become leader."""
+    """Stop if another process runs a copy of this directory. A copy could help an outdated member become leader."""
     for endpoint, hello in seen.answers.items():
         if hello.incarnation == seen.own.incarnation and hello.started_at != seen.own.started_at:
             return StopReason(COPIED.format(endpoint))
@@ -120,7 +120,7 @@ def _is_copied(seen: Evidence) -> StopReason | None:
 
 
 def _is_excluded(seen: Evidence) -> StopReason | None:
-    """The group was recovered without this server."""
+    """Stop if the group was recovered without this server."""
     for _, _, found in seen.records:
         if seen.members.relation_of(found) is Relation.SUCCESSOR:
             return StopReason(EXCLUDED, {EXCLUDED_FACT: found.identity})
@@ -128,14 +128,14 @@ def _is_excluded(seen: Evidence) -> StopReason | None:
 
 
 def _is_of_other_group(seen: Evidence) -> StopReason | None:
-    """A majority of the voters' slots belongs to one unrelated group."""
+    """Stop if a majority of the voters' slots belongs to one unrelated group."""
     voters = [found for _, node, found in seen.records if node in seen.members.incarnations]
     foreign = Counter(found.identity for found in voters if seen.members.relation_of(found) is Relation.OTHER)
     return StopReason(OTHER_GROUP) if 2 * max(foreign.values(), default=0) > len(seen.members.voters) else None
 
 
 def _has_other_recovery(seen: Evidence) -> StopReason | None:
-    """The same group was also recovered from another directory. Nothing is stored: that one may be stopped."""
+    """Stop if the group was also recovered from another directory. No fact is stored, as that one may be given up."""
     for endpoint, _, found in seen.records:
         if seen.members.is_other_recovery(found):
             return StopReason(OTHER_RECOVERY.format(endpoint))
@@ -143,7 +143,7 @@ def _has_other_recovery(seen: Evidence) -> StopReason | None:
 
 
 def _was_not_lost(seen: Evidence) -> StopReason | None:
-    """A majority of the group from which this one was recovered still runs, and has all writes."""
+    """Stop if a majority of the original group is still running, because it has all writes."""
     former = {node: found for _, node, found in seen.records if found.identity == seen.members.former_identities[-1]}
     newest = max(former.values(), key=lambda found: found.epoch, default=None)
     if newest is None or not is_quorum(former.keys(), frozenset(newest.incarnations)):
@@ -152,7 +152,7 @@ def _was_not_lost(seen: Evidence) -> StopReason | None:
 
 
 def _has_grown(seen: Evidence) -> StopReason | None:
-    """A copy of a kv-node has become a cluster. Clients would trust the old node, since it has the same cluster id."""
+    """Stop if a copy of this kv-node has become a cluster. Clients would trust both, as the cluster id is the same."""
     for endpoint, _, found in seen.records:
         if seen.members.relation_of(found) is not Relation.OTHER and found.epoch > seen.members.epoch:
             return StopReason(GROWN.format(endpoint), {GROWN_FACT: endpoint})
@@ -172,7 +172,7 @@ REFUSALS: Final = {OUTDATED_FACT: OUTDATED, EXCLUDED_FACT: EXCLUDED, REFUSED_FAC
 
 
 def must_stop(moment: Moment, seen: Evidence) -> StopReason | None:
-    """Return why a server must stop; None if it may go on."""
+    """Return why a server must stop; None if it may continue."""
     return next(filter(None, (rule(seen) for rule in RULES[moment])), None)
 
 
@@ -180,8 +180,8 @@ def refusal_of(facts: Mapping[str, str], identity: str = "", is_node: bool = Fal
     """Return why a directory with these facts cannot be started; None if it can.
 
     Args:
-        identity: of its group, if that was recovered. A recovery that was refused does not prevent the start after a
-            later recovery.
+        identity: the group's identity, if it was recovered. A refused recovery does not prevent a start after a later
+            one.
         is_node: whether it is started as a part of a kv-node.
     """
     applies = {REFUSED_FACT: facts.get(REFUSED_FACT) == identity, GROWN_FACT: is_node}

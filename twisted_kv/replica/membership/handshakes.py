@@ -1,6 +1,7 @@
-"""The one question that servers ask each other about their group: PEER_HELLO, which returns the record of the members.
+"""The handshake (PEER_HELLO) by which the servers of a group exchange their membership records.
 
-Only answers count, since they come from an address that the server has chosen. A request is a reason to ask.
+A server trusts only responses, because they come from an address that it chose. An incoming request merely prompts it
+to send a handshake itself.
 """
 
 from __future__ import annotations
@@ -46,14 +47,14 @@ class Handshakes:
         self._other_versions: set[str] = set()
 
     def own(self, **fields: Any) -> Hello:
-        """Return the handshake of this server, with these further fields."""
+        """Return the handshake of this server, with these additional fields."""
         parts, record = self._parts, self._record
         sender = (parts.kind, parts.gid, parts.node, record.incarnation, parts.consensus)
         options = {"endpoint": record.listed.get(parts.node, ""), "is_spare": parts.is_spare}
         return msgspec.structs.replace(Hello(*sender, record.phase, started_at=self._started_at), **options, **fields)
 
     def read(self, body: bytes) -> Hello | None:
-        """Return the handshake in a request; None if it is not that of a server for this group."""
+        """Return the handshake in a request; None if it is malformed or from a server of another group."""
         try:
             hello = HELLO.decode(body)
         except Malformed:
@@ -73,7 +74,7 @@ class Handshakes:
         return None
 
     async def answer_of(self, endpoint: str) -> Hello | str:
-        """Return the handshake of the server at an endpoint, or why there is none for this group."""
+        """Return the handshake of the server at an endpoint, or a message that explains why it is unusable."""
         body = HELLO.encode(self.own(membership=self._record.membership))
         try:
             hello = HELLO.decode(await self._parts.network.call(endpoint, PEER_HELLO, body, CALL_SECONDS))
@@ -93,7 +94,7 @@ class Handshakes:
         return f"{endpoint} is node {hello.node} of {group_name(hello.gid)}{core}"
 
     async def ask(self, endpoint: str) -> Hello | None:
-        """Return the handshake of the server at an endpoint; None if there is none for this group."""
+        """Return the handshake of the server at an endpoint, or None if no server of this group responds."""
         answer = await self.answer_of(endpoint) if endpoint else None
         return answer if isinstance(answer, Hello) else None
 
@@ -102,15 +103,15 @@ class Handshakes:
         return gather([ensureDeferred(self.ask(endpoint)) for endpoint in endpoints])
 
     def judge(self, moment: Moment, answers: Mapping[str, Hello | None]) -> StopReason | None:
-        """Return why this server must stop, given the answers to its handshakes by endpoint; None if it may go on."""
+        """Return why this server must stop, given each endpoint's response; None if it may continue."""
         received = {endpoint: hello for endpoint, hello in answers.items() if hello is not None}
         return must_stop(moment, Evidence(self.own(), self._record.members, received))
 
     async def find_copy(self, endpoints: Collection[str]) -> StopReason | None:
-        """Return why this server must stop, if another one has its directory at an address where it is expected.
+        """Return a reason to stop if a copy of this directory is running at an address where this member is expected.
 
         Args:
-            endpoints: those addresses. None is asked if the options of this server have one of them as its own.
+            endpoints: the expected addresses. They are not contacted if one of them is this server's own.
         """
         others = () if self.own().endpoint in endpoints else endpoints
         return self.judge(Moment.OWN_ADDRESS, {endpoint: await self.ask(endpoint) for endpoint in others})

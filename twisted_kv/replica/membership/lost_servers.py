@@ -1,4 +1,4 @@
-"""What a recovered server does about the servers without which its group was recovered: they may come back."""
+"""Checks whether the servers that were lost before a recovery have come back."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ CHECKED_FACT: Final = "checked"
 
 
 def lost_endpoints(parts: MemberParts, record: MemberRecord) -> Collection[str]:
-    """Return where the lost servers may be; nowhere if this directory was not recovered."""
+    """Return the possible endpoints of the lost servers; empty if this directory was not recovered."""
     lost = parts.directory.log.identity().get(LOST_FACT)
     # The options have the endpoints with which the group has formed.
     return sorted({*record.listed.values(), *msgspec.json.decode(lost, type=list[str])} - {""}) if lost else []
 
 
 async def check_recovery(parts: MemberParts, record: MemberRecord, handshakes: Handshakes) -> None:
-    """Ask the lost servers before a start: they stop when they learn of the recovery.
+    """Contact the lost servers before a start. They stop when they learn of the recovery.
 
     Raises:
-        StartRefused: one of them was recovered too. Or at the first start, a majority of them ran, with all writes.
+        StartRefused: one of them was also recovered, or a majority of them is running at the first start.
     """
     log, members, lost = parts.directory.log, record.members, lost_endpoints(parts, record)
     if not lost:

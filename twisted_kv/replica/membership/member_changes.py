@@ -1,9 +1,9 @@
-"""The regular checks of a running member about the others.
+"""A running member's periodic checks of the other members.
 
-A member without a leader asks the others for their records: it may have been cut off while the voters changed, or
-removed. The leader asks the silent members, which so get its record. If a new directory answers at the address of one,
-the leader gives it that slot as a learner, and the vote when it has caught up. The slot of one that stays silent
-goes to a spare. Each step follows from the record, so a new leader continues.
+A member without a leader asks the others for their records, because it may have been removed, or cut off while the
+voters changed. The leader sends its record to unresponsive members. If a new directory responds at such a member's
+address, the leader gives it that slot as a learner, and promotes it when it has caught up. If the member stays
+unresponsive, its slot goes to a spare. Each step is derived from the record, so a new leader needs no handover.
 """
 
 from __future__ import annotations
@@ -37,17 +37,17 @@ from twisted_kv.transport.protocol import CTL_QUERY, Hello
 
 CHECK_SECONDS: Final = 0.5
 LEADERLESS_SECONDS: Final = 1.5
-"""A member without a leader for so long asks the others."""
+"""A member asks the others for their records after this long without a leader."""
 LOST_SECONDS: Final = 10.0
-"""A recovered server contacts the lost ones so often, in case they come back."""
+"""The interval at which a recovered server contacts the lost ones, in case they come back."""
 
 
 class MemberChanges:
-    """The part of one running member in changes of the members.
+    """Detects and makes membership changes on behalf of one running member.
 
     Args:
-        may_act: returns False while the group was recovered, and has not got the claim of its gid.
-        stop_server: stops this server for good.
+        may_act: returns False while the group is recovered but has not yet claimed its gid.
+        stop_server: stops this server permanently.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class MemberChanges:
         self._stopped = False
 
     def start(self) -> None:
-        """Check regularly, and ask at once whether the group was recovered: a lost majority may come back."""
+        """Start the periodic checks, and ask immediately whether the group was recovered without this server."""
         self._checks.start()
         self._run(self._ask_members)
 
@@ -86,7 +86,7 @@ class MemberChanges:
         self._checks.stop()
 
     def on_hello(self, hello: Hello) -> None:
-        """Another server has contacted this one, perhaps from a new address or with a later record."""
+        """Handle another server's handshake, which may come from a new address or contain a later record."""
         ensureDeferred(self._addresses.check(hello.node, hello.endpoint))
         members = None if hello.membership is None else hello.membership.members
         if members is not None and members.epoch > self._record.members.epoch:
@@ -94,11 +94,11 @@ class MemberChanges:
             self._run(self._ask_members, members.endpoints.get(hello.node, "") if self._record.is_in(members) else "")
 
     def on_later_epoch(self) -> None:
-        """A message names a later epoch."""
+        """Ask the other members for their records, because a message from a later epoch has arrived."""
         self._run(self._ask_members)
 
     async def ask(self, endpoint: str) -> Hello | None:
-        """Ask a member, and use its record if that is later. Return its answer."""
+        """Send a handshake to a member, adopt its record if that is later, and return its response."""
         hello = await self._handshakes.ask(endpoint)
         if hello is not None and hello.membership is not None and not self._stopped:
             if stop_reason := self._handshakes.judge(Moment.RUNNING, {endpoint: hello}):
@@ -120,7 +120,7 @@ class MemberChanges:
             self._lead()
         elif replica.soft_state.leader != NOBODY:
             self._silent_since.clear()
-        # A learner keeps its leader when that is silent, since it cannot elect another one.
+        # A learner keeps an unresponsive leader, because it cannot elect another one.
         if replica.soft_state.leader != NOBODY and replica.status().silent_ticks * TICK_SECONDS < LEADERLESS_SECONDS:
             self._led_at = now
         elif now - self._led_at >= LEADERLESS_SECONDS:
@@ -149,7 +149,7 @@ class MemberChanges:
             self._stop_server(stop_reason)
 
     async def _may_have_claim(self) -> bool:
-        """Return whether the controllers may count on the data of this group. Then it yields to no other one."""
+        """Return whether the controllers may rely on this group's data. If so, it must not yield to another group."""
         parts, answer = self._parts, None
         if parts.ask_controllers is None:
             return False
@@ -164,7 +164,7 @@ class MemberChanges:
     def _lead(self) -> None:
         members, progress = self._record.members, self.progress()
         silent = [node for node in members.endpoints if node != self._parts.node and not progress.of(node).answers]
-        # A learner that sends a handshake counts as answering for a moment, also if it gets no entries.
+        # A learner that sends a handshake counts as answering for a moment, even if it receives no entries.
         still = {node: since for node, since in self._silent_since.items() if progress.of(node).behind is None}
         self._silent_since = dict.fromkeys(silent, self._parts.clock.seconds()) | still
         for node in silent:
@@ -172,7 +172,7 @@ class MemberChanges:
         self._propose(self._next_change(members, silent))
 
     async def _ask_silent(self, node: NodeID) -> None:
-        """Send entries to a learner after its handshake; give a member's slot to a new directory at its address."""
+        """Contact an unresponsive member. Resume replication to a learner, or give the slot to a new directory."""
         members = self._record.members
         hello = await self.ask(self._parts.peers.get(node, ""))
         if hello is None or hello.node != node or self._record.members is not members or self._stopped:
@@ -190,7 +190,7 @@ class MemberChanges:
                 self._replica.submit(GROUP_COMMANDS.encode(SetMembers(following))).addErrback(lambda _: None)
 
     def _next_change(self, members: Members, silent: Collection[NodeID]) -> Members | None:
-        """Return the members after the next change that needs no command; None if there is none."""
+        """Return the members after the next automatic change; None if there is none."""
         if (moved := members.moved_to(self._parts.peers)) is not members:
             return moved
         progress = self.progress()
@@ -214,7 +214,7 @@ class MemberChanges:
         return 0 <= self._parts.replace_seconds <= now - self._silent_since.get(node, now)
 
     def progress(self) -> MemberProgress:
-        """Return how far the other members are, if this one leads."""
+        """Return the progress of the other members. It is meaningful only on the leader."""
         parts, record = self._parts, self._record
         return MemberProgress(parts.node, self._replica.status(), record.members, record.start.index, parts.commits)
 
@@ -224,11 +224,11 @@ ADDRESS_CHECK_SECONDS: Final = 5.0
 
 
 class Addresses:
-    """The addresses in the options of one member.
+    """Detects that members have moved to new addresses.
 
-    The log contains the address of each member. After a move, or when a network gets other numbers, the present ones
-    are in the options of the servers (``--peer``). A new address is used if the same directory answers there, and not
-    at the old one: otherwise somebody has copied it, and the server that is not at the address in the log stops.
+    The log contains each member's address. After a move or a renumbering of the network, the current addresses are in
+    the servers' options (``--peer``). A new address is used if the same directory responds there and not at the old
+    one. If it responds at both, it was copied, and the server that is not at the logged address stops.
 
     Args:
         ask: returns the handshake of the server at an endpoint; None if there is none.
@@ -251,7 +251,7 @@ class Addresses:
                 await self.check(node, endpoint)
 
     async def check(self, node: NodeID, endpoint: str) -> None:
-        """Use this address of a member if its directory answers only there."""
+        """Switch to a member's new address if its directory responds there, and no longer at the old one."""
         member, known = self._record.members.find(node), self._parts.peers.get(node, "")
         if member is None or endpoint in ("", known) or node in self._checking:
             return

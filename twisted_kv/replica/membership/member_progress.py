@@ -1,4 +1,4 @@
-"""How far the members are, as their leader sees it, and whether the group could serve after a change of the voters."""
+"""The leader's view of the members' progress, and whether the group could serve after a change of voters."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ class MemberProgress:
     """The progress of the members at one moment.
 
     Args:
-        leader: its number.
-        status: of its core.
-        start: index of the entry that began the present epoch. With Paxos, a majority of the epoch before may have
-            entries up to there that most of the present voters lack.
+        leader: the leader's node number.
+        status: the status of the leader's core.
+        start: the index of the entry that began the current epoch. With Paxos, most current voters may lack entries up
+            to this index, which a majority of the previous epoch committed.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class MemberProgress:
         self._matched = {abs(peer.node): peer.matched for peer in status.peers if peer.active}
 
     def of(self, node: NodeID) -> ServerProgress:
-        """Return how far another member is, by its last answer."""
+        """Return another member's progress, according to its last response."""
         member, matched = self._members.find(node), self._matched.get(node)
         # Until its first answer it counts as active, but has no entry.
         behind = max(0, self._commit - matched) if matched else None
@@ -45,15 +45,18 @@ class MemberProgress:
 
     @property
     def are_voters_known(self) -> bool:
-        """Whether each voter is silent or has answered: at first a new leader takes all of them for active."""
+        """Whether each voter is known to be inactive or caught up.
+
+        A new leader assumes at first that all are active.
+        """
         return all(self._matched.get(node, self._needed) >= self._needed for node in self._members.incarnations)
 
     def refuse_promotion(self, following: Members) -> ErrorOutcome | None:
-        """Refuse another voter if the others could not lead after the loss of the leader."""
+        """Return an error if, after a promotion, too few of the voters would have the start of the current epoch."""
         return self._refuse(self._leader, following, self._start)
 
     def refuse_removal(self, node: NodeID, following: Members) -> ErrorOutcome | None:
-        """Refuse a change after which fewer than a majority of the voters answer and have caught up."""
+        """Return an error if, after a change, fewer than a majority of the voters would be responsive and caught up."""
         return None if following.epoch == self._members.epoch else self._refuse(node, following, self._needed)
 
     def _refuse(self, node: NodeID, following: Members, index: int) -> ErrorOutcome | None:

@@ -1,9 +1,10 @@
-"""What a directory stores about its member: its number, its random id, and the one record of the members of its group.
+"""The membership record that each directory stores, together with its node number and its random id.
 
-All of it is in the log file, as *facts* beside the entries.
+These are stored in the log file as *facts*: named values alongside the entries.
 
-The state machine has no copy of the record, since a crash could leave either one the newer. So that the record does not
-fall behind the data, a checkpoint waits until it is saved, and a snapshot is installed only after its sender's record.
+The state machine has no copy of the record, because either copy could be the newer one after a crash. The record must
+not fall behind the data, so a checkpoint waits until it is saved, and a snapshot is installed only after its sender's
+record.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ CLUSTER: Final = "cluster"
 
 
 class MemberRecord:
-    """The record of one directory. A new directory is bound to its member first.
+    """The record of one directory. A new directory is first bound to this node and group.
 
     Attributes:
         incarnation: random id of the directory.
-        listed: node → endpoint, by the options of this server.
+        listed: the endpoint of each node, according to this server's options.
         membership: the record; None if the directory has none yet.
-        members: of the record, with the listed endpoints where it has none.
+        members: the members in the record, with missing endpoints filled in from ``listed``.
 
     Raises:
         StartRefused: the directory cannot be used with these options, or the disk is full.
@@ -68,17 +69,17 @@ class MemberRecord:
 
     @property
     def phase(self) -> Phase:
-        """Whether this directory is a member."""
+        """Whether this directory is a member, is waiting to become one, or was removed."""
         return "member" if self.is_in(self.members) else "removed" if self._was_member else "waiting"
 
     @property
     def cluster(self) -> str:
-        """The id of the cluster; "" until this directory has been told."""
+        """The id of the cluster; "" until it is known."""
         return self._saved_cluster or str(self._parts.machine.status().get("cluster", ""))
 
     @property
     def has_left(self) -> bool:
-        """Whether this directory takes no more part in the present epoch."""
+        """Whether this directory has left the current epoch."""
         return self._left == str(self.members.epoch)
 
     @property
@@ -89,7 +90,7 @@ class MemberRecord:
 
     @property
     def start(self) -> Position:
-        """The entry that began the present epoch."""
+        """The entry that began the current epoch."""
         return Position() if self.membership is None else Position(*self.membership.start)
 
     def is_in(self, members: Members) -> bool:
@@ -97,7 +98,7 @@ class MemberRecord:
         return members.has_directory(self._parts.node, self.incarnation)
 
     def use(self, membership: Membership) -> None:
-        """Replace the record in memory. The endpoints are updated in place: all who send have the same mapping."""
+        """Replace the record in memory. The endpoints are updated in place, because all senders share that mapping."""
         self.membership, self.members = membership, membership.members.with_endpoints(self.listed)
         self._was_member |= self.is_in(self.members)
         self._parts.peers.clear()
@@ -115,18 +116,18 @@ class MemberRecord:
             await self._save_when_there_is_room(partial(self._parts.directory.log.bind, {CLUSTER: cluster}))
 
     async def begin_epoch(self, membership: Membership, restored: Restored) -> None:
-        """Save the record of a later epoch, then use it: others rely on what a server says about its epoch.
+        """Save the record of a later epoch before using it, because others rely on the epoch that a server reports.
 
         Args:
-            restored: what the log is to contain. Later entries belong to the epoch before, where they were never
-                committed. The file may also lack what the last messages of that epoch have changed.
+            restored: the new contents of the log. Entries beyond it were never committed in the previous epoch, and are
+                deleted. It may also include changes from that epoch's last messages that are not saved yet.
         """
         membership = membership.entered_from(self.membership if self.phase == "member" else None)
         await self._save_with_log(self._facts(membership), restored)
         self.use(membership)
 
     async def leave_epoch(self, restored: Restored) -> None:
-        """Save that this directory has left the present epoch, with a log that does not change until the next one."""
+        """Save that this directory has left the current epoch, with a log that does not change until the next one."""
         epoch = str(self.members.epoch)
         await self._save_with_log({LEFT: epoch}, restored)
         self._left = epoch
@@ -139,7 +140,7 @@ class MemberRecord:
         await self._save_when_there_is_room(partial(save, facts, restored.hard_state, first, unsaved))
 
     async def mark(self, facts: Mapping[str, str]) -> None:
-        """Try to save why this server stops. If the disk is full or broken, it finds that out again at its start."""
+        """Try to save why this server stops. If that fails, the server detects the reason again at its next start."""
         with suppress(Exception):
             await self._parts.log_disk.run(partial(self._parts.directory.log.bind, facts))
 
@@ -178,7 +179,7 @@ class MemberRecord:
 
 
 def _bind(parts: MemberParts) -> Mapping[str, str]:
-    """Return the facts of a directory, if it belongs to this member or to none yet."""
+    """Return a directory's facts, binding it to this member if it is new. Raise StartRefused if it cannot be used."""
     log = parts.directory.log
     facts = dict(log.identity())
     if refusal := refusal_of(facts):

@@ -1,4 +1,4 @@
-"""Executes the requests of administrators to change the members of a group; only the leader does.
+"""Handles administrators' requests to change the members of a group. Only the leader executes them.
 
 A change that would leave the group without a reachable majority is refused, with the reason.
 """
@@ -38,7 +38,7 @@ from twisted_kv.transport.protocol import (
 )
 
 ANSWERS_SECONDS_MAX: Final = 2 * ELECTION_TICKS * TICK_SECONDS
-"""A voter that has not answered a new leader for so long is inactive, or copies the data."""
+"""A voter that has not responded to a new leader for this long is inactive, or is still copying the data."""
 CHANGED_MEANWHILE: Final = ErrorOutcome("Unavailable", "the members were changed by somebody else meanwhile: try again")
 OUTDATED_ADDRESS: Final = (
     "node {0} does not know its present address, so a new server could not answer it: start it with --peer "
@@ -90,7 +90,7 @@ class MemberRequests(Handlers):
     async def _change(self, request: ChangeMember) -> Any:
         """Handle ADM_MEMBERS. A repeated request has no further effect."""
         replica = self._running()
-        # The placement names the members from which it has derived its request, and an administrator does not.
+        # Automatic placement sets ``num`` to the membership on which its request is based. An administrator does not.
         if (request.action, request.node, request.num) == ("lead", self._node, None):
             self._chosen_at = self._parts.clock.seconds()
         if replica is None or not replica.is_leader:
@@ -159,7 +159,7 @@ class MemberRequests(Handlers):
         )
 
     async def _progress(self, replica: Replica, members: Members, node: NodeID) -> ServerProgress:
-        """Return how far another member is. A learner that has not caught up says how much it has copied."""
+        """Return another member's progress. A learner that has not caught up is asked how much it has copied."""
         progress = self._seen(replica).of(node)
         if not progress.answers or progress.has_caught_up or node in members.incarnations:
             return progress
@@ -252,7 +252,7 @@ class MemberRequests(Handlers):
     async def _check_removal(
         self, replica: Replica, node: NodeID, following: Members
     ) -> ErrorOutcome | NotLeading | None:
-        """Return why this leader does not take the vote of a server, once it is known which voters answer."""
+        """Wait until it is known which voters respond, then return why a voter cannot be removed, or None if it can."""
         clock = self._parts.clock
         deadline = clock.seconds() + ANSWERS_SECONDS_MAX
         while clock.seconds() < deadline and not self._seen(replica).are_voters_known:
@@ -261,6 +261,6 @@ class MemberRequests(Handlers):
             refused = self._seen(replica).refuse_removal(node, following)
             if refused or node != self._node:
                 return refused
-            # Who leads the next epoch must have the entry that begins it.
+            # The leader of the next epoch must have the entry that begins it.
             await replica.transfer_leadership()
         return NotLeading(self._node, replica.soft_state.leader)

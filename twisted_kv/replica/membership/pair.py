@@ -1,8 +1,8 @@
 """Lets a group of two survive the loss of either server: primary and backup, with the controllers as view service.
 
-A voter that has not heard the other one for an election timeout
+A voter that has not heard from the other one for an election timeout
 
-1. asks the controllers whether it could go on alone. If not, or without an answer, it changes nothing;
+1. asks the controllers whether it could continue alone. If not, or without an answer, it changes nothing;
 2. saves that it has left the epoch, in which it never votes, acknowledges or confirms a read again;
 3. asks them to end the epoch, until they answer. The first server that asks wins, and the other one becomes a learner.
 
@@ -35,11 +35,11 @@ _log: Final = Logger("twisted_kv.replica.pair.Pair")
 ASK_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 0.5
 TIMEOUTS_WITHOUT_LEADER: Final = 3
-"""Before an election, a server that is well can be silent for two election timeouts."""
+"""While there is no leader, a healthy server may send nothing for two election timeouts."""
 
 
 class Pair:
-    """The part of one running member in the view changes of its group.
+    """Watches the other voter of a pair, and takes over if it fails.
 
     Args:
         on_failed: called after an unexpected error; the server must stop.
@@ -77,7 +77,8 @@ class Pair:
 
     async def _watch(self) -> None:
         parts, heard, ticks, has_leader = self._parts, None, 0, False
-        # Ticks, not seconds: after a pause of this process the messages of the other one may not be read yet.
+        # Count ticks instead of seconds: after this process was paused, the other server's messages may still be
+        # unread.
         while self._is_voter_of_pair and not self._stopped:
             await deferLater(parts.clock, TICK_SECONDS)
             ticks -= 1
@@ -91,7 +92,10 @@ class Pair:
         self._is_watching = False
 
     async def _go_on_alone(self) -> bool:
-        """Take the steps that are left; return whether the controllers have answered with a decision."""
+        """Take the remaining steps to continue alone.
+
+        Return whether the controllers have decided how the epoch ends.
+        """
         epochs, heard = self._epochs, self._epochs.heard
         if not self._record.has_left:
             answer = await self._ask(is_query=True)

@@ -1,14 +1,15 @@
 """Computes how a group of one voter continues the log of a group that has lost its majority.
 
 With Raft, the log with the highest last term, then index, contains each entry that any of the directories knows to be
-committed (Raft §5.4.1). With Paxos, each slot may have been decided by a server that is left and others that are lost.
-So the directories are combined like the promises of phase 1: the accepted value with the highest ballot is the only one
+committed (Raft §5.4.1). With Paxos, a slot may have been decided by one surviving server together with lost ones. So
+the directories are combined like the promises of phase 1: the accepted value with the highest ballot is the only one
 that can have been decided (Lamport, Paxos Made Simple §2.2).
 
-The recovered group gets a new identity. Otherwise the controllers could not tell it from lost servers that return, both
-would fetch the same shards, and the first to finish would have a shard deleted that the other still needs.
+The recovered group gets a new identity. Otherwise the controllers could not distinguish it from lost servers that
+return. Both would fetch the same shards, and the first to finish would cause the source to delete a shard that the
+other still needs.
 
-The lost servers may have gone on counting, so epochs, revisions, session numbers, the numbers in change logs and the
+The lost servers may have continued counting, so epochs, revisions, session numbers, the numbers in change logs and the
 versions of the controllers' lists all jump ahead. Otherwise a client's condition could match a write that it never
 read.
 """
@@ -37,21 +38,21 @@ _MEMBERS: Codec[SetMembers] = Codec(SetMembers)
 
 
 class Survivor:
-    """The content of one directory.
+    """The contents of one surviving directory.
 
     Args:
-        path: for messages.
+        path: its path, for error messages.
         facts: the identity of the directory.
         restored: its log.
-        position: up to which its data contain the log.
+        position: the last log entry that its data file contains.
 
     Attributes:
-        node, hard_state: from the log.
+        node, hard_state: the node number and hard state from its log file.
         epoch, start: the last epoch that it has entered, and the entry that began it.
-        starts: epoch → the entry that began it, as far as the record says.
-        entries: those after ``position`` that count in this epoch, ascending.
-        last: index and term of the last one.
-        members: after these entries.
+        starts: the entry that began each epoch that its record mentions.
+        entries: its entries after ``position``, in ascending order, up to the end of the epoch.
+        last: the index and term of its last entry.
+        members: the members after these entries are applied.
 
     Raises:
         StartRefused: no group can continue with this directory.
@@ -76,28 +77,28 @@ class Survivor:
         self.last = Position(self.entries[-1].index, self.entries[-1].term) if self.entries else position
 
     def has_entry(self, start: Position) -> bool:
-        """Return whether it has the entry that began an epoch; else it lacks entries that others have.
+        """Return whether this directory has the entry that began an epoch. If not, it lacks entries that others have.
 
-        With Raft, an entry of a former leader, which was never committed, can be in its place.
+        With Raft, an uncommitted entry of an earlier leader may occupy that index instead.
         """
         is_raft = self.facts["consensus"] == "raft"
         is_other = any(entry.index == start.index and entry.term != start.term for entry in self.entries)
         return self.last.index >= start.index and not (is_raft and is_other)
 
     def log_epoch(self, survivors: Sequence[Survivor]) -> int:
-        """Return the epoch of its last entry, as far as these directories show: it may have only heard of its own."""
+        """Return the epoch of its last entry, as far as these directories show. Its record may be ahead of its log."""
         starts = {epoch: start for each in survivors for epoch, start in each.starts.items() if epoch <= self.epoch}
         begun = [epoch for epoch, start in starts.items() if self.has_entry(start)]
         logged = [members.epoch for entry in self.entries[:-1] for members in _members_in(entry)]
         return min(self.epoch, max([0, *begun, *logged]))
 
     def end_epoch(self, entries: Sequence[Entry]) -> tuple[list[Entry], Members]:
-        """Return the entries after the data without those that follow the end of the epoch, and the members then."""
+        """Return the entries up to the end of this directory's epoch, and the members after them."""
         return until_epoch_ends(entries, self._recorded, self.start)
 
 
 def until_epoch_ends(entries: Sequence[Entry], recorded: Members, start: Position) -> tuple[list[Entry], Members]:
-    """Return the entries without those that follow the end of an epoch, and the members after them.
+    """Return the entries up to the end of an epoch, and the members after them.
 
     Args:
         recorded, start: members of this epoch, and the entry that began it.
@@ -117,14 +118,14 @@ def read_survivor(path: str, log: ILogStore, data: IDataStore) -> Survivor:
 
 
 class Recovery(NamedTuple):
-    """What has to be saved in the log of a directory, in one transaction.
+    """The changes to a directory's log that recover a group. They are saved in one transaction.
 
     Attributes:
         survivor: the directory.
-        facts, hard_state: for its log.
-        entries: to be stored in place of all from the index of the first one on.
+        facts, hard_state: the new facts and hard state of its log.
+        entries: the entries that replace its log from their first index on.
         empty_slots: slots that were in none of the directories; only with Paxos.
-        identity: of the recovered group.
+        identity: the identity of the recovered group.
     """
 
     survivor: Survivor
@@ -139,10 +140,10 @@ def check_survivors(survivors: Sequence[Survivor], again: bool = False) -> None:
     """Check that the directories belong to one group, and that it has lost its majority.
 
     Args:
-        again: the group was recovered from another directory before. So these may be a majority, and their servers may
-            have stopped for good.
+        again: whether the group was already recovered from another directory. If so, these directories may be a
+            majority, and their servers may have stopped permanently.
     Raises:
-        StartRefused: one line that says why not.
+        StartRefused: the group cannot be recovered from them, or does not need to be.
     """
     first = survivors[0]
     for other in survivors[1:]:
@@ -211,7 +212,8 @@ def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> R
     following = members.recovered(voter, identity, index - 1)
     start = chosen.start
     if index <= start.index or any(entry.index == start.index and entry.term < start.term for entry in entries):
-        # It has only heard of its epoch, like the server of two without which the other one has gone on.
+        # The directory has the record of its epoch but not the first entry, like the member of a pair whose peer
+        # continued alone.
         following = msgspec.structs.replace(following, former_epochs=(*members.former_epochs, chosen.epoch - 1))
     facts = {
         **Membership(following, (index, term), (index, term)).facts,
@@ -224,22 +226,22 @@ def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> R
 
 
 def last_entry(following: Members, start: Position, is_paxos: bool) -> tuple[HardState, Entry]:
-    """Return hard state and entry with which one server ends an epoch, in a term of its own."""
-    # With Paxos, it counts the decided slots, and a member leads only with those up to the start of its epoch.
+    """Return hard state and entry with which one server ends an epoch, in a new term."""
+    # With Paxos, the vote field counts the decided slots. A member can lead only if these reach the start of its epoch.
     hard_state = HardState(start.term, start.index if is_paxos else NOBODY)
     return hard_state, Entry(start.index, start.term, (GROUP_COMMANDS.encode(SetMembers(following)),))
 
 
 def save_recovery(log: ILogStore, recovery: Recovery) -> None:
-    """Save a recovery in the log of its directory: all of it, or nothing."""
+    """Atomically save a recovery in its directory's log."""
     log.begin_epoch(recovery.facts, recovery.hard_state, recovery.entries[0].index, recovery.entries)
 
 
 def _most_advanced(survivors: Sequence[Survivor]) -> Survivor:
     """Return the directory with which the group continues.
 
-    With Paxos, a server can have late slots before it has copied the data of all earlier ones. Its directory cannot be
-    used if only the data of another one contain these.
+    With Paxos, a server can have later slots while it lacks earlier ones. Its directory cannot be used if the missing
+    slots survive only in another directory's data file.
     """
     usable = survivors
     if survivors[0].facts["consensus"] == "paxos":
@@ -249,7 +251,7 @@ def _most_advanced(survivors: Sequence[Survivor]) -> Survivor:
 
 
 def _has_slots_up_to(last: int, chosen: Survivor, survivors: Sequence[Survivor]) -> bool:
-    """Return whether the slots that the data of ``chosen`` lack up to this one are entries of some directory."""
+    """Return whether the logs together contain every slot from the end of ``chosen``'s data up to ``last``."""
     found = {entry.index for each in _with_slots_for(chosen, survivors) for entry in each.entries}
     return found.issuperset(range(chosen.position.index + 1, last + 1))
 
@@ -257,14 +259,14 @@ def _has_slots_up_to(last: int, chosen: Survivor, survivors: Sequence[Survivor])
 def _with_slots_for(chosen: Survivor, survivors: Sequence[Survivor]) -> Sequence[Survivor]:
     """Return the directories whose slots count if the group continues with this one.
 
-    A server may begin an epoch without all slots of the one before, so a directory of that one counts.
+    A server may begin an epoch without all slots of the previous one, so directories of that epoch count too.
     """
     epoch = chosen.log_epoch(survivors)
     return [each for each in survivors if epoch - each.log_epoch(survivors) <= 1]
 
 
 def _rank(survivor: Survivor) -> tuple[int, int]:
-    """Return a key by which the most advanced directory of an epoch is the greatest."""
+    """Return a sort key that is greatest for the most advanced directory of an epoch."""
     last = survivor.last
     if survivor.facts["consensus"] == "paxos":
         # Ballots of single slots say nothing about the others.

@@ -1,7 +1,7 @@
 """The last phase of a server that was removed from its group.
 
-It answers with its record until a majority of the remaining voters has begun the epoch without it. The first server of
-that epoch may be lost, and then no other one knows of it.
+The server keeps answering handshakes with its record until a majority of the remaining voters has begun the new epoch.
+Otherwise, if the first voter to begin it were lost, no other server would know of that epoch.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ REMOVED: Final = (
 
 
 class MemberRemoved(StartRefused):
-    """A server stops because it is no member of its group any more."""
+    """The server stops because it is no longer a member of its group."""
 
 
 class Removal:
-    """The phase of a server whose directory is no member any more."""
+    """The phase of a server whose directory is no longer a member."""
 
     def __init__(self, parts: MemberParts, record: MemberRecord, handshakes: Handshakes) -> None:
         self._parts = parts
@@ -80,7 +80,10 @@ class Removal:
         await self._record.mark(self._record.membership.facts | {REMOVED_FACT: KNOWN})
 
     async def _is_known(self) -> bool:
-        """Ask the voters of the epoch that began without this server; the question makes them ask back."""
+        """Return whether a majority has begun the epoch without this server.
+
+        The handshake prompts each voter to fetch its record.
+        """
         members = self._record.members
         epochs = {
             answer.node: answer.membership.members.epoch
