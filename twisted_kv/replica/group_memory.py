@@ -1,4 +1,4 @@
-"""What one member knows of the memory of its group: its own, and what the others report with their messages.
+"""Tracks the memory of a group's members: this member's own, and what the others report in their messages.
 
 The *capacity* of a member is the estimated size of the data that it can hold. The capacity of the group is the largest
 one that a majority of the voters has, so one small member does not make the group full. Such a member *stays out*: it
@@ -27,19 +27,19 @@ class Capacity(NamedTuple):
 
 
 class GroupMemory:
-    """The figures of one member; replica/tasks/memory_watch keeps them up to date.
+    """One member's view of the group's memory. replica/tasks/memory_watch keeps it up to date.
 
     Args:
         read: returns the memory of this server; None: it has no limit.
         now: returns the time.
 
     Attributes:
-        reading: the last one.
+        reading: the latest result of ``read``.
         own: the capacity of this member.
-        group: that of the group, while this member leads.
+        group: the capacity of the group, while this member leads.
         disk_spare_bytes: the disk space for new data that a majority of the voters has, while this member leads.
-        demanded_bytes: what this member demands of the others; 0 unless it leads.
-        refused_bytes: the demand of the leader, while this member stays out; else 0.
+        demanded_bytes: the size of the data that followers must be able to hold; 0 unless this member leads.
+        refused_bytes: the leader's ``demanded_bytes`` while this member stays out, and otherwise 0.
     """
 
     def __init__(self, read: Callable[[], MemoryReading] | None = None, now: Callable[[], float] = lambda: 0.0) -> None:
@@ -74,7 +74,7 @@ class GroupMemory:
             self.own = Capacity(max(0, min(capacity, need_bytes + spare)), limit)
 
     def can_hold(self, data_bytes: int) -> bool:
-        """Return whether this member may follow a leader with so much data."""
+        """Return whether this member may follow a leader with this much data."""
         return can_hold(self.reading.capacity_bytes, data_bytes)
 
     def accepts(self, step: PeerStep) -> bool:
@@ -91,7 +91,7 @@ class GroupMemory:
 
         Args:
             others: the other voters.
-            seconds: older reports do not count: if a large member is down, the group depends on a small one.
+            seconds: the maximum age of a report. If a large member is down, the group depends on a smaller one.
             disk_spare_bytes: this member's disk space for new data; None if it is unlimited.
         """
         since, index = self._now() - seconds, (len(others) + 1) // 2

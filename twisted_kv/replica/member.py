@@ -1,8 +1,9 @@
 """One replica of a controller or a group, from its start to its stop.
 
-After it has loaded its state it goes through up to four phases: it waits until it is a member (admission), reads how
-far its group was (committed_report), runs (running_member), and lets the others know when it was removed (removal).
-Core, state machine, disk, network and clock are passed in (``MemberParts``), so the simulator runs this class too.
+After loading its state, a member goes through up to four phases. It waits to be admitted (admission), checks how much
+its group had committed (committed_report), runs (running_member), and finally notifies the others if it is removed
+(removal). The core, state machine, disk, network and clock are passed in (``MemberParts``), so the simulator runs this
+class too.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class IPhase(Protocol):
         """Return the answer to the handshake of another server."""
 
     def stop(self) -> None:
-        """End what this phase does in the background."""
+        """Stop this phase's background work."""
 
 
 class Service(NamedTuple):
@@ -71,7 +72,7 @@ class Service(NamedTuple):
 
     Attributes:
         handlers: verb → request handler.
-        make_tasks: makes what executes background tasks, from the running replica.
+        make_tasks: creates the background tasks for the running replica.
     """
 
     handlers: Mapping[str, Handler]
@@ -88,7 +89,7 @@ class Member:
 
     Attributes:
         handlers: verb → request handler. They may be called before ``start``; until the replica runs they answer Busy.
-        context: what these handlers share.
+        context: the state that these handlers share.
 
     Raises:
         StartRefused: the directory does not match the options.
@@ -188,8 +189,8 @@ class Member:
     def stop(self) -> Deferred[None]:
         """Transfer the leadership, fail waiting calls and close the files.
 
-        Fires when all is closed, also if the member was stopping already: a running disk thread would keep the process
-        alive.
+        Fires when everything is closed, even if the member was already stopping. A running disk thread would keep the
+        process alive.
         """
         closed: Deferred[None] = Deferred()
         self._begin_stop(hand_over=True).addBoth(closed.callback)
@@ -247,11 +248,11 @@ class Member:
             self._running.start()
 
     def on_removed(self) -> None:
-        """This directory is no member any more."""
+        """Enter the removal phase, because this directory is no longer a member."""
         ensureDeferred(self._leave()).addErrback(self.on_failed)
 
     async def _leave(self) -> None:
-        """Raise StartRefused when the remaining members know of the removal, unless this one is stopped before."""
+        """Wait until the remaining members know of the removal, then raise MemberRemoved unless already stopping."""
         if self._stopping is None:
             if self._phase is not None:
                 self._phase.stop()
@@ -261,7 +262,7 @@ class Member:
             raise MemberRemoved(REMOVED)
 
     def on_failed(self, failure: Failure) -> None:
-        """Something failed with unknown outcome: stop and answer nothing more."""
+        """Stop the member and answer no more requests, after a failure whose effect is unknown."""
         if self._stopped:
             return
         self.log.critical(
@@ -309,13 +310,13 @@ class Member:
             and asking is not None
             and self.record.members.is_other_recovery(asking.members)
         ):
-            # Also while this one starts: of two that start together, at least one is refused
+            # Send the record even during startup, so that if two recoveries start together, at least one is refused
             # (replica/membership/fencing).
             answer = self.handshakes.own(membership=self.record.membership)
         return succeed(HELLO.encode(answer))
 
     def _receive(self, body: bytes) -> Deferred[bytes]:
-        """Process messages of a peer. It gets no answer; an error is logged by the caller, at a limited rate."""
+        """Process a peer's messages. The peer gets no response, and the caller logs errors at a limited rate."""
         try:
             if self._running is not None:
                 self._running.replica.receive(body)

@@ -1,4 +1,4 @@
-"""What one member of a group is made of; the simulator passes other disks, clocks and networks."""
+"""The dependencies of a member. The simulator passes its own disks, clocks and networks."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class IDirectory(Protocol):
         """Free the space that is reserved for a full disk."""
 
     def reserve_ballast(self, spare: int = 0) -> bool:
-        """Reserve that space again; return False unless it is free, and ``spare`` bytes besides."""
+        """Reserve that space again. Return False unless it is available with ``spare`` bytes left over."""
 
     def close(self) -> None:
         """Close the files and release the lock."""
@@ -72,7 +72,7 @@ class IShardedMachine(IStateMachine, Protocol):
 
 @dataclass(frozen=True)
 class MemberParts:
-    """What one member is made of.
+    """The dependencies and settings of one member.
 
     Attributes:
         peers: node → client endpoint string of every member, this one included. Updated when members change.
@@ -80,20 +80,20 @@ class MemberParts:
         data_disk: writes checkpoints, which may take long.
         read_disk: reads rows, at the start and for peers.
         make_core: (node, voters, restored, applied) → consensus core.
-        codec: of tuples of the core's messages.
+        codec: encodes tuples of the core's messages.
         consensus: name of the core, fixed when the directory is created.
         log_bytes_max: bytes applied between two checkpoints; -1: never write one.
-        stats: receives the statistics, also those of the handlers and tasks.
+        stats: the statistics of the member, including its handlers and tasks.
         raises_level: whether it raises the feature level of the group as leader.
         joins: whether a new directory waits until it is added to an existing group.
-        feature_level: supported by this program (state_machine/feature_level).
+        feature_level: the highest level that this program supports (state_machine/feature_level).
         ask_controllers: sends a request to the leading controller; None: this is a controller. Set by replica/assembly.
-        election_ticks: as in the settings of the core.
+        election_ticks: the election timeout, as in the core's settings.
         is_spare: whether a new directory is to be added as a spare.
-        replace_seconds: as leader, it gives the slot of a server that is silent for so long to a spare; -1: never.
-        memory: the limit of a member of a group; by default it has none.
+        replace_seconds: how long a server may be unresponsive before the leader gives its slot to a spare; -1: never.
+        memory: the memory limits of this member and its group; by default there are none.
         disk_space: the free space on the directory's disk; by default it is unlimited.
-        commits: by which it judges who has caught up. Filled by membership/member_changes.
+        commits: recent commit indexes, which decide who has caught up. Updated by membership/member_changes.
     """
 
     kind: Kind
@@ -131,7 +131,7 @@ class MemberParts:
 
     @property
     def extra_seconds(self) -> float:
-        """By how much ``--round-trip-ms`` has raised the election timeout. Saves and votes may take so much longer."""
+        """How much ``--round-trip-ms`` has raised the election timeout. Saves and votes get this much extra time."""
         return max(0, self.election_ticks - ELECTION_TICKS) * TICK_SECONDS
 
     @property

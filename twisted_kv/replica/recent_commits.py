@@ -1,6 +1,6 @@
-"""What a group had committed a short while ago. A member that has these entries has caught up.
+"""Tracks what a group had committed a short while ago. A member that has these entries counts as caught up.
 
-The measure is time, since a number of entries says nothing about their size or about the speed of a link.
+Lag is measured in time, because a number of entries says nothing about their size or the speed of a link.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class RecentCommits:
 
     Attributes:
         applied: the index that this member has applied, as of the last ``add``.
-        applied_by: node → the same of another member, from its last message; None: it is too old to say.
+        applied_by: the index that each other member last reported as applied; None for older versions.
     """
 
     def __init__(self) -> None:
@@ -31,11 +31,11 @@ class RecentCommits:
         self.applied_by: dict[int, int | None] = {}
 
     def add(self, now: float, index: int, kept_seconds: float) -> None:
-        """Record the present commit index, and forget those that are older than ``kept_seconds``."""
+        """Record the current commit index, and forget samples older than ``kept_seconds``."""
         self._samples.append((now, index))
         while now - self._samples[0][0] > kept_seconds:
             self._samples.popleft()
 
     def needed(self, commit: int) -> int:
-        """Return the index that a member must have in order to count as caught up, given the present commit index."""
+        """Return the index that a member must have in order to count as caught up, given the current commit index."""
         return min(commit, self._samples[0][1]) if self._samples else commit

@@ -1,4 +1,4 @@
-"""The phase of a server whose directory is a member: its replica, checkpoints and background tasks, which all exist."""
+"""The main phase of a member, in which it runs its replica, checkpoints and background tasks."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ from twisted_kv.state_machine.members import PAIR, Members
 from twisted_kv.transport.protocol import Hello
 
 CLAIM_SECONDS: Final = 1.0
-"""A group that has just started waits so long for an answer of the controllers."""
+"""How long a group that has just started waits for the controllers to confirm its claim."""
 DISK_SPARE_BYTES: Final = 16 * MIB
-"""With less free space, reserving some would soon stop the saves."""
+"""The reserve is restored only if this much space remains free. Otherwise saves would soon fail again."""
 
 
 class IServer(Protocol):
-    """What outlasts the phases of a member (replica/member)."""
+    """The parts of a member that outlive its phases (replica/member)."""
 
     parts: MemberParts
     record: MemberRecord
@@ -64,24 +64,24 @@ class IServer(Protocol):
         """Close the snapshots that others read."""
 
     def on_removed(self) -> None:
-        """This directory is no member any more."""
+        """Called when this directory is no longer a member."""
 
     def on_failed(self, failure: Failure) -> None:
-        """The server must stop."""
+        """Called when the server must stop."""
 
 
 class IBackground(Protocol):
-    """Work beside the replica."""
+    """A background task."""
 
     def start(self) -> None: ...
     def stop(self) -> None: ...
 
 
 class RunningMember:
-    """A member of a group, and the listener of its replica.
+    """A running member of a group or of the controllers. It is also the listener of its replica.
 
     Args:
-        restored, applied, reported: as for Epochs.
+        restored, applied, reported: see Epochs.
     """
 
     def __init__(self, server: IServer, restored: Restored, applied: int, reported: Position) -> None:
@@ -136,14 +136,14 @@ class RunningMember:
         return () if self._raiser is not None and self._raiser.delays_tasks else self._parts.machine.tasks()
 
     def start(self) -> None:
-        """Start the replica and all work beside it."""
+        """Start the replica and the background tasks."""
         self._watch_peers()
         self._epochs.start()
         for work in self._background:
             work.start()
 
     def stop(self) -> None:
-        """Stop the work beside the replica, which may still hand over its leadership."""
+        """Stop the background tasks. The replica keeps running, so that it can hand over its leadership."""
         for work in self._background:
             work.stop()
 
@@ -156,7 +156,8 @@ class RunningMember:
     def answer(self, hello: Hello) -> Hello:
         """Return the answer to a handshake."""
         self._changes.on_hello(hello)
-        # A server of the former group would stop for good, although it may have to take the place of this one.
+        # A server from before the recovery would stop permanently if it saw the record, but it may yet have to replace
+        # this one.
         is_withheld = not self._may_act() and self._record.members.find(hello.node) is None
         membership = None if is_withheld else self._record.membership
         fetched = self.checkpoints.fetched_bytes
@@ -164,10 +165,10 @@ class RunningMember:
 
     @property
     def answering(self) -> Replica | None:
-        """The replica, unless its group may not serve; then clients go on to the other servers.
+        """The replica, or None if its group must not serve. Clients then try the other servers.
 
-        That is a recovered group without the claim, or one that has just started, perhaps after it was recovered
-        without these servers: its leader answers when the controllers have said who has the claim, or are silent.
+        A recovered group must not serve without the claim of its gid. A group that has just started may have been
+        recovered elsewhere, so its leader waits up to CLAIM_SECONDS for the controllers to confirm the claim.
         """
         claim, replica = self._tasks.claim, self.replica
         if claim is ClaimState.ASSUMED and replica.is_leader and self._led_since is not None:
@@ -267,7 +268,7 @@ class RunningMember:
         self._server.on_failed(failure)
 
     def free_disk_space(self) -> Deferred[None]:
-        """The disk is full: write a checkpoint into the reserved space, then delete the log that it covers."""
+        """Handle a full disk: write a checkpoint into the reserved space, then delete the log that it covers."""
         return ensureDeferred(self._free_disk_space())
 
     async def _free_disk_space(self) -> None:
@@ -280,10 +281,10 @@ class RunningMember:
             await run(directory.reserve_ballast)
 
     def _compact_log(self, index: int) -> None:
-        """Delete applied entries. If a full disk has used the reserved space, reserve it again when there is room."""
+        """Delete applied entries, and try to restore the reserved disk space if it was used."""
         self.replica.compact(index)
         reserve = partial(self._parts.directory.reserve_ballast, spare=DISK_SPARE_BYTES)
-        # Without the reserve a replica works as well: if the disk is broken, the next save shows it.
+        # The replica also works without the reserve. If the disk is broken, the next save will fail.
         self._parts.log_disk.run(reserve).addErrback(lambda failure: failure.trap(OSError, CancelledError))
 
     # ── the record of the members (epochs) ─────────────────────────────────────────────────────────

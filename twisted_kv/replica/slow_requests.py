@@ -97,7 +97,7 @@ class SlowRequests:
         return len(same_second) < KEPT_PER_SECOND or seconds > min(map(_SECONDS, same_second))
 
     def add(self, call: TimedCall) -> None:
-        """Keep a call if it is slow enough. It replaces the entry that its coordinator has made."""
+        """Keep a call if it is slow enough, merging it with any entry that was added for its cross-group vote."""
         if call.seconds < SLOW_SECONDS:
             return
         if (earlier := self.find(call.id)) is not None and earlier.vote is not None:
@@ -114,7 +114,7 @@ class SlowRequests:
         return next((call for call in self._kept if call.id == id_), None)
 
     def recent(self, waiting: Iterable[TimedCall]) -> list[TimedCall]:
-        """Return the kept calls and the slowest of those that still wait, oldest first."""
+        """Return the kept calls and the slowest waiting calls, oldest first."""
         slowest = [call for call in nlargest(KEPT_PER_SECOND, waiting, key=_SECONDS) if call.seconds >= SLOW_SECONDS]
         return sorted(self._kept + slowest, key=attrgetter("ended"))
 

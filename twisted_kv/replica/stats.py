@@ -44,8 +44,8 @@ class Histogram:
 
     Attributes:
         bounds: upper bounds of the buckets, ascending.
-        counts: number of values per bucket, and of those above the last bound.
-        sum: of all values.
+        counts: the number of values in each bucket, followed by the number above the last bound.
+        sum: the sum of all values.
 
     >>> seconds = Histogram((0.1, 1.0))
     >>> for measure in (0.05, 0.1, 0.3, 7.0):
@@ -85,11 +85,11 @@ class Stats:
 
     Attributes:
         proposed: commands that this replica appended to its log as leader.
-        overwritten: of these, those replaced by an entry of another leader.
-        abandoned: of these, those with unknown outcome, because the leadership was lost or the disk stalled.
+        overwritten: proposed commands that another leader's entry replaced.
+        abandoned: proposed commands whose outcome is unknown, because leadership was lost or the disk stalled.
         applied: commands applied.
         reads: linearizable reads answered.
-        leader_changes: how often a new leader was seen, or the same one again after a time without.
+        leader_changes: how often a new leader was seen, or the same one again after a time without a leader.
         elections: how often this replica was a candidate.
         saves: seconds from the start of a save until it is on disk.
         applies: seconds to apply the entries committed in one iteration.
@@ -97,7 +97,7 @@ class Stats:
         checkpoint_rows: rows written by checkpoints.
         snapshots_installed: snapshots installed from a peer.
         snapshots_failed: failed attempts to install one.
-        watches: requests for changes that are held now, until there are some.
+        watches: long polls that are currently waiting for changes.
         answers: (verb, type of the answer or exception) → number.
         latencies: kind of client call → seconds from its first attempt to its outcome (request_meter).
         errors: name of an error → number of calls, or whole requests, that were answered with it.

@@ -1,8 +1,8 @@
 """Links the attempts of a call, so that its latency includes lock waits, two-phase commit and retries.
 
-A write is recognized by its session and sequence number, an aborted transaction by its content, and the commit of a
-transaction function by its turn, whose request also has the age of the call. Reads have no numbers, so a new read
-restarts the timing of an equal one by the same user. Attempts at other servers are not seen.
+A write is recognized by its session and sequence number, and an aborted transaction by its content. The commit of a
+transaction function is recognized by its turn, whose request also carries the age of the call. Reads have no numbers,
+so a new read restarts the timing of an equal one by the same user. Attempts at other servers are not seen.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class WaitingCalls:
     Args:
         shards: returns the number of shards.
         key_of: returns the key to report for a call.
-        on_ended: receives each call that was linked or held.
+        on_ended: called when a call ends that had several attempts or a long poll.
 
     Attributes:
         calls: by id, least recently answered first.
@@ -148,5 +148,5 @@ class WaitingCalls:
 
 
 def first_cause(kind: str) -> Cause:
-    """Return what a request of this kind waits for if it is not held."""
+    """Return what a request of this kind waits for unless it is a long poll."""
     return "commit" if kind in ("write", "open") else "read"
