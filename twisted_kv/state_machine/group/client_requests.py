@@ -1,7 +1,7 @@
 """Carries out the requests of clients in a group: writes, reads, scans and sessions.
 
-Whether the group serves the shard and whether the caller has the right is checked when a write is applied, not when it
-arrives. So all replicas decide alike, and no write is executed by a group that has lost the shard meanwhile.
+Shard ownership and permissions are checked when a write is applied, not when it arrives. So all replicas make the same
+decision, and a group never executes a write for a shard that it has lost meanwhile.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ _NEEDS_TO_READ: Final = {
     for verb, rules in OPERATIONS.items()
     if rules.reveals == "value"
 }
-"""Verb → text. It is replicated state, so it must never change."""
+"""The error text for each verb that reveals the old value. It is replicated state, so it must never change."""
 
 
 class ClientRequests:
@@ -85,13 +85,13 @@ class ClientRequests:
     Args:
         gid: number of this group.
         shard_table: the shard copies, whose keys and sessions are changed.
-        group_state: configuration and users, only read.
-        on_event: called once per command or query that was refused, in part or whole, because the caller lacks a right;
-            not called for repeated writes.
+        group_state: the configuration and the users, which are only read.
+        on_event: called once for each command or query that was wholly or partly denied for lack of a permission, but
+            not for retried writes.
 
     Attributes:
         writes, reads: operations applied and answered since this object was created; not part of the state.
-        transactions, lease_changes: so many of the writes.
+        transactions, lease_changes: how many of the writes were transactions and lease changes.
         cross_shard: executes the transactions with keys of several shards.
     """
 
@@ -116,7 +116,7 @@ class ClientRequests:
         return counts | {"two_phase_commits": self.cross_shard.begun, "aborts": self.cross_shard.aborted}
 
     def write(self, command: Write) -> Work[tuple[Outcome, ...]]:
-        """Execute the operations in order; those on shards of other groups are neither executed nor recorded."""
+        """Execute the operations in order; those for other groups' shards are neither executed nor recorded."""
         configuration = self.group_state.applied.configuration
         shards, value_bytes_max = len(configuration.shards), configuration.value_bytes_max
         serving, caller, full = self.shard_table.serving, command.caller, self.group_state.full
@@ -159,7 +159,7 @@ class ClientRequests:
         return tuple(outcomes)
 
     def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None:
-        """Return the outcomes of a command if none of its shards is served here, else None: it must be logged.
+        """Return a write's outcomes if none of its shards is served here, or None if it must be logged.
 
         Without this check, clients that wait for a moving shard would fill the log with their retries.
         """
@@ -177,7 +177,7 @@ class ClientRequests:
         return tuple([self._open_session(shard, command) for shard in command.shards])
 
     def close(self, command: CloseSessions) -> Done:
-        """Delete sessions of a client that has closed; writes that still arrive in them are refused, never executed."""
+        """Delete a closed client's sessions. Writes that arrive in them later are rejected, never executed."""
         closed = 0
         for shard, number in command.sessions:
             copy = self.shard_table.serving.get(shard)
@@ -195,7 +195,7 @@ class ClientRequests:
         return Done(evicted)
 
     def read(self, query: Read) -> Work[tuple[Outcome, ...]]:
-        """Return the value of each key, or of the first ones if no answer can contain more."""
+        """Return the value of each key, stopping early if the response would be too large."""
         shards, serving = len(self.group_state.applied.configuration.shards), self.shard_table.serving
         caller, readable = query.caller, self.group_state.users.prefixes_to_read(query.caller)
         self.reads += len(query.keys)
@@ -232,7 +232,7 @@ class ClientRequests:
         return tuple(outcomes)
 
     def scan(self, query: Scan) -> Work[Scanned | WrongGroup]:
-        """Return keys in ascending order, without those that the caller may not read."""
+        """Return a shard's next keys in ascending order, omitting those that the caller may not read."""
         copy = self.shard_table.serving.get(query.shard)
         if copy is None:
             return self._wrong_group(query.shard)
@@ -245,7 +245,7 @@ class ClientRequests:
         return LOCKED if is_locked else page
 
     def read_range(self, query: ReadRange) -> Work[RangePage]:
-        """Return keys of several shards in order, without those that the caller may not read."""
+        """Return keys from several shards in order, omitting those that the caller may not read."""
         users, shards = self.group_state.users, len(self.group_state.applied.configuration.shards)
         if query.what == "sizes":
             page = read_sizes(query, self.shard_table, shards, users.readable(query.caller))
@@ -330,7 +330,7 @@ class ClientRequests:
         return not served or self.shard_table.order_of(served, count).advance()
 
     def prepare_some(self, extents: Iterable[Extent]) -> bool:
-        """Order the keys of some ranges for one slice, and count those that are ready; return whether all are.
+        """Sort and count the keys in these extents' ranges for one slice. Return whether all are ready.
 
         Held shards are left out, since nothing that uses them is logged.
         """
@@ -377,15 +377,16 @@ class ClientRequests:
             gid = configuration.shards[shard] if 0 <= shard < len(configuration.shards) else 0
         if gid != self._gid:
             return WrongGroup(configuration.num, gid)
-        # Other servers have the shard under the same gid: the client must ask the controllers. If they have the claim,
-        # it must also try the next address, since this group may only have taken that of one of them.
+        # Other servers have the shard under the same gid, so the client must ask the controllers. If those servers have
+        # the claim, it must also try the next address, because this group may have taken over only one of their
+        # addresses.
         return WrongGroup(configuration.num if self.group_state.applied.mine else 0, 0)
 
 
 def _keys_to_check(
     may: Callable[[str, str], bool], caller: str, keys_of: Callable[[Operation], Iterable[str]], operation: Operation
 ) -> Iterable[str]:
-    """Return the keys of an operation, or none if one right covers them all. A right is a prefix."""
+    """Return the operation's keys that need a permission check: none, if one permitted prefix covers them all."""
     if operation.verb not in TRANSACTION_VERBS and operation.verb != WRITE_BULK:
         return keys_of(operation)
     keys = [] if may(caller, "") else [*keys_of(operation)]
@@ -401,7 +402,7 @@ def _is_watched(query: ReadChanges, key: str, is_visible: Callable[[str], bool] 
 
 
 def _is_lost(query: ReadChanges, dropped: Iterable[str] | None, is_visible: Callable[[str], bool] | None) -> Work[bool]:
-    """Return whether a watch may have missed changes, given the keys of those that were dropped."""
+    """Return whether a watch may have missed changes, given the keys of the dropped changes."""
     for key in dropped or ():
         if _is_watched(query, key, is_visible):
             return True
@@ -417,7 +418,10 @@ def _read_changes(
     is_visible: Callable[[str], bool] | None,
     changes: list[ShardChange],
 ) -> Work[tuple[ShardPosition, int]]:
-    """Add the changes of a shard after a position; return the new position, and what is left of the page."""
+    """Append a shard's changes after a position to ``changes``.
+
+    Return the new position and the bytes left in the page.
+    """
     shard = position.shard
     for revision, change in keys.history.after_in_range(position.revision, position.key, query.start, query.end):
         key = change.key

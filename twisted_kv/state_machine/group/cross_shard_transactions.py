@@ -1,12 +1,12 @@
-"""Executes transactions over several shards: in one log entry if the group serves all, else by two-phase commit.
+"""Executes transactions over several shards: in one log entry if the group serves all of them, or by two-phase commit.
 
-Every step of two-phase commit can be repeated or come late (docs/internals/two-phase-commit.md). The leader derives
-from the rows which step comes next (replica/tasks/coordinator).
+Every step of two-phase commit can be repeated or delayed (docs/internals/two-phase-commit.md). The leader derives the
+next step from the stored rows (replica/tasks/coordinator).
 
 The row at the coordinator shard is *open* after the operation, *decided* after Decide, and deleted by Forget. A Lock
-locks the keys of the conditions and of both branches, and a repeated one votes again. Finish must name the lock's
-*token*, the revision of its shard when it was taken. So late copies of a Lock and of its Finish cannot execute a part
-twice: the first Finish has raised the revision.
+covers the keys of the conditions and of both branches, and a repeated Lock votes again. Finish must name the lock's
+*token*, the revision of its shard when it was taken. So delayed duplicates of a Lock and its Finish cannot execute a
+part twice: the first Finish has raised the revision.
 """
 
 from __future__ import annotations
@@ -59,11 +59,14 @@ from twisted_kv.state_machine.slices import KEY_WORK, PASS_WORK, STEP_WORK, Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 OPEN_MAX = 1024
-"""Open transactions per coordinator shard. More wait in their Clerks, and time out with Overloaded. Tests lower it."""
+"""The limit on open transactions per coordinator shard.
+
+Others wait in their Clerks, and may time out with Overloaded. Tests lower it.
+"""
 LEVEL_3_OPEN_MAX: Final = 256
 """The limit below CONCLUDE_LEVEL, where the transactions on a hot key are not redirected to one coordinator shard."""
 OPEN_BYTES_MAX = 64 * MIB
-"""A large transaction does not begin while the open ones of the group have so many bytes. Tests lower it."""
+"""A large transaction cannot begin while the group's open transactions total this many bytes. Tests lower it."""
 _LARGE_BYTES: Final = 16 * KIB
 _HASHED_AT_ONCE = 2000
 
@@ -79,8 +82,8 @@ class CrossShardTransactions:
 
     Attributes:
         begun, aborted: transactions over several groups since this object was created; not part of the state.
-        locked: locks that were taken and parts that were concluded, likewise. Backups compare this count.
-        changed: the transactions that were begun or decided since the coordinator has emptied this list.
+        locked: the locks taken and parts concluded since then. Backups compare this count.
+        changed: the transactions that have begun or been decided since the coordinator last emptied this list.
         is_deciding: whether a command with decisions is partly applied. The coordinator waits for its end, so that
             other groups, and the simulator's checks, see each command as a whole.
     """
@@ -106,10 +109,10 @@ class CrossShardTransactions:
     def execute(
         self, operation: Operation, shard: int, refused: ErrorOutcome | None, caller: str, is_long: bool
     ) -> Work[Outcome]:
-        """Execute or begin a transaction whose coordinator shard is served here. A long one is always begun.
+        """Execute a transaction whose coordinator shard is served here, or begin its two-phase commit.
 
-        The session and the row are checked before the grouping of the shards, which may have changed since the first
-        attempt.
+        Two-phase commit is used if the transaction is long or involves another group. The session and the row are
+        checked first, because shards may have moved since the first attempt.
         """
         coordinator, digest = self.shard_table.serving[shard].contents, request_digest(operation)
         id_, rows = (shard, operation.session, operation.sequence), coordinator.keys.coordinated.rows
@@ -235,7 +238,7 @@ class CrossShardTransactions:
                 return None
             tokens.append((shard, lock.token))
         holds, results = yield from try_part(part, tables, self._value_bytes_max, step.caller, self._level)
-        if self.group_state.full is not None:  # a part is refused now or never: a decided transaction must finish
+        if self.group_state.full is not None:  # a part can be rejected only now: a decided transaction must finish
             for index, steps in enumerate((part.then, part.otherwise)):
                 branch = Transaction((), steps)
                 effect = yield from execute_cross_shard(branch, tables, self._value_bytes_max, step.caller, self._level)
@@ -322,10 +325,10 @@ class CrossShardTransactions:
         return _DONE
 
     def answer(self, step: AskHome) -> Outcome:
-        """Answer the question about a lock.
+        """Return what to do with a lock: None while its transaction is open, then the branch to execute or "abort".
 
         The row of a transaction exists from before its first lock until all locks of its decision are finished. So a
-        lock that no row names was taken by a delayed request.
+        lock that no row refers to was taken by a delayed request.
         """
         coordinator = self._served_unchecked(step.id[0])
         if coordinator is None:
@@ -338,7 +341,10 @@ class CrossShardTransactions:
     # ── for the leader ─────────────────────────────────────────────────────────────────────────────
 
     def is_locked(self, access: Access, shards: Collection[int], own: TransactionId | None = None) -> bool:
-        """Return whether a call in these shards must wait for a lock or a hold. ``own``: its transaction."""
+        """Return whether a call in these shards must wait for a lock or a hold.
+
+        ``own`` is the call's own transaction.
+        """
         serving = self.shard_table.serving
         if not self.shard_table.held.isdisjoint(shards):
             return True
@@ -365,7 +371,7 @@ class CrossShardTransactions:
         return extent_of(contents.keys.locks.part_of(id_)[0])
 
     def access_of(self, lock: AskHome) -> Access:
-        """Return what one of ``locks`` covers."""
+        """Return the keys that a lock from ``locks`` covers."""
         return self.shard_table.serving[lock.shard].unchecked.keys.locks.part_of(lock.id)[1]
 
     def are_open(self, ids: Iterable[TransactionId]) -> bool:
@@ -400,7 +406,7 @@ class CrossShardTransactions:
 
     @property
     def has_locks(self) -> bool:
-        """Whether any complete copy has a lock, also one that is not served any more."""
+        """Whether any complete copy has a lock, even a copy that is no longer served."""
         return any(copy.unchecked.keys.locks.rows for copy in self.shard_table if not isinstance(copy.state, Pulling))
 
     # ── shards ─────────────────────────────────────────────────────────────────────────────────────
@@ -475,9 +481,9 @@ def _is_blocked(transaction: Transaction, tables: Mapping[str, KeyTable], level:
 
 
 def _prolongs_overdue(keys: KeyTable, footprint: Footprint, leases: Iterable[int]) -> Work[bool]:
-    """Return whether a lock would join others on a key or a lease that waits for their end in order to expire.
+    """Return whether a new lock would share a key or a lease that is overdue, and expires once it is unlocked.
 
-    Readers that overlap in time would otherwise keep it for ever.
+    Overlapping readers could otherwise keep it alive forever.
     """
     locked = keys.locks.locked
     if not keys.locks.rows or not keys.expiries.entries:
@@ -488,7 +494,7 @@ def _prolongs_overdue(keys: KeyTable, footprint: Footprint, leases: Iterable[int
 
 
 def _leases_of(keys: KeyTable, footprint: Footprint) -> Work[tuple[int, ...]]:
-    """Return the leases of the keys of a part: to end one of them would delete a locked key."""
+    """Return the leases of the keys of a part: ending one of them would delete a locked key."""
     if not keys.leases.entries:
         return ()
     leases = yield from keys.find_expiring(footprint, keys.expiries.lease_of)

@@ -1,7 +1,7 @@
-"""How many keys a request visits. The leader finds that out before it logs the request, and divides long work by it.
+"""Estimates how many keys a request visits. The leader uses this to split long work before it logs the request.
 
-To count the keys of a range, the leader first orders them. After a restart or a move, that takes seconds in a large
-shard. A request that did it itself would delay all later ones.
+To count the keys of a range, the leader must first sort them. After a restart or a move, that takes seconds in a large
+shard, so a request that sorted them itself would delay all later ones.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from twisted_kv.state_machine.slices import Work
 from twisted_kv.state_machine.transactions import Condition, Step, Transaction, count_outer_parts
 
 LONG_KEYS = 2000
-"""Work on more keys is *long*. No constant: in some simulated runs it is small."""
+"""Work on more keys than this is *long*. Some simulated runs lower it."""
 
 T = TypeVar("T")
 
@@ -28,7 +28,7 @@ class NeededRange(NamedTuple):
 
     Attributes:
         key: any key of that shard.
-        keys_max: at most so many keys of the range are visited.
+        keys_max: the maximum number of keys that are visited in the range.
         is_by_age: whether they are needed in the order of their creation.
     """
 
@@ -39,7 +39,7 @@ class NeededRange(NamedTuple):
     is_by_age: bool = False
 
     def prepare(self, keys: KeyTable) -> Work[None]:
-        """Order the keys. If this is abandoned at a pause, a later call continues it."""
+        """Sort the keys. If this work is abandoned at a pause, a later call resumes it."""
         yield from keys.order.sort()
         if self.is_by_age:
             yield from keys.creation_orders.prepare(keys, self.start, self.end)
@@ -49,8 +49,8 @@ class Extent:
     """The size of the work of one operation, or of one part of a transaction.
 
     Attributes:
-        keys: the number of keys, without those of ``ranges``.
-        ranges: those that are not counted yet (``GroupMachine.prepare_some``).
+        keys: the number of keys counted so far.
+        ranges: the ranges whose keys are not counted yet (``GroupMachine.prepare_some``).
     """
 
     def __init__(self, keys: int, ranges: list[NeededRange]) -> None:
@@ -64,12 +64,12 @@ class Extent:
 
 
 def is_long(keys: int) -> bool:
-    """Return whether work on so many keys would delay other calls."""
+    """Return whether work on this many keys would delay other calls."""
     return keys > LONG_KEYS
 
 
 def may_be_long(extents: Collection[Extent]) -> bool:
-    """Return whether some work is long in all, or has ranges that are not counted yet."""
+    """Return whether these extents are long in total, or have ranges that are not counted yet."""
     return is_long(sum([extent.keys for extent in extents])) or any(extent.ranges for extent in extents)
 
 
@@ -82,7 +82,7 @@ def count_many_steps(transaction: object) -> int:
 
 
 def extent_of(transaction: Transaction, key: str | None = None) -> Extent:
-    """Return the extent of a valid transaction. ``key``: any key of its shard; None: it is cross-shard."""
+    """Return the extent of a valid transaction. ``key`` is any key of its shard, or None if it is cross-shard."""
     parts = [*transaction.parts()]
     return Extent(len(parts), [_range_of(part, key or part.key, part.end) for part in parts if part.end is not None])
 
@@ -98,7 +98,7 @@ def piece_keys() -> int:
 
 
 def in_pieces(items: Iterable[T], count_keys: Callable[[T], int]) -> Iterator[list[T]]:
-    """Divide some work into pieces, between which other calls pass. An item that is long has a piece of its own.
+    """Split work into pieces, so that other calls can run in between. A long item gets its own piece.
 
     >>> [*in_pieces([100, 300, 300, 5000, 1], int)]
     [[100, 300], [300], [5000], [1]]

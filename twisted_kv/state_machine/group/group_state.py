@@ -1,7 +1,7 @@
-"""The state of a group beside its shards: applied configuration, users, feature level and pending drops.
+"""A group's state other than its shards: the applied configuration, users, feature level and pending drops.
 
-A *pending drop* is a copy that was pulled from another group, which keeps its data until this group asks it to delete
-them.
+A *pending drop* records that a shard was pulled from another group, which keeps its copy until this group asks it to
+delete that copy.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _FULL_SPACE: Final = "full"
 _SESSION_AGES_SPACE: Final = "ages"
 
 SESSION_PERIOD_MS = 30 * 60 * 1000
-"""A session is old when it was not used during a whole such period."""
+"""A session is old once it has gone unused for one whole period of this length."""
 
 
 class AppliedConfiguration(msgspec.Struct, frozen=True):
@@ -51,12 +51,13 @@ class Controllers(msgspec.Struct, frozen=True):
 
 
 class SessionAges(msgspec.Struct, frozen=True):
-    """Shard → the uses of its sessions (state_machine/sessions) when the present and the previous period began.
+    """Each shard's count of session uses (state_machine/sessions) at the start of the current and previous periods.
 
-    It belongs to the group, since the clocks of groups differ. A shard that has arrived has its mark a period later.
+    This belongs to the group, not the shard, because the clocks of groups differ. A shard that has just arrived gets
+    its first mark when the next period starts.
 
     Attributes:
-        began: the present period, by the clock of the group.
+        began: when the current period began, by the group's clock.
     """
 
     began: int = 0
@@ -65,7 +66,7 @@ class SessionAges(msgspec.Struct, frozen=True):
 
     @property
     def ends(self) -> int:
-        """The end of the present period."""
+        """The end of the current period."""
         return self.began + SESSION_PERIOD_MS
 
 
@@ -83,13 +84,14 @@ class GroupState:
         applied: the applied configuration.
         users: users and their permissions.
         levels: the feature level.
-        recoveries: of the group (replica/membership/recovery).
+        recoveries: the group's recoveries (replica/membership/recovery).
         controllers: the controllers, as last changed.
-        claimed_identity: that of the group when it had the claim of its gid, if it was recovered; else "".
-        claimed_num: the configuration by which it then began to serve; 0: unknown.
-        clock: how long the group has had a leader, and sessions or keys that expire, in ms (state_machine/keys/expiry).
-        full: None while the group has room in its memory.
-        fragments: of a large command.
+        claimed_identity: the identity under which a recovered group regained the claim of its gid; otherwise "".
+        claimed_num: the configuration under which it then began to serve; 0 if unknown.
+        clock: the replicated clock in ms. It runs while the group has a leader and sessions or expiring keys
+            (state_machine/keys/expiry).
+        full: the rules for a full group, or None if the group is not full.
+        fragments: the fragments of a large command received so far.
     """
 
     applied: AppliedConfiguration
@@ -116,11 +118,14 @@ class GroupState:
 
     @property
     def needs_claim(self) -> bool:
-        """Whether the group was recovered, and has not got the claim of its gid since: it must serve nothing."""
+        """Whether the group was recovered and has not yet regained the claim of its gid.
+
+        If so, it must serve nothing.
+        """
         return self.recoveries.identity != self.claimed_identity
 
     def may_be_lost(self, num: int) -> bool:
-        """Return whether servers without which the group was recovered may have applied this configuration."""
+        """Return whether the servers that were lost before a recovery may have applied this configuration."""
         return self.recoveries.count > 0 and (self.needs_claim or not self.claimed_num or num <= self.claimed_num)
 
     def set_claimed_num(self, num: int) -> None:
@@ -131,8 +136,8 @@ class GroupState:
     def set_applied(self, applied: AppliedConfiguration, is_outdated: bool = False) -> None:
         """Store the applied configuration, and update the endpoints of pending drops from it.
 
-        Groups that the configuration no longer contains keep their last known endpoints. ``is_outdated``: as in
-        Configure; then a recovered group still serves nothing.
+        Groups that the configuration no longer contains keep their last known endpoints. With ``is_outdated`` (see
+        Configure), a recovered group still serves nothing.
         """
         self.applied = applied
         self._changed[_CONFIGURATION_SPACE, "current"] = _to_json(applied)
@@ -145,7 +150,7 @@ class GroupState:
                 self.add_pending_drop(shard, num, PendingDrop(drop.source, endpoints))
 
     def set_users(self, users: Users) -> None:
-        """Replace the table of users. Older members ignore previous passwords, so all do until the level is raised."""
+        """Replace the user table. Previous passwords are dropped below ROTATION_LEVEL, as older members do."""
         self.users = users if self.levels.level >= ROTATION_LEVEL else Users(users.version, users.users, users.pepper)
         self._changed[_USERS_SPACE, "table"] = self.users.to_json()
 
@@ -155,12 +160,12 @@ class GroupState:
         self._changed[RECOVERIES_SPACE, RECOVERIES_ROW] = _to_json(recoveries)
 
     def set_controllers(self, controllers: Controllers) -> None:
-        """Store other controllers."""
+        """Store the controllers' new endpoints."""
         self.controllers = controllers
         self._changed[_CONTROLLERS_SPACE, "current"] = _to_json(controllers)
 
     def advance_clock(self, now: int) -> None:
-        """Store a later time of the clock."""
+        """Advance the clock to this time."""
         self.clock = now
         self._changed[_CLOCK_SPACE, "current"] = str(now)
 
@@ -170,7 +175,7 @@ class GroupState:
         self._changed[_SESSION_AGES_SPACE, "current"] = _to_json(self.session_ages)
 
     def set_full(self, state: SetFull) -> None:
-        """Store that the group is full, or has room again."""
+        """Store that the group is full, or is no longer full."""
         self.full = FullGroup(state) if state.limit_bytes else None
         self._changed[_FULL_SPACE, "current"] = _to_json(state) if state.limit_bytes else None
 

@@ -29,7 +29,7 @@ drops these change logs, and old commands add nothing to the new ones. The sourc
 and sends the whole shard again. A source that may still have old commands to apply freezes the shard first, because the
 effects of those commands would be missing from its change log.
 
-The first new command ends the old rules. With this command, the group begins at feature level 0 of the present
+The first new command ends the old rules. With this command, the group begins at feature level 0 of the current
 numbering. An old command that comes later in the log is ignored. This can happen only with Paxos, and only to a command
 for which no client has received an answer.
 """
@@ -60,11 +60,11 @@ from twisted_kv.state_machine.shards.shard_table import LocalShard, ShardTable
 from twisted_kv.state_machine.slices import Work, finish
 
 OLD_MARK: Final = b"\0"
-"""An old command has this in place of its format version (codec)."""
+"""The first byte of an old command, which replaces its format version (codec)."""
 OLD_LEVEL: Final = "old"
-"""Name of the fact that is the feature level of the old version."""
+"""The name of the fact that stores the old version's feature level."""
 OLD_ENTRY_SPACE: Final = "entry"
-"""Space of the keys with records. Those in KEY_SPACE had plain values."""
+"""The space in which old versions stored keys with revisions. Their KEY_SPACE had plain values."""
 
 _REVISIONS_LEVEL: Final = 4
 _LAST_LEVEL: Final = 5
@@ -78,12 +78,12 @@ def unmarked(command: bytes) -> bytes:
 
 
 def first_revision(rows_num: int) -> int:
-    """Return the revision of a copy that does not count yet: above all that earlier owners can have given."""
+    """Return the initial revision of a copy that predates revisions. It exceeds any that earlier owners issued."""
     return rows_num << COPY_BITS if rows_num > 1 else FIRST_REVISION
 
 
 def first_fact(shard: int) -> str:
-    """Return the name of the fact that is the first revision at the source of a shard that is being received."""
+    """Return the name of the fact that stores the source's first revision while a shard is being received."""
     return f"first {shard}"
 
 
@@ -101,7 +101,7 @@ class OldCursor(msgspec.Struct, frozen=True, array_like=True):
     revisions: bool = False
 
     def converted(self) -> Cursor:
-        """Return a cursor before all changes of the present format, so that the source sends all rows again."""
+        """Return a cursor that precedes all changes in the current format, so that the source resends all rows."""
         if self.since == NOT_STARTED:
             return BEGINNING
         return Cursor(since=_WITHOUT_REVISIONS // 2 + self.since if self.revisions else _WITHOUT_REVISIONS)
@@ -130,7 +130,7 @@ def decode_old(command: bytes) -> Any:
     """Decode an old command of a group.
 
     Raises:
-        Malformed: it is none.
+        Malformed: it is not a valid command.
     """
     return (_OLD_INSTALLS if command[_TAG] == b"\xa1i" else GROUP_COMMANDS).decode(unmarked(command))
 
@@ -144,7 +144,7 @@ def raise_old_level(levels: LevelState, command: RaiseLevel) -> bool:
 
 
 class ControllerRules(NamedTuple):
-    """Rules of the controllers that old commands did not have at all levels."""
+    """The controllers' rules that differed between the old feature levels."""
 
     quoted: Callable[[str], str]
     limits_users: bool
@@ -161,7 +161,7 @@ def controller_rules(levels: LevelState) -> ControllerRules:
 
 
 def with_old_former(configuration: Configuration) -> Configuration:
-    """Return a configuration as old commands made it: of the groups that left, only those to which a shard refers."""
+    """Return a configuration as old commands created it, with only the departed groups that a shard refers to."""
     former = sorted(configuration.named_former, key=lambda left: (left.gid, left.joined))
     return msgspec.structs.replace(configuration, former=tuple(former))
 
@@ -170,7 +170,7 @@ class OldGroupCommands:
     """Applies old commands to the state of a group.
 
     Args:
-        execute: applies a command of the present format.
+        execute: applies a command of the current format.
     """
 
     def __init__(
@@ -249,10 +249,10 @@ class OldGroupCommands:
             levels.set_old_fact(first_fact(copy.shard), 0)
 
     def _converted(self, copy: LocalShard, batches: Iterable[Batch]) -> Iterator[Batch]:
-        """Yield received rows in the present format, each batch when the one before it is stored.
+        """Convert received rows to the current format, one batch at a time. Store each before taking the next.
 
-        A key was sent in one of two spaces, and deleted in each of them separately. Those without a revision have the
-        first one of this copy until the last chunk.
+        Old versions sent a key in one of two spaces, with or without a revision, and deleted it from each space
+        separately. Keys without a revision get this copy's first revision until the last chunk arrives.
         """
         keys, first = copy.contents.keys, first_revision(copy.rows_num)
         for batch in batches:
@@ -276,7 +276,7 @@ def _is_uncounted(keys: KeyTable, key: str, first: int) -> bool:
 
 
 def _renumber(copy: LocalShard, revision: int) -> None:
-    """Give another revision to the keys that have the first one of their copy."""
+    """Assign a new revision to the keys that still have their copy's first revision."""
     keys, first = copy.contents.keys, first_revision(copy.rows_num)
     if revision != first:
         found = [key for key in keys if _is_uncounted(keys, key, first)]

@@ -36,7 +36,7 @@ ENTRY_BYTES: Final = 128
 
 
 def read_range(query: ReadRange, copies: ShardTable, shards: int, readable: Iterable[str] | None = None) -> RangePage:
-    """Return the next page, with those of the other ranges as long as there is room.
+    """Return the next page of a range, with pages of the other ranges as far as they fit.
 
     Args:
         copies: the shards of the group.
@@ -76,7 +76,7 @@ def _read_usage(query: ReadRange, copies: ShardTable) -> RangePage:
 
 
 def read_at(query: ReadAt, keys: KeyTable) -> Work[PageAt]:
-    """Return the first keys of a range at a revision. No other values are copied than those of the page."""
+    """Return the first keys of a range at a revision. Only the values in the page are copied."""
     start, end, revision = query.start, query.end, query.revision or keys.revision
     oldest = keys.history.beginning if keys.history.is_kept else keys.revision
     past = None
@@ -137,7 +137,7 @@ class _ShardReader:
         self._served = served = requested.intersection(serving)
         self._missing = tuple(sorted(requested - served))
         self._order = copies.order_of(served, shards) if served else None
-        # Too much may have changed since the request was accepted. The next one waits until it is sorted.
+        # Too much may have changed since the request was accepted. The next request waits until the keys are sorted.
         self._is_sorted = self._order is not None and self._order.advance()
         self._locks = [locks for shard in served if (locks := serving[shard].contents.keys.locks).rows]
         self._visible = visible
@@ -180,9 +180,9 @@ class _ShardReader:
         return RangePage(() if what == "count" else tuple(names), tuple(values), len(names), rest, self._missing)
 
     def _next_names(self, found: Iterator[str], count: int) -> tuple[list[str], str | None]:
-        """Return the next names, up to ``count``, and that after which the next page begins; None: at the end.
+        """Return up to ``count`` names, and the name after which the next page begins, or None at the end.
 
-        Of many names in shards that were not requested, only PAGE_KEYS_MAX are checked.
+        At most PAGE_KEYS_MAX names are examined, even if most of them are in shards that were not requested.
         """
         names: list[str] = []
         if self._visible is None and not self._has_other_shards:

@@ -83,7 +83,7 @@ class GroupMachine:
 
     Args:
         gid: number of the group in configurations.
-        on_event: called with events for the log of the server, once for each transition; no part of the state.
+        on_event: called with events for the log of the server, once for each transition; not part of the state.
 
     Attributes:
         content_hashes: hashes of all keys, to compare replicas.
@@ -100,7 +100,8 @@ class GroupMachine:
         self._moves = ShardMoves(gid, self.shard_table, self.group_state, on_event)
         self.content_hashes = ContentHashes(self.shard_table)
         self.cross_shard = self._client_requests.cross_shard
-        # Type of a command or a query → its handler: those that work in slices, and those that are always short.
+        # The handlers by type of command or query: first the ones that work in slices, then the ones that are always
+        # short.
         self._long_handlers: Mapping[type, Callable[[Any], Work[Any]]] = {
             Write: self._client_requests.write,
             Begin: self._client_requests.write,
@@ -141,12 +142,13 @@ class GroupMachine:
         """Apply a command of the log.
 
         Returns:
-            For Write, Open and CommitSteps a tuple of Outcomes. For CloseSessions Done(number of deleted sessions). For
-            SetMembers the command itself, for the replica. For others Done(True) if the state is now as the command
-            requests, Done(False) if the command was ignored, or ErrorOutcome if it contradicts the state.
+            a tuple of Outcomes for Write, Open and CommitSteps; Done(number of deleted sessions) for CloseSessions; and
+            the command itself for SetMembers. Other commands return Done(True) if the state is now as they request,
+            Done(False) if they were ignored, or an ErrorOutcome if they contradict the state.
 
         Raises:
-            Malformed: this is not a group command. Request handlers check this before, so it means a bug or damage.
+            Malformed: this is not a group command. The request handlers check this first, so it indicates a bug or
+                damaged data.
         """
         return finish(self.apply_in_slices(index, command))
 
@@ -241,21 +243,21 @@ class GroupMachine:
 
     @property
     def needs_claim(self) -> bool:
-        """Whether the group was recovered, and has not got the claim of its gid since."""
+        """Whether the group was recovered and has not yet regained the claim of its gid."""
         return self.group_state.needs_claim
 
     @property
     def claimed_identity(self) -> str:
-        """The identity with which the group got the claim of its gid after its last recovery; "" before."""
+        """The identity under which the group regained its claim after its last recovery; "" until then."""
         return self.group_state.claimed_identity
 
     @property
     def applied(self) -> AppliedConfiguration:
-        """The applied configuration, and whether this group is the one of its gid in it."""
+        """The applied configuration, and whether its entry for this gid means this group."""
         return self.group_state.applied
 
     def may_be_lost(self, num: int) -> bool:
-        """Return whether servers without which the group was recovered may have applied this configuration."""
+        """Return whether the servers that were lost before a recovery may have applied this configuration."""
         return self.group_state.may_be_lost(num)
 
     def has_shards_of(self, member: GroupEntry) -> bool:
@@ -299,12 +301,12 @@ class GroupMachine:
 
     @property
     def full(self) -> SetFull | None:
-        """The command that has made the group refuse growth; None while it has room."""
+        """The command that marked the group as full, or None if it is not full."""
         full = self.group_state.full
         return None if full is None else full.state
 
     def memory_need(self) -> int:
-        """Return an estimate of the memory that all copies need; it is no part of the replicated state."""
+        """Return an estimate of the memory that all copies need. It is not replicated."""
         return sum([memory_need(copy.unchecked) for copy in self.shard_table])
 
     def index_need(self) -> int:
@@ -321,16 +323,16 @@ class GroupMachine:
         return self._client_requests.sort_some(shards)
 
     def prepare_some(self, extents: Iterable[Extent]) -> bool:
-        """Order and count some keys of their ranges, so that a request need not do it; return whether all are ready."""
+        """Sort and count some keys in these extents' ranges ahead of a request. Return whether all are ready."""
         return self._client_requests.prepare_some(extents)
 
     @property
     def held(self) -> frozenset[int]:
-        """The shards of a long command, which may be applied in part (replica/log/proposals)."""
+        """The shards of the long command that is in progress (replica/log/proposals)."""
         return self.shard_table.held
 
     def hold(self, shards: frozenset[int]) -> None:
-        """Set ``held``. That changes the result of no command."""
+        """Set ``held``. This does not affect the result of any command."""
         self.shard_table.held = shards
 
     def as_holder(self, work: Work[Any]) -> Work[Any]:
@@ -338,7 +340,7 @@ class GroupMachine:
         return self.shard_table.as_holder(work)
 
     def uses_held(self, value: Any) -> bool:
-        """Return whether a command or a query must wait until no shard is held."""
+        """Return whether a command or a query uses a held shard, and so must wait."""
         return bool(self.held) and not self.held.isdisjoint(used_shards(value, len(self.configuration.shards)))
 
     def count_leased(self, key: str, lease: int) -> int:
@@ -347,11 +349,11 @@ class GroupMachine:
         return 0 if copy is None else len(copy.unchecked.keys.expiries.keys_of(lease))
 
     def count_due(self, shard: int, now: int) -> int:
-        """Return for about how many keys of a served shard the clock would work, if it advanced to this time."""
+        """Return roughly how many keys of a served shard would be processed if the clock advanced to this time."""
         return self.shard_table.serving[shard].contents.count_due(now)
 
     def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None:
-        """Return the outcomes of a command if none of its shards is served here, else None: it must be logged."""
+        """Return a write's outcomes if none of its shards is served here, or None if it must be logged."""
         return self._client_requests.wrong_group_outcomes(command)
 
     @property
@@ -366,11 +368,11 @@ class GroupMachine:
 
     @property
     def session_ages(self) -> SessionAges:
-        """Which sessions are old."""
+        """The marks that determine which sessions are old enough to evict."""
         return self.group_state.session_ages
 
     def session_uses(self) -> dict[int, int]:
-        """Return shard → the uses of its sessions so far, for the served shards that have any, in ascending order."""
+        """Return the number of session uses for each served shard that has sessions, in ascending order of shard."""
         tables = [(shard, copy.unchecked.sessions) for shard, copy in sorted(self.shard_table.serving.items())]
         return {shard: sessions.uses for shard, sessions in tables if len(sessions)}
 
@@ -394,14 +396,14 @@ class GroupMachine:
         return self.group_state.clock
 
     def next_clock_time(self) -> int | None:
-        """Return the time to which the clock should advance next, for keys or for sessions; None: it may stand."""
+        """Return the next time at which the clock must advance, for keys or sessions; None if it need not advance."""
         deadline, ends = self.next_deadline(), self.session_ages.ends
         if self.level < EVICTION_LEVEL or not any(len(copy.unchecked.sessions) for copy in self.served_copies):
             return deadline
         return ends if deadline is None else min(deadline, ends)
 
     def next_deadline(self) -> int | None:
-        """Return the time at which the next key expires; None: none does. 0: the clock should advance at once."""
+        """Return when the next key or lease expires: None if nothing expires, or 0 if the clock should advance now."""
         tables = [copy.unchecked.keys for copy in self.shard_table.serving.values()]
         deadlines = [keys.expiries.next_deadline() for keys in tables] + [
             keys.leases.next_deadline() for keys in tables
@@ -409,24 +411,25 @@ class GroupMachine:
         return min([deadline for deadline in deadlines if deadline is not None], default=None)
 
     def revisions(self, shards: Iterable[int]) -> tuple[int, ...]:
-        """Return the present revision of each of these shards, NO_REVISION if it is not served here."""
+        """Return the current revision of each of these shards, NO_REVISION if it is not served here."""
         serving = self.shard_table.serving
         return tuple([serving[shard].unchecked.keys.revision if shard in serving else NO_REVISION for shard in shards])
 
     def changed_keys(self, shard: int, revision: int) -> Iterable[str] | None:
-        """Return the keys of a shard that changed after a revision; None: not all are recorded, or not served here."""
+        """Return the keys of a shard that changed after a revision, or None if they are unknown or it is not served."""
         copy = self.shard_table.serving.get(shard)
         return None if copy is None else copy.unchecked.keys.history.keys_after(revision)
 
     def shards_with_history(self) -> Mapping[int, History]:
-        """Return shard → history, of the served shards whose changes are recorded."""
+        """Return the history of each served shard whose changes are being recorded."""
         histories = [(shard, copy.unchecked.keys.history) for shard, copy in self.shard_table.serving.items()]
         return {shard: history for shard, history in histories if history.is_kept}
 
     def observe_histories(self, on_growth: Callable[[History, int], Work[None] | None]) -> None:
-        """Call a function with each history that records a revision, and its size; in the middle of a command.
+        """Call ``on_growth`` with the history and the size of each new revision, in the middle of the command.
 
-        Its work is left out while shards are held: it changes the histories of all shards, so it must not be paused.
+        The work that it returns is skipped while shards are held. It changes the histories of all shards, so it must
+        not be interleaved with other jobs.
         """
 
         def unless_held(history: History, size: int) -> Work[None] | None:
@@ -457,7 +460,7 @@ class GroupMachine:
         return max([each for each in frozen if each < num], default=0)
 
     def finished_moves(self) -> set[tuple[int, int]]:
-        """Return the shard and number of the newest complete copy of each moved shard that no source still keeps."""
+        """Return (shard, num) of the newest complete copy of each moved shard whose source has deleted its own."""
         kept, sources = {shard for shard, _ in self.group_state.pending_drops}, self.configuration.sources
         complete = {copy.shard: copy.num for copy in self.shard_table if not isinstance(copy.state, Pulling)}
         return {(shard, num) for shard, num in complete.items() if sources[shard] is not None and shard not in kept}
@@ -504,7 +507,7 @@ class GroupMachine:
         if command.since != self.group_state.clock:
             return IGNORED
         self.group_state.advance_clock(command.now)
-        # A period concerns all shards, so a command for some of them leaves it to a later one.
+        # A session period covers all shards, so only a command for all shards can start one.
         if self.level >= EVICTION_LEVEL and not command.shards and command.now >= self.session_ages.ends:
             self.group_state.begin_session_period(self.session_uses())
         serving = self.shard_table.serving

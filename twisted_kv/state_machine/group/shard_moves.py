@@ -1,4 +1,4 @@
-"""Shards that move between groups: configurations, received chunks, and copies that are handed over.
+"""Moves shards between groups: applies configurations, installs received chunks, and hands copies over.
 
 Every step is a command in the log. What the leader has to do next is derived from the state (``tasks``), so a new
 leader continues where the previous one stopped, and repeated commands do no harm.
@@ -68,11 +68,11 @@ class ShardMoves:
     Args:
         gid: number of this group.
         shard_table: the shard copies, whose states are changed.
-        group_state: receives configurations and pending drops.
-        on_event: called with events for the log of the server, once for each transition; no part of the state.
+        group_state: stores the configuration and the pending drops.
+        on_event: called with events for the log of the server, once for each transition; not part of the state.
 
     Attributes:
-        arrivals: shards that were received completely since this object was created; no part of the state.
+        arrivals: shards that were received completely since this object was created; not part of the state.
     """
 
     def __init__(
@@ -90,14 +90,13 @@ class ShardMoves:
         self._tasks: tuple[Task, ...] | None = None
 
     def tasks(self) -> Sequence[Task]:
-        """Return NextConfiguration and FollowUsers if they are needed, then a Pull or HandOver for each moving copy,
-        then AskDrops and a DropTaken."""
+        """Return the leader's tasks: NextConfiguration, FollowUsers, each Pull or HandOver, AskDrops, and DropTaken."""
         if self._tasks is None:
             self._tasks = tuple(self._derive_tasks())
         return self._tasks
 
     def forget_tasks(self) -> None:
-        """Derive the tasks again, because the state was changed or replaced."""
+        """Discard the cached tasks, because the state was changed or replaced."""
         self._tasks = None
 
     # ── configurations ─────────────────────────────────────────────────────────────────────────────
@@ -125,13 +124,13 @@ class ShardMoves:
         for shard, copy, named, successor in transitions:
             self.shard_table.set_state(shard, copy, named, successor)
             if copy is None and self._recoveries and shard in self.shard_table.serving:
-                # The group was recovered. Lost servers may have begun with this shard already.
+                # The group was recovered. Its lost servers may already have served this shard.
                 self.shard_table.serving[shard].contents.skip_numbers(self._recoveries)
         applied = AppliedConfiguration(command.cluster, command.mine, following)
         was_waiting = self.group_state.needs_claim
         self.group_state.set_applied(applied, command.is_outdated)
         if was_waiting and not self.group_state.needs_claim and self.group_state.levels.has_begun:
-            # The group may have been recovered from another directory before, and have served.
+            # The group may also have been recovered from another directory earlier, and served from there.
             self.shard_table.begin_generation(max(following.num << COPY_BITS, command.revision_floor))
             self.group_state.set_claimed_num(following.num)
         self._on_event(ConfigurationApplied(following.num, following.shards.count(self._gid) if command.mine else 0))
@@ -163,7 +162,7 @@ class ShardMoves:
                 yield copy, event_in_move(following, copy.shard, ours, copy.num, copy.state)
 
     def _events_of(self, following: Configuration, mine: bool) -> Iterator[tuple[int, LocalShard | None, Event]]:
-        """Yield shard, copy and event for all that a configuration may change."""
+        """Yield (shard, copy, event) for each copy that a configuration may change."""
         cancelled = set()
         for moving, event in self._events_in_moves(following, mine):
             if not isinstance(event, str):
@@ -177,14 +176,14 @@ class ShardMoves:
                 yield shard, copy, event_for(following, shard, mine and gid == self._gid, num, state)
 
     def _offered(self, state: State) -> State:
-        """Return the state of a copy that is not served for another reason than a freeze."""
+        """Mark a Leaving state as offered, because no freeze has committed its move. Return other states unchanged."""
         return Leaving(state.destination, is_offered=True) if isinstance(state, Leaving) and self._can_cancel else state
 
     def stop_serving(self) -> None:
-        """Serve nothing before the next configuration, because the group was recovered (replica/membership/recovery).
+        """Stop serving all shards until the next configuration, because the group was recovered.
 
-        Other servers may still serve the same shards, until the controllers have given the claim of the gid to this
-        group.
+        Other servers may still serve the same shards, until the controllers give this group the claim of its gid
+        (replica/membership/recovery).
         """
         transitions: list[tuple[int, State]] = []
         for shard, copy in sorted(self.shard_table.serving.items()):
@@ -196,7 +195,7 @@ class ShardMoves:
         self._report_phases(transitions)
 
     def _check_history(self, command: Configure) -> ErrorOutcome | None:
-        """Refuse the configuration of another cluster, or of controllers that lost data and created it anew."""
+        """Reject a configuration from another cluster, or from controllers that lost their data and recreated it."""
         present, following = self.group_state.applied.configuration, command.configuration
         if self.group_state.applied.cluster not in ("", command.cluster):
             return refuse_cluster(self.group_state.applied.cluster, command.cluster)
@@ -211,7 +210,7 @@ class ShardMoves:
     # ── moving shards ──────────────────────────────────────────────────────────────────────────────
 
     def install(self, command: Install, batches: Iterable[Batch] | None = None) -> Work[Done]:
-        """Store a chunk of a shard that another group hands over. ``batches``: in place of its runs."""
+        """Store a chunk of a shard that another group hands over. ``batches``, if given, replace its runs."""
         copy = self.shard_table.find(command.shard, command.num)
         if copy is None or not isinstance(copy.state, Pulling):
             return IGNORED
@@ -226,14 +225,14 @@ class ShardMoves:
             pulling = Pulling(command.rescue.source, command.rescue.endpoints, pulling.chunk, is_rescue=True)
             self.shard_table.set_state(copy.shard, copy, copy.num, pulling)
         yield sum([run.row_count for run in command.runs]) * KEY_WORK
-        # No pause from here on: the leader acts on the transactions of every shard that is served.
+        # Do not pause from here on, because the leader acts on a shard's transactions as soon as it is served.
         self._apply_event(copy, event)
         copy.contents.install(map(decode_run, command.runs) if batches is None else batches)
         if command.last:
             copy.contents.finish_install()
             self.arrivals += 1
             if pulling.is_rescue:
-                # The revision has jumped. Watches begin again, since they may have seen writes that are lost.
+                # The revision has jumped. Watches must restart, because they may have seen writes that are now lost.
                 finish(copy.contents.keep_history(False))
             if self._recoveries:
                 # The group was recovered. Lost servers may have served this copy already.
@@ -264,7 +263,7 @@ class ShardMoves:
         return APPLIED if isinstance(copy.state, Leaving) else IGNORED
 
     def _can_replace_destination(self, state: Handing | Leaving, destination: ShardOwner) -> bool:
-        """An earlier configuration could still cancel the move for which the copy seems to be frozen."""
+        """Return whether a Leaving copy may go to a later destination instead. That configuration must be applied."""
         is_later = state.destination.num < destination.num and self._has_applied(destination.num)
         return self._can_cancel and isinstance(state, Leaving) and is_later
 
@@ -317,16 +316,16 @@ class ShardMoves:
         if is_other_move:
             return PullAnswer("wait")
         frozen, bytes_max = is_frozen(copy.state), min(query.bytes_max, ROWS_CHUNK_BYTES)
-        # A copy that fits into one chunk is frozen at once: one request then moves all of it.
+        # A copy that fits into one chunk is frozen immediately: one request then moves all of it.
         small = query.cursor == BEGINNING and copy.contents.bytes <= bytes_max and not query.is_early
-        # Old commands may follow in the log, and no change log records what they change.
+        # Old commands may still follow in the log, and the change log would not record their effects.
         if not frozen and (query.freeze or small or not self.group_state.levels.has_begun):
             return PullAnswer("handing")
         if not copy.export.sort_some():
             return PullAnswer("sorting")
         batches, cursor, caught_up = copy.export.chunk(query.cursor, bytes_max)
         if lacks_transaction_rules(query.level, self.group_state.levels.level):
-            # The destination waits while there are such rows. So it has none that it would have to delete.
+            # The destination waits while such rows exist, so it never receives one that it would later have to delete.
             if any(any(batch.values.values()) for batch in batches if batch.space in _CROSS_SHARD_SPACES):
                 return PullAnswer("wait", last=True)
             batches = tuple([batch for batch in batches if batch.space not in _CROSS_SHARD_SPACES])
@@ -359,8 +358,10 @@ class ShardMoves:
             yield DropTaken(taken)
 
     def _taken_copies(self) -> Iterator[TakenCopy]:
-        """Yield the frozen copies whose deletion may never be requested, except those of a shard that comes back: it
-        can turn out to be lost. Each destination can be abandoned."""
+        """Yield the Leaving copies whose deletion may never be requested, after a recovery or an abandonment.
+
+        The copy of a shard that is coming back is kept, because the group that has it now may turn out to be lost.
+        """
         for copy in self.shard_table:
             state, current = copy.state, self.shard_table.current(copy.shard)
             comes_back = current is not None and isinstance(current.state, Pulling)
@@ -376,7 +377,7 @@ def refuse_cluster(own: str, cluster: str) -> ErrorOutcome:
 
 
 def _is_destination(state: State, destination: int) -> bool:
-    """Return whether a copy in this state moves to the group ``destination``; also True if it does not move."""
+    """Return False only if a copy in this state is moving to another group than ``destination``."""
     return destination == NO_GROUP or not isinstance(state, Handing | Leaving) or state.destination.gid == destination
 
 

@@ -50,7 +50,7 @@ def used_shards(value: Any, count: int) -> Collection[int]:
         case ReadRange():
             return [*value.shards, *[shard for other in value.others for shard in other.shards]]
         case ReadChanges():
-            return ()  # a history gets each revision at once, when its keys are stored
+            return ()  # a revision is added to a history in one step, after its keys are stored
         case CommitSteps():
             return [shard for step in value.steps for shard in _shards_of_step(step, count)]
         case Open() | KeepHistory():
@@ -65,7 +65,7 @@ def used_shards(value: Any, count: int) -> Collection[int]:
 
 
 def keys_of(operation: Operation) -> list[str]:
-    """Return a key of each shard that a valid operation uses."""
+    """Return at least one key from each shard that a valid operation uses."""
     return [operation.key, *(_named_keys(operation.value) if operation.verb == TRANSACT_CROSS_SHARD else ())]
 
 

@@ -1,4 +1,4 @@
-"""Joins the votes on the parts of a transaction into what one group with all their shards would have computed."""
+"""Combines the votes on a transaction's parts into the result that a single group would have computed."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def decision(
 
 
 class ShardVotes:
-    """The votes of the single shards of one part. Together they keep no more results than one answer can carry."""
+    """The votes of the individual shards of one part. Their results are limited to what fits into one response."""
 
     def __init__(self, level: int) -> None:
         self._too_large = BranchResults((), cross_shard_too_large(level))
