@@ -1,4 +1,5 @@
-"""The shards that a group holds, and the states through which a shard goes when it moves to another group.
+"""A group's copies of shards, and the states through which a copy goes when it moves to another group.
 
-Begin with ``shard``, which executes writes exactly once, then read the table of transitions in ``migration``.
+Start with ``shard``, which executes each write exactly once. Then read the transition table in ``migration``, and
+``shard_table``, which keeps all copies of a group.
 """

@@ -1,9 +1,9 @@
-"""The change log of a shard copy that moves while it is served: which rows changed, and in which order.
+"""Records which rows of a moving shard have changed while it is still served, and in which order.
 
 Changes are numbered from 1, and only the last change of each row is kept. The change log is itself stored as rows of
 the copy, so a number means the same on every replica, also after a restart or a snapshot.
 
-The index of an entry would not do as the number, because one entry can change more rows than fit into a chunk.
+The log index cannot serve as the number, because one entry can change more rows than fit into a chunk.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class ChangeLog:
         self._numbers: MutableMapping[str, int] = {}
         self._pages: defaultdict[int, dict[int, str]] = defaultdict(dict)
         self._changed: MutableMapping[str, Value | None] = {}
-        # Row → number of the changes that are not in these tables yet. Most are of the same few rows.
+        # Recent changes that are not in the tables above yet, as row → number. Most changes affect the same few rows.
         self._recent: dict[str, int] = {}
 
     @property

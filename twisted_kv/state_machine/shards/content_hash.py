@@ -42,7 +42,7 @@ class HashJob:
     """Hashes one copy in slices, while its keys change.
 
     Args:
-        keys: of the copy: the live table, not a duplicate.
+        keys: the copy's live key table.
     """
 
     __slots__ = ("_begun", "_content", "_keys", "_parts", "_remaining")
@@ -61,7 +61,7 @@ class HashJob:
         return None if self._remaining or self._begun < self._parts else self._content
 
     def advance(self, work_max: int) -> int:
-        """Hash more keys, until so much work is done (state_machine/slices). Returns how much was done."""
+        """Hash more keys, up to ``work_max`` (state_machine/slices). Return the amount of work done."""
         self._begin_next()
         uncounted, keys = self._remaining, self._keys
         total, work = self._content, 0
@@ -76,9 +76,9 @@ class HashJob:
         return work
 
     def update(self, key: str, old: Value | None, new: Value | None) -> None:
-        """Update the hash for a write, before or after the table; ``None`` stands for a missing key.
+        """Update the hash for a write, before or after the table changes. None stands for a missing key.
 
-        All writes of a command must follow before the next ``advance``.
+        Do not call ``advance`` until both the hash and the table have all writes of the command.
         """
         if self._begun < self._parts and part_of(key) >= self._begun:
             return
@@ -94,7 +94,7 @@ class HashJob:
         self._content = total & MASK
 
     def _begin_next(self) -> None:
-        """If a part of the table is done, begin with the next one that has keys."""
+        """Move on to the next nonempty part of the table if the current one is done."""
         while not self._remaining and self._begun < self._parts:
             # Copying dicts is much faster than a set of keys.
             self._remaining = self._keys.records.parts[self._begun].copy()

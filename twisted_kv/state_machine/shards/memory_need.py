@@ -1,6 +1,6 @@
 """Estimates how much memory the data of a shard copy need, for the limit on memory (docs/operate/memory.md).
 
-The estimate is no part of the replicated state, so it can follow the implementation from version to version.
+The estimate is not part of the replicated state, so it can follow the implementation from version to version.
 """
 
 from __future__ import annotations
@@ -9,18 +9,18 @@ from typing import Final
 
 from twisted_kv.state_machine.shards.shard import Shard
 
-# The objects and the entries of dicts, besides the contents. tests/state_machine/test_memory_need.py measures them.
+# The overhead of objects and dict entries, excluding the contents. tests/state_machine/test_memory_need.py measures it.
 KEY_OVERHEAD_BYTES: Final = 250
-"""With its places in the orders for scans."""
+"""Per key, including its entries in the key orders."""
 EXPIRY_OVERHEAD_BYTES: Final = 220
-"""Of a key with a time to live or a lease."""
+"""Per key with a time to live or a lease."""
 LEASE_OVERHEAD_BYTES: Final = 600
 SESSION_OVERHEAD_BYTES: Final = 500
 RESULT_OVERHEAD_BYTES: Final = 280
 CHANGED_ROW_BYTES: Final = 300
-"""Of a row that has changed while the shard moves."""
+"""Per row that has changed while the shard is moving."""
 AGED_KEY_BYTES: Final = 150
-"""Of a key in the index of a queue or a lock."""
+"""Per key in the index of a queue or a lock."""
 HEAP_LOSS_DIVISOR: Final = 64
 """The allocator rounds large values up, and leaves holes between them."""
 
@@ -28,7 +28,7 @@ HEAP_LOSS_DIVISOR: Final = 64
 def memory_need(contents: Shard) -> int:
     """Return the estimate in bytes, in constant time.
 
-    The history is left out, because it has a limit of its own. So is what the next checkpoint frees, which
+    It excludes the history, which has its own limit, and the memory that the next checkpoint frees, which
     ``--log-bytes-max`` limits.
     """
     keys = contents.keys

@@ -1,7 +1,7 @@
 """The state machine of one shard copy while shards move between groups: states, events and the table of transitions.
 
 A copy is identified by (shard, num): ``num`` is the number of the configuration that gave the shard to the group. So a
-late message about an older copy cannot affect a shard that the group has got back since. A configuration that
+late message about an older copy cannot affect a shard that the group has regained since. A configuration that
 contradicts the state of a copy has no transition and must be refused.
 
 In a normal move, the two copies go through these states:
@@ -34,9 +34,8 @@ from twisted_kv.state_machine.rows import BEGINNING, Cursor
 
 ROUNDS_MAX: Final = 64
 ROUNDS_PER_CHUNK: Final = 4
-"""The number of chunks of changes that are copied before the source must freeze the shard: ``ROUNDS_MAX``, plus
-``ROUNDS_PER_CHUNK`` times the number of chunks of the whole copy. Otherwise a load that changes rows faster than they
-are copied would delay the move for ever."""
+"""A source must freeze its shard after ``ROUNDS_MAX`` chunks of changes, plus ``ROUNDS_PER_CHUNK`` for each chunk of
+the whole copy. Otherwise a load that changes rows faster than they are copied would delay the move forever."""
 
 # ── states ─────────────────────────────────────────────────────────────────────────────────────────
 
@@ -56,7 +55,7 @@ class Pulling(msgspec.Struct, frozen=True, tag="pulling", tag_field="phase"):
         caught_up: whether the source had no more rows after the last chunk.
         rounds: chunks received since all rows were copied once.
         total_bytes: size of all keys and values of the copy, as reported with the last chunk.
-        is_rescue: True if ``source`` stands in for an abandoned group. Otherwise it is not stored.
+        is_rescue: True if ``source`` stands in for an abandoned group; otherwise unset, so that it is not stored.
     """
 
     source: ShardOwner
@@ -88,8 +87,8 @@ class Handing(msgspec.Struct, frozen=True, tag="handing", tag_field="phase"):
 class Leaving(msgspec.Struct, frozen=True, tag="leaving", tag_field="phase", omit_defaults=True):
     """The source after the freeze: not served, and kept until the group ``destination`` has stored all rows.
 
-    ``is_offered``: the copy was not served any more when the move began, or its group was recovered. So there has been
-    no freeze, and the move may still be cancelled.
+    ``is_offered`` means that the copy stopped being served without a freeze, so the move may still be canceled. That
+    happens if it was already unserved when the move began, or if its group was recovered.
     """
 
     destination: ShardOwner = msgspec.field(name="taker")
@@ -165,7 +164,7 @@ class LastChunkReceived(msgspec.Struct, frozen=True):
 
 
 class Frozen(msgspec.Struct, frozen=True):
-    """The move is committed. ``destination``: another one than before, which replaces an abandoned group."""
+    """The move is committed. ``destination``, if given, may replace an abandoned one."""
 
     destination: ShardOwner | None = None
 
@@ -233,8 +232,8 @@ def event_in_move(
 ) -> Event | Literal["continues", "blocks"]:
     """Return what a new configuration means for a moving copy. The arguments are those of ``event_for``.
 
-    After a cancellation, the configuration names the source's copy and not the destination's. A move that it treats as
-    committed must end first, so that a shard never takes part in two moves at once.
+    After a cancellation, the configuration names the source's copy and not the destination's. A move that the
+    configuration treats as committed must end first, so that a shard never takes part in two moves at once.
     """
     holder, source = configuration.holders[shard], configuration.sources[shard]
     assert holder is not None, "a moving shard has a holder"
@@ -296,8 +295,11 @@ def _to_absent(state: State, event: Event) -> State:
 
 
 def _release(state: Leaving, event: Released) -> State:
-    """A recovered group can be asked to delete a copy that its lost servers handed over in a later move. It still needs
-    the copy for the configurations in between, which may cancel the present move."""
+    """Delete a frozen copy, but keep an offered one.
+
+    A recovered group can be asked to delete a copy that its lost servers handed over in a later move. It still needs
+    the copy for the configurations in between, which may cancel the current move.
+    """
     return Absent() if is_frozen(state) else state
 
 
@@ -382,7 +384,7 @@ TRANSITIONS: Final[Mapping[tuple[type[State], type[Event]], _Transition | None]]
 class CopyRow(msgspec.Struct, frozen=True):
     """Value of the row in which number, state and revision of a copy are stored, as JSON.
 
-    ``twisted-kv backup`` reads it too, also from older servers: they count no revisions, or leave out Serving.
+    ``twisted-kv backup`` reads it too, including rows from older servers, which may omit the revision or the state.
     """
 
     num: int

@@ -1,6 +1,6 @@
 """The contents of one shard copy: its keys, and the client sessions that move with them.
 
-Executes each operation once: session check, operation, stored result.
+Each operation is executed exactly once: its session is checked first, and its result is stored afterward.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ CHANGE_LOG_SPACE: Final = "ledger"
 PUT_VALUE_MAX: Final = 1024
 DISCARDED_AT_ONCE: Final = 100
 SESSIONS_MAX, RESULTS_MAX = SESSIONS_PER_SHARD_MAX, SESSION_RESULTS_MAX
-"""These are no constants: some simulated runs use small tables."""
+"""Some simulated runs lower these."""
 
 TOO_MANY_RESULTS: Final = ErrorOutcome(
     "Overloaded", "this session has too many stored results; retry when earlier calls are done"
@@ -56,7 +56,7 @@ class Shard:
         keys: keys, values and revisions.
         sessions: the client sessions, with stored results.
         writes, reads: operations requested since this object was created; not part of the state.
-        first_change: the change log begins after this number, which is higher after each recovery of the group.
+        first_change: the number after which the change log begins. It grows with each recovery of the group.
     """
 
     __slots__ = (
@@ -132,24 +132,23 @@ class Shard:
                 table.set_listener(None)
 
     def number_changes_after(self, first: int) -> None:
-        """Let the change log continue, or a later one begin, after this number."""
+        """Make the current or next change log continue after this number."""
         self.first_change = first
         if self._change_log is not None:
             self._change_log.count = max(self._change_log.count, first)
 
     def forget_changes(self) -> None:
-        """Empty the change log: of a discarded copy, or after an old command (state_machine/group/older_commands)."""
+        """Empty the change log, for a discarded copy or after an old command (state_machine/group/older_commands)."""
         if self._change_log is not None:
             self._change_log.clear(self.first_change)
 
     def skip_numbers(self, recoveries: int) -> None:
-        """Use no revision and no session number that a lost server may have used for something else, as often as the
-        group was recovered since this copy existed."""
+        """Skip the revisions and session numbers that lost servers may have used, once for each recovery."""
         self.sessions.skip_numbers(recoveries)
         self.raise_revision(self.keys.revision + recoveries * NUMBERS_SKIPPED)
 
     def raise_revision(self, revision: int) -> None:
-        """Continue from this revision, unless it was reached already. Nobody can watch from an earlier one then."""
+        """Raise the revision to at least this number. A jump discards the history, so watches must restart."""
         if self.keys.revision < revision:
             finish(self.keep_history(False))
             self.keys.revision = revision
@@ -157,13 +156,13 @@ class Shard:
                 self._change_log.record(REVISION_SPACE, REVISION_ROW)
 
     def put_new(self, operation: Operation, caller: str = "") -> bool:
-        """Execute a put that is certainly no retry, in the shortest way; return False if ``execute`` must decide.
+        """Execute a put that is certainly not a retry, by the fast path. Return False if ``execute`` is needed.
 
         The value's size is limited, since the session refers to it until the client has the result. The change log
         gets the same numbers as from ``execute``, which members of older versions use for a moving shard.
 
         Args:
-            caller: must have the right to write the key.
+            caller: the user, who must have permission to write the key.
         """
         key, value, locks = operation.key, operation.value, self.keys.locks
         if len(value) > PUT_VALUE_MAX or (locks.rows and key in locks.locked):  # type: ignore[arg-type]
@@ -188,14 +187,13 @@ class Shard:
     ) -> Work[Outcome]:
         """Execute an operation once; a retry gets the outcome of the first attempt.
 
-        If the operation itself is refused, this is stored too: a retry must stay refused, even if the value has changed
-        so that it would succeed. LOCKED is not stored.
+        A rejection is stored too: a retry must get the same result, even if it would succeed now. LOCKED is not stored.
 
         Args:
-            refused: the refusal to return unless the operation was executed before, because the caller lacks the right.
+            refused: a permission error, which is returned unless the operation was executed before.
             caller: the user who requests the operation. Sessions of other users count as unknown, since their numbers
                 can be guessed.
-            full: given while the group refuses growth.
+            full: the rules for a full group, or None if the group is not full.
             level: the feature level of the group.
         """
         sessions, session, sequence = self.sessions, operation.session, operation.sequence
@@ -223,7 +221,7 @@ class Shard:
         return outcome
 
     def recall(self, operation: Operation, digest: int, caller: str) -> Outcome | None:
-        """Return the outcome of an operation that must not be executed now, because of its session; else None."""
+        """Return the outcome that an operation's session dictates, such as a stored result, or None to execute it."""
         self.writes += 1
         if not self.sessions.belongs_to(operation.session, caller):
             return Expired()
@@ -264,14 +262,15 @@ class Shard:
             new, outcome = yield from rules.in_slices(old, operation.value)
         if full is not None and full.refuses_value(old, new):
             return full.refusal
-        # Also an equal value is a change; whether it is the same object depends on the process.
+        # Writing an equal value counts as a change. Object identity cannot decide this, because it differs between
+        # processes.
         if new is not old or (new is not None and type(outcome) is Done):
             self._record_change(key, old, new)
             self.keys.change(key, new, keeps_ttl=not rules.ends_ttl)
         return outcome
 
     def _write_bulk(self, operation: Operation, full: FullGroup | None) -> Work[Outcome]:
-        """Change many keys, each in a revision of its own. Their number is limited, so this needs no pause."""
+        """Change many keys, each in its own revision. Their number is limited, so this needs no pause."""
         bulk, keys, deleted = BULK_WRITES.decode(operation.value), self.keys, 0
         if full is not None and any(value is not None for value in bulk.values.values()):
             return full.refusal
@@ -340,7 +339,7 @@ class Shard:
         yield from self._expire(due, leases)
 
     def count_due(self, group: int) -> int:
-        """Return for about how many keys ``advance_clock`` would work."""
+        """Return roughly how many keys ``advance_clock`` would process."""
         return self.keys.expiries.count_due(group) + self.keys.leases.count_due(group, self._size_of_lease)
 
     def _size_of_lease(self, name: str) -> int:
@@ -373,7 +372,7 @@ class Shard:
         yield from self.change_keys(deleted, ends)
 
     def keep_history(self, is_kept: bool) -> Work[None]:
-        """Record the changes from now on, for those who watch the shard, or stop it."""
+        """Start or stop recording the shard's changes for watches."""
         history = self.keys.history
         if is_kept and not history.is_kept:
             first = self.keys.start_history()
@@ -405,7 +404,7 @@ class Shard:
         """Return the rows that changed since the last call, as space → name → value; None: deleted."""
         spaces = self.keys.take_changes()
         arrived, self._received_sessions = self._received_sessions, {}
-        # Rows received from the source first: the changes of the sessions themselves are newer.
+        # The rows received from the source go first, because the sessions' own changes are newer.
         if sessions := self.sessions.take_changes(arrived):
             spaces[SESSION_SPACE] = sessions
         logged: Rows = {} if self._change_log is None else self._change_log.take_changes()
@@ -475,7 +474,7 @@ class Shard:
             self._undecoded_sessions[name] = value
 
     def row_value(self, space: str, name: str) -> Value | None:
-        """Return the present value of a row, or None if it was deleted."""
+        """Return the current value of a row, or None if it was deleted."""
         return self.sessions.row(name) if space == SESSION_SPACE else self.keys.row_value(space, name)
 
     def changes_after(self, number: int) -> Iterator[tuple[int, str, str]]:
@@ -485,7 +484,7 @@ class Shard:
     def scan(self, after: str | None, bytes_max: int, ranges: Iterable[KeyRange]) -> Scanned:
         """Return the next keys after ``after``: about ``bytes_max`` with their values, but at least one.
 
-        ``ranges``: return only keys in these, which ascend and do not overlap.
+        Only keys in ``ranges`` are returned. The ranges must ascend and not overlap.
         """
         keys: list[str] = []
         values: list[Value] = []

@@ -1,6 +1,6 @@
 """Reads a moving shard for its destination, in chunks: first all rows, then those that changed meanwhile.
 
-Each row has the value of the moment at which it is read (docs/internals/moving-shards.md).
+Each row is sent with its value at the time when it is read (docs/internals/moving-shards.md).
 """
 
 from __future__ import annotations
@@ -23,13 +23,12 @@ from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
 RUN_KEYS = 10_000
 """Keys that are sorted in one reactor iteration."""
 SKIPPED_MAX: Final = 10_000
-"""A chunk ends, perhaps without a row, after so many rows that were deleted since the move began."""
+"""A chunk ends, even if it is empty, after skipping this many rows that were deleted since the move began."""
 _ROW_BYTES: Final = 16
 
 
 class Chunk(NamedTuple):
-    """Some rows, at most one batch of each space, the cursor after them, and whether there are no more rows at the
-    moment (``caught_up``)."""
+    """Some rows, in at most one batch per space, with the next cursor and whether no more rows exist for now."""
 
     batches: tuple[Batch, ...]
     cursor: Cursor
@@ -78,7 +77,7 @@ class ShardExport:
         ``sort_some`` must have returned True before.
         """
         if cursor.since != NOT_STARTED and cursor.since < self._contents.first_change:
-            cursor = BEGINNING  # lost servers have returned it, or those of an old version
+            cursor = BEGINNING  # the cursor came from lost servers or from an old version
         return self._changes_chunk(cursor, bytes_max) if cursor.walked else self._initial_chunk(cursor, bytes_max)
 
     def _initial_chunk(self, cursor: Cursor, bytes_max: int) -> Chunk:
@@ -108,7 +107,8 @@ class ShardExport:
     def _batches(self, rows: _RowCollector) -> tuple[Batch, ...]:
         history = self._contents.keys.history
         if history.is_kept and not history:
-            # This member has dropped even the last revision. Without that, the destination could not see the gap.
+            # This member has dropped even the last revision. Send the history's beginning, so that the destination sees
+            # the gap.
             rows.put(HISTORY_SPACE, BEGINNING_ROW, history.row_value(BEGINNING_ROW))
         return tuple([Batch(self._shard, self._num, space, named) for space, named in rows.take()])
 
@@ -129,7 +129,7 @@ class _RowCollector:
         self._bytes_left = bytes_max
 
     def add(self, space: str, name: str, value: Value | None) -> bool:
-        """Add a row, unless there is no room. Returns whether it was added."""
+        """Add a row if it fits. Return whether it was added."""
         self._bytes_left -= _ROW_BYTES + len(name) + (0 if value is None else len(value))
         if self._bytes_left < 0 and self._spaces:
             return False
@@ -137,7 +137,7 @@ class _RowCollector:
         return True
 
     def put(self, space: str, name: str, value: Value | None) -> None:
-        """Add a row in any case."""
+        """Add a row regardless of the size limit."""
         self._spaces.setdefault(space, {})[name] = value
 
     def take(self) -> Iterator[tuple[str, dict[str, Value | None]]]:
@@ -160,7 +160,7 @@ def _sort(tables: Iterable[Iterable[str]], into: list[tuple[str, ...]]) -> Itera
         for merged in merge_names(runs, RUN_KEYS):
             yield False
             into.append(tuple(merged))
-        while runs:  # to free all at once would take long, too
+        while runs:  # freeing them all at once would also take long
             yield False
             runs.pop()
 

@@ -1,8 +1,8 @@
 """All shard copies of a group, with their migration states.
 
-A shard has at most one *current* copy, which configurations refer to. Beside it there may be copies that are LEAVING,
-for example if the shard moved away and came back before the other group confirmed the first move. If a group gets back
-a shard that it had parked, the copy gets a new number, but its rows stay stored under the old one.
+A shard has at most one *current* copy, which configurations refer to. There may also be copies that are LEAVING, for
+example if the shard moved away and came back before the other group confirmed the first move. If a group gets back a
+shard that it had parked, the copy gets a new number, but its rows stay stored under the old one.
 
 This module also enforces the rule for *held* shards. The leader applies a long command alongside later commands, while
 the followers apply all of them in log order (replica/log/proposals). The replicas stay identical only if the long job
@@ -55,7 +55,7 @@ class ShardTable:
             still use them until that job begins.
         forbidden: the shards whose contents the running code must not access. While a long job is paused, these are
             its shards; while it runs, they are all the others.
-        on_history_growth: becomes ``on_growth`` of each new history.
+        on_history_growth: the ``on_growth`` callback for each new history.
     """
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ class ShardTable:
         self._order: KeyOrder | None = None
 
     def __iter__(self) -> Iterator[LocalShard]:
-        """In ascending order of (shard, rows_num), so that all replicas have the same order."""
+        """Yield the copies in ascending order of (shard, rows_num), which is the same on all replicas."""
         for _, copies in sorted(self._by_shard.items()):
             yield from sorted(copies, key=lambda copy: copy.rows_num)
 
@@ -105,13 +105,13 @@ class ShardTable:
         self._first_change = 0
 
     def number_changes(self, recoveries: int) -> None:
-        """Number the changes of moving copies as those of a group that was recovered so many times (rows.Cursor)."""
+        """Make the change numbers of all copies reflect this many recoveries of the group (rows.Cursor)."""
         self._first_change = recoveries << RECOVERY_BITS
         for copy in self:
             copy.number_changes_after(self._first_change)
 
     def skip_numbers(self, recoveries: int) -> None:
-        """Use no revision and no session number again that lost servers may have used (Shard.skip_numbers)."""
+        """Skip the revisions and session numbers that lost servers may have used (Shard.skip_numbers)."""
         for contents in self._counting():
             contents.skip_numbers(recoveries)
 
@@ -122,11 +122,11 @@ class ShardTable:
             contents.raise_revision(floor)
 
     def _counting(self) -> list[Shard]:
-        """Return the shards that this group numbers. Frozen and received ones have the numbers of another group."""
+        """Return the shards whose revisions this group assigns: all except Leaving and Pulling copies."""
         return [copy.contents for copy in self if not isinstance(copy.state, Leaving | Pulling)]
 
     def free_memory(self) -> bool:
-        """Free some memory of discarded copies; return whether any is left. All at once would block the reactor."""
+        """Free some memory of discarded copies; return whether any is left. Freeing it all would block the reactor."""
         left = KEYS_FREED_AT_ONCE
         while self._garbage and left > 0:
             left -= len(self._garbage[-1].unchecked.keys)
@@ -150,7 +150,7 @@ class ShardTable:
         return None
 
     def set_state(self, shard: int, copy: LocalShard | None, num: int, state: State) -> None:
-        """Set number and state of a copy; None: of a new one. A copy that becomes ABSENT is deleted with its rows."""
+        """Set a copy's number and state, creating it if ``copy`` is None. An ABSENT copy is deleted with its rows."""
         if copy is None:
             copy = self._add(shard, num)
         copy.set_state(num, state)
@@ -163,7 +163,7 @@ class ShardTable:
             self._remove(copy)
 
     def order_of(self, served: Collection[int], shards: int) -> KeyOrder:
-        """Return an order with the keys of these served shards; it may also contain those of others.
+        """Return a key order that covers these served shards. It may also contain the keys of other shards.
 
         Args:
             shards: number of shards of the cluster.
@@ -184,8 +184,11 @@ class ShardTable:
         return self._order
 
     def pending(self) -> list[dict[str, Any]]:
-        """Describe each copy that is not simply served: ``shard``, ``num``, ``phase``, ``keys``, ``bytes``, and the
-        ``gid`` of the other group, 0 if there is none. Copies that are PULLING also have ``total_bytes``."""
+        """Describe each copy whose state is not Serving.
+
+        Each dict has ``shard``, ``num``, ``phase``, ``keys``, ``bytes``, and the ``gid`` of the other group, or 0.
+        Copies that are PULLING also have ``total_bytes``.
+        """
         return [copy.describe() for copy in self if not isinstance(copy.state, Serving)]
 
     def load_keys(self, batch: Batch) -> None:
@@ -221,7 +224,7 @@ class ShardTable:
             self._reorder(copy, self._order)
 
     def _reorder(self, copy: LocalShard, order: KeyOrder | None) -> None:
-        """Update the order of all served keys, since a copy is served from now on, or no longer (None)."""
+        """Update the order of all served keys when a copy starts being served, or stops (``order`` is None)."""
         copy.contents.keys.group_order = order
         if self._order is not None:
             self._order.record_all(copy.contents.keys)
@@ -251,7 +254,7 @@ class LocalShard:
 
     Attributes:
         shard, num: identify the copy.
-        rows_num: the number under which its rows are stored: the first one that it had.
+        rows_num: the number under which its rows are stored, which is the first number that it had.
         state: its migration state.
         unchecked: the same object as ``contents``, without the assertion. A long command may have changed only part of
             it, so use it only for:
@@ -282,7 +285,7 @@ class LocalShard:
 
     @property
     def export(self) -> ShardExport:
-        """Reads the copy for its destination; created at the first request."""
+        """The reader that sends the copy to its destination; created at the first request."""
         if self._export is None:
             assert isinstance(self.state, Handing | Leaving)
             self._export = ShardExport(self.shard, self.num, self.contents)
@@ -302,7 +305,7 @@ class LocalShard:
         return msgspec.json.encode(CopyRow(self.num, self.state, self.unchecked.keys.revision)).decode()
 
     def describe(self) -> dict[str, Any]:
-        """Describe a copy that is not simply served, for ``pending``."""
+        """Describe a copy whose state is not Serving, for ``pending``."""
         state, contents = self.state, self.unchecked
         gid, total = 0, {}
         if isinstance(state, Pulling):
@@ -332,7 +335,7 @@ class LocalShard:
         self.contents.keys.revision = self._saved_revision = revision
 
     def number_changes_after(self, first: int) -> None:
-        """Number the changes as those since a recovery, so that a destination copies all rows again."""
+        """Number later changes after ``first``, following a recovery, so that a destination copies all rows again."""
         self.contents.number_changes_after(first)
         self._export = None
 
@@ -362,7 +365,7 @@ class ContentHashes:
         self.requests: dict[int, tuple[ContentHash, ...] | None] = {}
 
     def advance(self, work_max: int) -> bool:
-        """Hash more keys, until so much work is done. Returns whether all keys are hashed."""
+        """Hash more keys, up to ``work_max``. Return whether all keys are hashed."""
         self._idle_ticks, self._is_active = 0, True
         left = work_max
         while True:
@@ -381,9 +384,9 @@ class ContentHashes:
                 left -= copy.contents.get_hash_job().advance(left)
 
     def current(self) -> tuple[ContentHash, ...] | None:
-        """Return the present hashes in ascending order of shard, or None if not all keys are hashed.
+        """Return the current hashes in ascending order of shard, or None if not all keys are hashed.
 
-        While shards are held, the state belongs to no index, so there are none either.
+        There are also none while shards are held, because the state then corresponds to no log index.
         """
         if self.shard_table.held:
             return None
@@ -397,7 +400,7 @@ class ContentHashes:
         return tuple(found)
 
     def request_at(self, index: int) -> None:
-        """Request the hashes after this entry; nothing after it may be applied yet."""
+        """Request the hashes as of this entry. No later entry may have been applied yet."""
         self.requests.setdefault(index, None)
         while len(self.requests) > REQUESTS_MAX:
             del self.requests[min(self.requests)]
@@ -414,12 +417,12 @@ class ContentHashes:
                 self.requests[requested] = now
 
     def hashes_at(self, index: int) -> tuple[ContentHash, ...] | None:
-        """Return the hashes after an entry that was requested and is applied; None if they are not complete."""
+        """Return the hashes as of a requested entry that has been applied, or None if they are incomplete."""
         known = self.requests[index]
         return self.current() if known is None else known
 
     def on_tick(self) -> None:
-        """Count a tick, and forget all hashes if they were not requested for long."""
+        """Count a tick, and forget all hashes if they have not been requested for a long time."""
         if self._is_active:
             self._idle_ticks += 1
             if self._idle_ticks > IDLE_TICKS_MAX:

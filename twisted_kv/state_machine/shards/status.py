@@ -11,7 +11,7 @@ from twisted_kv.state_machine.shards.migration import Handing, Leaving, Parked, 
 from twisted_kv.state_machine.shards.shard_table import LocalShard, ShardTable
 
 PENDING_TOLD_MAX: Final = 256
-"""Moving or waiting copies that a status lists."""
+"""The maximum number of moving or waiting copies that a status lists."""
 
 
 class ConfigurationApplied(NamedTuple):
@@ -30,7 +30,7 @@ class PhaseChanged(NamedTuple):
 
 
 class AccessDenied(NamedTuple):
-    """Event: operations of one command or query were refused because the caller lacks the right.
+    """Event: operations of one command or query were refused because the caller lacks a permission.
 
     Attributes:
         caller: the user (state_machine/users).
@@ -79,8 +79,8 @@ def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) 
         - ``keys``, ``bytes``, ``sessions``: of all copies;
         - ``expiring``: number of keys with a time to live or a lease; ``leases``: of all copies; a lease with keys in
           several shards counts in each;
-        - ``locks``: of transactions over several groups; ``open_transactions``: such ones whose coordinator shard is
-          here;
+        - ``locks``: the locks of cross-group transactions; ``open_transactions``: such transactions that are
+          coordinated here;
         - ``history_bytes``: size of the changes that are kept for watches;
         - ``shards``: number of copies that are served or parked; ``copies``: number of all copies;
         - ``migrations``: number of moving copies and pending drops. If all numbers are 0, the group has no data left;
@@ -88,7 +88,7 @@ def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) 
           ``total_bytes``, which may grow;
         - ``pending``: at most PENDING_TOLD_MAX entries: copies that are not simply served, then pending drops
           with phase "owed", where ``num`` and ``gid`` are those of the source group;
-        - ``pending_untold``: number of further entries.
+        - ``pending_untold``: number of omitted entries.
 
     Args:
         drops: pending drops: copy (shard, num) in the source group → gid of that group.
