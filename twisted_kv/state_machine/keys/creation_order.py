@@ -1,4 +1,4 @@
-"""The keys of a range in the order of their creation: the jobs of a queue, or the clients that wait for a lock.
+"""Orders the keys of a range by creation time, for the jobs of a queue or the waiters for a lock.
 
 A short range is sorted whenever it is read. A longer one gets an index, which every change keeps up to date until the
 range is empty. The indexes are neither stored nor replicated. Their ranges do not overlap, so together they contain
@@ -22,7 +22,7 @@ from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import KEY_WORK, Work
 
 SHORT_KEYS = 8
-"""A range with more keys gets an index. No constant: tests use smaller numbers."""
+"""A range with more keys gets an index. Tests lower it."""
 STEP_KEYS = 200
 """Keys that are added to a new index at a time."""
 
@@ -30,7 +30,7 @@ _OFFERS_JOB: Final = re.compile(r"queue/\{[^{}]+\}/(running|waiting)/")
 
 
 class Keys(Protocol):
-    """What is needed of a KeyTable."""
+    """The part of a KeyTable that this module uses."""
 
     @property
     def order(self) -> KeyOrder: ...
@@ -42,8 +42,8 @@ class _Index:
     """The keys of one range.
 
     Attributes:
-        order: (revision of the creation, key), ascending, of the keys before ``filled_to``.
-        filled_to: ``end`` when the index is complete.
+        order: the sorted (creation revision, key) pairs of the keys before ``filled_to``.
+        filled_to: the key up to which the index is built; ``end`` when it is complete.
     """
 
     __slots__ = ("end", "filled_to", "order", "start")
@@ -58,7 +58,7 @@ class CreationOrders:
     """The indexes of a shard.
 
     Attributes:
-        starts: of their ranges, ascending.
+        starts: the start of each index's range, in ascending order.
         key_count: the number of keys in all of them.
     """
 
@@ -73,7 +73,7 @@ class CreationOrders:
         """Return the keys from ``start`` on and before ``end``, the oldest first. They must not change meanwhile.
 
         Args:
-            created_below: not 0: only keys that were created before this revision, the newest first.
+            created_below: if not 0, return only keys that were created before this revision, newest first.
         """
         order = yield from self._order_of(keys, start, end)
         aged = order.irange(None, (created_below, ""), reverse=True) if created_below else order
@@ -81,12 +81,12 @@ class CreationOrders:
 
     def prepare(self, keys: Keys, start: str, end: str) -> Work[None]:
         """Do the long part of ``by_age``. If this is abandoned at a pause, a later call continues it."""
-        # Requests for overlapping ranges would remove each other's indexes for ever.
+        # Requests for overlapping ranges would remove each other's indexes forever.
         if all((index.start, index.end) == (start, end) for index in self._indexes[self._overlapping(start, end)]):
             yield from self._order_of(keys, start, end)
 
     def change(self, key: str, old: Value | None, record: Value | None) -> None:
-        """Record that a key has another record; None: there is no such key."""
+        """Update the indexes for a key's change from ``old`` to ``record``. None means that the key does not exist."""
         position = bisect_right(self.starts, key) - 1
         if position < 0 or key >= (index := self._indexes[position]).filled_to:
             return
@@ -143,7 +143,7 @@ def _with_ages(keys: Keys, names: Iterable[str]) -> list[tuple[int, str]]:
 
 
 def keys_that_offer_jobs(keys: Collection[str]) -> list[str]:
-    """Return those keys by which workers find jobs (jobs.py). A copy of a queue must create them last, in order.
+    """Return the keys by which workers find jobs (jobs.py). A copy of a queue must create them last, in order.
 
     >>> keys_that_offer_jobs(["queue/{a}/value/1", "queue/{a}/waiting/1", "queue/{a}/running/2", "waiting/1"])
     ['queue/{a}/waiting/1', 'queue/{a}/running/2']

@@ -1,6 +1,6 @@
 """Sums over the keys of each database of Redis, so that DBSIZE and INFO need not read the keys.
 
-They follow from the keys, and are no part of the stored state.
+They are derived from the keys, and are not part of the stored state.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from typing import Final
 from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_PREFIXES
 
 COUNTED_MARK: Final = REDIS_PREFIXES[0]
-"""Every key that counts contains this. To look for it first is faster than a call of ``DatabaseCounts.add``."""
+"""Every counted key contains this text. Checking for it first is faster than calling ``DatabaseCounts.add``."""
 assert all(COUNTED_MARK in prefix for prefix in REDIS_PREFIXES)
 
 
 def count_alike(keys: Collection[str]) -> bool:
-    """Return whether all of some keys count for the same database, so that one of them can stand for all.
+    """Return whether all these keys belong to the same database, so that they can be counted together.
 
     >>> count_alike(["redis:a", "redis:b"]), count_alike(["redis:a", "{redis:1}a"]), count_alike([])
     (True, False, False)

@@ -1,11 +1,11 @@
-"""When which keys or leases of one shard copy expire.
+"""The expiry times of a shard's keys and leases.
 
 Expiry is decided in the log. A replicated clock counts the time during which the group had a leader; only the leader
 advances it, by a log entry, and never faster than time passes (replica/tasks/expiry_clock.py). The time to live of a
 key begins with the next such entry after the put, so no key expires early, whatever the clocks of the servers do.
 
-The clock of a shard stands still while the shard moves. A key can belong to a lease in place of having a time to live
-of its own (state_machine/keys/leases).
+The clock of a shard stands still while the shard moves. A key can belong to a lease instead of having its own time to
+live (state_machine/keys/leases).
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ EXPIRY_SPACE: Final = "expiry"
 CLOCK_ROW: Final = ""
 """No key has this name."""
 EXPIRED_AT_ONCE = 2000
-"""Once so many keys of a shard are due, the next entry of the clock deletes the others."""
+"""Roughly the most keys that one clock entry deletes in a shard. Later entries delete the rest."""
 
 
 class Expiry(msgspec.Struct, frozen=True, order=True, gc=False):
-    """When a key or a lease expires. Those with a deadline are sorted by it, and then by their names.
+    """When a key or a lease expires. Instances sort by deadline, and then by name.
 
     Attributes:
         deadline: time of the shard's clock; None: the time to live begins with the next entry of the clock.
-        name: of the key or the lease.
+        name: the key, or the lease's number as text.
         ttl_ms: its time to live.
-        lease: of a key: the lease with which it ends. It then has no time of its own.
-        owner: of a lease: the user who may change it.
+        lease: for a key, its lease. Such a key has no time to live of its own.
+        owner: for a lease, the user who may change it.
     """
 
     deadline: int | None
@@ -75,10 +75,10 @@ _CLOCKS: Final = msgspec.json.Decoder(ShardClock)
 
 
 class ExpiryTable:
-    """What expires: the keys of a shard copy, or its leases.
+    """The expiry times of either the keys or the leases of a shard copy.
 
     Attributes:
-        entries: name → when it expires; to be changed only here.
+        entries: name → when it expires. Only this class may change it.
         name_bytes: the memory of all names and owners.
     """
 
@@ -119,10 +119,10 @@ class ExpiryTable:
         return self.entries.get(name)
 
     def set(self, name: str, ttl_ms: int, lease: int = 0, owner: str = "") -> None:
-        """Let something expire after this time, or a key with its lease; 0 and no lease: never."""
+        """Set a time to live, or attach a key to a lease. With neither, the name never expires."""
         former = self._remove(name)
         if former is not None:
-            name = former.name  # the table of keys has this object too
+            name = former.name  # share the string object with the key table
         elif not ttl_ms and not lease:
             return
         if ttl_ms or lease:
@@ -132,7 +132,7 @@ class ExpiryTable:
             self._set_clock(_UNUSED)
 
     def remove_all(self, names: Collection[str]) -> None:
-        """Let these never expire. This is faster than ``set`` for the entries of a cache of Redis."""
+        """Remove the expiry of these names. For Redis cache entries, this is faster than calling ``set`` for each."""
         removed = [expiry for name in names if (expiry := self.entries.get(name)) is not None]
         deadlines = [expiry.deadline for expiry in removed if expiry.deadline is not None]
         names = [expiry.name for expiry in removed]
@@ -162,7 +162,7 @@ class ExpiryTable:
         return 0 if expiry is None else expiry.lease
 
     def remaining_ms(self, name: str) -> int | None:
-        """Return the time until something expires, as of the last entry of the clock; None: it has none of its own."""
+        """Return the time until a name expires, as of the last clock entry; None if it has no time to live."""
         expiry = self.entries.get(name)
         if expiry is None or expiry.lease:
             return None
@@ -174,16 +174,16 @@ class ExpiryTable:
         return self._expiring.sums.get(prefix, 0), times - begun * self._clock.now
 
     def next_deadline(self) -> int | None:
-        """Return the time of the group's clock at which it should advance next; None: nothing expires.
+        """Return the time on the group's clock at which something next expires, or None if nothing does.
 
-        0: at once, since a time to live has not begun.
+        0 means that the clock should advance immediately, because a time to live has not started yet.
         """
         if self._waiting or (self._deadlines and self._clock.group is None):
             return 0
         return (self._clock.group or 0) + self._deadlines[0].deadline - self._clock.now if self._deadlines else None
 
     def count_due(self, group: int, count_keys: Callable[[str], int] = lambda _: 1) -> int:
-        """Return for about how many keys ``advance`` would work."""
+        """Return roughly how many keys ``advance`` would process."""
         now = self._clock.now + (0 if self._clock.group is None else group - self._clock.group)
         keys = 0
         for expiry in self._deadlines:
@@ -206,9 +206,10 @@ class ExpiryTable:
         """Advance to a time of the group's clock; return what is due, which the caller deletes.
 
         Args:
-            count_keys: returns how many keys are deleted with a name. From EXPIRED_AT_ONCE on, the others follow later.
-            is_locked: such names are left out, also by ``next_deadline``. The caller deletes them when it releases the
-                lock (``is_overdue``).
+            count_keys: returns how many keys are deleted with a name. Beyond EXPIRED_AT_ONCE keys, the rest is left for
+                later.
+            is_locked: returns whether a name is locked. Such a name is skipped, here and by ``next_deadline``, and the
+                caller deletes it when it releases the lock (``is_overdue``).
         """
         if not self.entries:
             return []
@@ -222,7 +223,7 @@ class ExpiryTable:
                 due.append(name)
                 keys += count_keys(name)
             yield 2 * KEY_WORK
-        # In an order that does not depend on restarts, since changes are numbered while the shard moves.
+        # Use an order that does not depend on restarts, because changes are numbered while the shard moves.
         names = yield from in_order(self._waiting)
         for name in names:
             waiting = self.entries[name]
@@ -236,7 +237,7 @@ class ExpiryTable:
         return due
 
     def stop_clock(self) -> None:
-        """Count from the next entry of the clock on, because the shard has come from another group."""
+        """Pause the clock until the next clock entry, because the shard has arrived from another group."""
         if self._clock.group is not None:
             self._set_clock(ShardClock(self._clock.now))
 
@@ -307,7 +308,7 @@ class ExpiryTable:
         return None if self._clock == _UNUSED else self._clock
 
     def row_value(self, name: str) -> str | None:
-        """Return the present value of a row, or None if there is no such row."""
+        """Return the current value of a row, or None if there is no such row."""
         row = self._row(name)
         return None if row is None else _encode(row)
 
@@ -351,7 +352,7 @@ class ExpiryTable:
 
 @lru_cache(4096)
 def _shared(number: Any) -> Any:
-    """Return an equal number that other entries may have too: each int is an object of 32 bytes."""
+    """Return a cached equal number, so that entries share one object. Each int takes 32 bytes."""
     return number
 
 

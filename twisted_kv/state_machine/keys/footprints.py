@@ -30,7 +30,7 @@ class Footprint(NamedTuple):
 
 
 class Access(NamedTuple):
-    """All that a call uses, and the part of it that the call may change."""
+    """Everything that a call uses, and the part of it that the call may change."""
 
     used: Footprint
     written: Footprint = Footprint()
@@ -42,7 +42,7 @@ class Access(NamedTuple):
 
 
 def footprint_of(parts: Iterable[Condition | Step], leases: Iterable[int] = ()) -> Footprint:
-    """Return the footprint of conditions and steps, with further leases.
+    """Return the footprint of conditions and steps, with additional leases.
 
     >>> footprint_of([Step("p", "a", "1", lease=7), Step("d", "b", end="c")])
     Footprint(names=dict_keys(['a', 7]), ranges=[('b', 'c')])
@@ -56,19 +56,20 @@ def footprint_of(parts: Iterable[Condition | Step], leases: Iterable[int] = ()) 
             names.append(part.key)
         if type(part) is Step and part.lease:
             names.append(part.lease)
-    # Unlike a set, these have the same order in every process. Like sets, they are compared by the smaller one.
+    # Unlike a set, dict keys have the same order in every process. Like a set, ``isdisjoint`` iterates over the smaller
+    # side.
     return Footprint(dict.fromkeys(names).keys(), ranges)
 
 
 def access_of(parts: Sequence[Condition | Step], leases: Collection[int] = ()) -> Access:
-    """Return the access of conditions and steps. The further leases count as written."""
+    """Return the access of conditions and steps. The additional leases count as written."""
     writes = [part for part in parts if type(part) is Step and part.verb not in READ_VERBS]
     used = footprint_of(parts, leases)
     return Access(used, used if len(writes) == len(parts) else footprint_of(writes, leases))
 
 
 def blind_writes(transaction: Transaction) -> Footprint:
-    """Return the keys that a transaction writes without expecting one exact state.
+    """Return the keys that a transaction writes without an equality condition on them.
 
     Such writes do not make each other fail.
     """
@@ -78,7 +79,7 @@ def blind_writes(transaction: Transaction) -> Footprint:
 
 
 def access_of_write(operation: Operation) -> Access:
-    """Return the access of an operation. The renewal of a lease has none: a lock must not let a lease expire."""
+    """Return the access of an operation. A lease renewal has none, so that a lock cannot make a lease expire."""
     if operation.verb in TRANSACTION_VERBS:
         return access_of([*TRANSACTIONS.decode(operation.value).parts()])
     names: tuple[str | int, ...] = (operation.key,)
@@ -100,7 +101,7 @@ class FootprintSet:
 
     def __init__(self) -> None:
         self._names: dict[str | int, int] = {}
-        # Of each footprint that has ranges: these as they were given, and merged.
+        # The ranges of each footprint that has any, both as given and merged.
         self._ranges: list[tuple[Collection[KeyRange], Sequence[KeyRange]]] = []
 
     def add(self, footprint: Footprint) -> None:

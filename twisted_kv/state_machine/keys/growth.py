@@ -1,7 +1,7 @@
 """Decides which writes a full group refuses (docs/operate/memory.md).
 
-A write is refused if the keys that it names need more room afterwards. Locks and the bookkeeping of queues are left
-out of that sum while the group has a *reserve*, so that programs can still coordinate, and work off their jobs.
+A write is rejected if it increases the total size of the keys that it names. While the group has a *reserve*, locks and
+the bookkeeping of queues are not counted, so that programs can still coordinate and finish their jobs.
 
 All members must decide alike, so these rules belong to a feature level. Only the leader estimates real memory
 (replica/tasks/memory_watch).
@@ -23,9 +23,9 @@ from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import Step, Transaction
 
 NEW_KEY_BYTES: Final = 256
-"""Counted for a key beside its name and its value."""
+"""The overhead that is counted for each key, in addition to its name and value."""
 _COORDINATION_KEY: Final = re.compile(r"(lock|semaphore|election|once)/\{|queue/\{[^{}]+\}/(?!value/)")
-"""By their names, so that the locks and the workers of older clients go on, too."""
+"""These keys are recognized by name, so that the locks and workers of older clients keep working too."""
 
 
 def from_reserve(step: Step) -> Step:
@@ -41,8 +41,8 @@ class FullGroup:
     """The rules of a group that is full.
 
     Attributes:
-        state: the command that has made it so.
-        refusal: the outcome of a write that needs more room. Older clients know its error; newer ones recognise the
+        state: the command that marked it as full.
+        refusal: the outcome of a write that needs more memory. Older clients know its error; newer ones recognise the
             text, and raise GroupFull.
     """
 
@@ -57,11 +57,11 @@ class FullGroup:
     def refuses_changes(
         self, transaction: Transaction, changed: Mapping[str, Value | None], record_of: Callable[[str], Value | None]
     ) -> bool:
-        """Return whether a transaction must not make its changes. The deletion of a range makes no room for its puts.
+        """Return whether a transaction must not make its changes. Range deletions do not offset its puts.
 
         Args:
             changed: key → its new record; None: it is deleted.
-            record_of: returns the present record of a key.
+            record_of: returns the current record of a key.
         """
         steps = [step for step in transaction.parts() if isinstance(step, Step) and step.key in changed]
         counted = {step.key for step in steps} - {step.key for step in steps if self._uses_reserve(step)}

@@ -1,18 +1,18 @@
-"""The last changes of a shard copy, for those who watch it.
+"""A shard's recent changes, which are retained while it is being watched.
 
-It is kept from the first watch on until nobody has watched the shard for some time (replica/handlers/watch_handlers).
-It is stored and moves with the shard, so a watch continues after a change of leader, a restart or a move.
+Recording starts with the first watch, and stops some time after the last one (replica/handlers/watch_handlers). The
+history is stored and moves with the shard, so a watch survives a change of leader, a restart or a move.
 
 From new to old, a history has three parts:
 
-1. The *common* part is kept at any age. It is the same on all members of a group, and only this part is compared
-   between them, unless it exceeds its shard's share of a limit for all shards. Each member then shortens it.
-2. Each member keeps older changes by its own limits of time and size (replica/handlers/history_limits).
-3. Of changes that exceed the size it keeps the keys, in memory only. So watches of other keys can continue.
+1. The *common* part is kept regardless of age. It is the same on all members of a group, and is the only part that they
+   compare. If it exceeds its shard's share of a limit for all shards, each member shortens it independently.
+2. Each member keeps older changes within its own limits on time and size (replica/handlers/history_limits).
+3. Beyond the size limit, only the changed keys are kept, in memory. This lets watches of other keys continue.
 
-A client reads a long range in many pages at one revision: these are the present keys, with the later changes undone.
-What differs from the present is collected for the first page, and later pages add only the changes that are new. So a
-page costs about what it returns.
+A client can read a long range in many pages at one revision. Each page consists of the current keys, with later changes
+undone. The differences are collected for the first page, and later pages add only new changes, so the cost of a page is
+proportional to its size.
 
 The log cannot serve as the history. It contains requests and not their effects, it is trimmed after checkpoints, and it
 stays behind when a shard moves.
@@ -46,16 +46,18 @@ BEGINNING_ROW: Final = ""
 HISTORY_BYTES_MAX: Final = 4 * MIB
 """Size of the common part. It contains at least the last revision, unless its row would be too large."""
 ROW_BYTES_MAX: Final = VALUE_BYTES_CEILING
-"""A moving shard contains each row in one command, and a restart reads it at once. A larger revision is kept
-in memory only, and the stored history begins after it."""
+"""The size limit of a row, which must fit into one command when the shard moves.
+
+A larger revision is kept only in memory, and the stored history begins after it.
+"""
 PART_CHANGES = 2000
-"""A revision with more changes is stored in parts. No constant: in some simulated runs it is small."""
+"""A revision with more changes is stored in parts. Some simulated runs lower it."""
 PAST_RANGES_MAX: Final = 8
 QUIET_RANGES_MAX: Final = 8
 QUIET_REVISIONS_MIN: Final = 4
 IDLE_CHECKS_MAX: Final = 10
 _ROW_OVERHEAD_BYTES: Final = 200
-"""Of a change in a row. All versions must agree on which rows are too large."""
+"""The overhead per change in a row. All versions must agree on which rows are too large."""
 _CHANGE_BYTES: Final = 350
 _KEY_BYTES: Final = 100
 """The memory of the objects of one change, and of one key whose change was dropped."""
@@ -66,7 +68,7 @@ class ChangedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         record: the new record (state_machine/keys/records); None: the key was deleted.
-        lease: of the key afterwards; 0: none.
+        lease: the key's lease after the change; 0: none.
         old, old_lease: the record and the lease before.
     """
 
@@ -85,7 +87,7 @@ class _Measured:
     """The changes of a large revision, or their keys. They are measured while they are added, and freed in parts.
 
     Attributes:
-        size: as of ``_size`` or ``_size_of_keys``.
+        size: the total of ``_size`` or ``_size_of_keys`` over all parts.
     """
 
     def __init__(self) -> None:
@@ -100,8 +102,8 @@ class _LargeRevision(_Measured):
     """The changes of a large revision.
 
     Attributes:
-        keys: what stays when its values are dropped.
-        row_bytes: the size of its row, as far as it is within the limit.
+        keys: the changed keys, which are kept when the values are dropped.
+        row_bytes: the size of its row. Counting stops once it exceeds the limit.
     """
 
     def __init__(self) -> None:
@@ -127,7 +129,7 @@ class History:
     Attributes:
         is_kept: whether changes are recorded.
         on_growth: called with the history and the size of each new revision. It may return work that drops others.
-        grown_at: for that function to note when it was last called.
+        grown_at: set by ``on_growth`` to record when this history last grew.
         was_limited: whether this member has shortened the common part, which can then differ from that of others.
     """
 
@@ -169,7 +171,7 @@ class History:
 
     @property
     def beginning(self) -> int:
-        """The revision after which all changes are here."""
+        """The revision after which all changes are available."""
         self._finish_loading()
         return self._beginning
 
@@ -227,7 +229,8 @@ class History:
         else:
             self._stored_after = self._common_after = revision
             self._common_bytes = 0
-            # Older members stop and start their history here. All must count the same changes of a moving shard.
+            # Older members stop and restart their history here, which is two changes. All members must number a moving
+            # shard's changes identically.
             self._mark(BEGINNING_ROW)
             self._mark(BEGINNING_ROW)
         return None if self.on_growth is None else self.on_growth(self, size)
@@ -247,7 +250,7 @@ class History:
             revision, key = revision + 1, ""
 
     def after_in_range(self, revision: int, key: str, start: str, end: str | None) -> Iterator[tuple[int, ChangedKey]]:
-        """As ``after``, but skip the revisions in which an earlier call has found no key of this range.
+        """Like ``after``, but skip the revisions in which an earlier call found no key of this range.
 
         After a failover, many clients resume the same watch from positions that are up to a minute old.
         """
@@ -265,7 +268,7 @@ class History:
                 del self._quiet[next(iter(self._quiet))]
 
     def dropped_keys(self, revision: int) -> Iterable[str] | None:
-        """Return the keys whose changes from a revision on are not here any more; None: they are not known."""
+        """Return the keys whose changes since a revision were dropped, or None if even the keys are unknown."""
         if not self.is_kept or revision <= self.beginning - len(self._keys):
             return None
         return (key for dropped in range(revision, self._beginning + 1) for key in self._keys[dropped])
@@ -276,10 +279,10 @@ class History:
         return None if dropped is None else chain(dropped, (change.key for _, change in self.after(revision + 1, "")))
 
     def past_range(self, revision: int, start: str, end: str) -> Work[PastRange | None]:
-        """Return a range that contains these keys at a revision; None if the history begins later.
+        """Return a view of a key range at an earlier revision, or None if the history does not go back that far.
 
-        A range that is being read stays available when its changes are dropped, since it has the old values itself.
-        Only a large revision must have been read before it is dropped.
+        A range that is being read stays available when its changes are dropped, because it keeps the old values itself.
+        The exception is a large revision that is dropped before the range has seen it.
         """
         past = next((each for each in self._past_ranges if each.contains(revision, start, end)), None)
         if past is None:
@@ -300,7 +303,7 @@ class History:
         return bool(self._past_ranges)
 
     def drop_up_to(self, revision: int, count_max: int) -> Work[int]:
-        """Drop so many of the oldest revisions up to this one, but none of the common part; return their number."""
+        """Drop at most ``count_max`` revisions up to this one, sparing the common part. Return the number dropped."""
         oldest = self.beginning - len(self._keys)
         count = max(0, min(min(revision, self._common_after) - oldest, count_max))
         for _ in range(count):
@@ -311,14 +314,14 @@ class History:
         return count
 
     def limit_common_part(self, bytes_max: int) -> None:
-        """Let the common part have at most this size, even if the last revision is then beyond it."""
+        """Shorten the common part to this size, even if that excludes the last revision."""
         self.was_limited |= self._common_bytes > bytes_max
         self._shorten_common_part(bytes_max, self.last)
 
     def reduce_to(self, extra_bytes: int, last: int = maxsize) -> Work[None]:
-        """Drop the oldest changes until what is beyond the common part has this size. Keys get up to half of it.
+        """Drop the oldest changes until the rest beyond the common part fits this size. Keys may use up to half of it.
 
-        ``last``: later revisions stay in any case.
+        Revisions after ``last`` are always kept.
         """
         while self.extra_bytes > extra_bytes:
             has_values = self._beginning < min(self._common_after, last)
@@ -331,7 +334,7 @@ class History:
                 return
 
     def set_listener(self, listener: Callable[[str], None] | None) -> None:
-        """Call ``listener`` when the history starts or stops. The copy records other rows with the keys."""
+        """Call ``listener`` when the history starts or stops. The shard records its other row changes itself."""
         self._listener = listener
 
     def _mark(self, name: str) -> None:
@@ -340,7 +343,7 @@ class History:
             self._listener(name)
 
     def _note(self, name: str, row: str | _Revision | None = None) -> None:
-        """Let the next checkpoint write a revision, or delete it. It reads the beginning itself."""
+        """Mark a row for the next checkpoint to write or delete. ``take_changes`` fills in the beginning row itself."""
         self._changed = with_room(self._changed, 1)
         self._changed[name] = row
 
@@ -378,7 +381,7 @@ class History:
             self._common_bytes -= _size(self._changes[self._common_after])
 
     def _finish_loading(self) -> None:
-        """Keep what has no gap and is newer than the beginning.
+        """Keep only the latest consecutive revisions after the beginning.
 
         While the shard moved here, its source may have dropped some changes, or have stopped and started again.
         """
@@ -392,7 +395,7 @@ class History:
             self._forget(revision)
             self._note(row_name(revision))
         self._beginning = self._stored_after = max(self._beginning, last)
-        # The common part is found from the nearer end of the history, which can be far longer.
+        # Find the common part from whichever end is nearer, because the history can be much longer than it.
         is_long = self._bytes > 2 * HISTORY_BYTES_MAX
         self._common_after, self._common_bytes = (self.last, 0) if is_long else (self._beginning, self._bytes)
         while self._common_after > self._beginning and self._common_bytes <= HISTORY_BYTES_MAX:
@@ -413,7 +416,7 @@ class History:
         return None if int(name) <= self._stored_after else self._changes.get(int(name))
 
     def row_value(self, name: str) -> Value | None:
-        """Return the present value of a row, or None if there is no such row."""
+        """Return the current value of a row, or None if there is no such row."""
         row = self._row(name)
         return None if row is None else _encode(row)
 
@@ -454,19 +457,19 @@ class History:
         return ChangedKey(key, record, change.lease, old, change.old_lease)
 
     def shared(self, key: str, record: Value | None) -> Value | None:
-        """Return the equal record of a loaded change, if there is one: before the restart they were one object."""
+        """Return a loaded change's record if it equals this one, so that both share one object again."""
         loaded = self._loaded_records.get(key)
         return loaded if type(loaded) is type(record) and loaded == record else record
 
     def free(self, revisions_max: int) -> bool:
-        """Delete so many revisions of a discarded history; return whether any are left."""
+        """Delete this many revisions of a discarded history; return whether any are left."""
         for table in (self._changes, self._keys):
             for _ in range(min(revisions_max, len(table))):
                 table.popitem()
         return bool(self._changes or self._keys)
 
     def digest(self) -> int:
-        """Return a hash of the common part. It changes nothing, so that only some members may ask for it."""
+        """Return a hash of the common part. It has no side effects, because not all members call it."""
         if self._is_loaded:
             complete = History()
             complete.is_kept, complete._beginning, complete._is_loaded = self.is_kept, self._beginning, True
@@ -522,12 +525,12 @@ def _size_of_keys(keys: tuple[str, ...] | _Measured) -> int:
 
 
 class PastRange:
-    """The keys from ``start`` on and before ``end`` at a revision.
+    """The keys of a range as they were at an earlier revision.
 
     Attributes:
         followed: the revision up to which changes were added.
         first_changes: key → its first change after the revision, which contains its record before.
-        idle_checks: how long nobody has read it, as counted by its history.
+        idle_checks: the number of ``forget_idle_ranges`` calls since it was last read.
     """
 
     def __init__(self, revision: int, start: str, end: str) -> None:
@@ -536,7 +539,7 @@ class PastRange:
         self.idle_checks = 0
         self._start = start
         self._end = end
-        # Keys that exist only in the present, and only in the past.
+        # The keys that were created since that revision, and the keys that were deleted.
         self._created = large_sorted_list()
         self._deleted = large_sorted_list()
 
@@ -560,11 +563,14 @@ class PastRange:
         self.followed = revision
 
     def count(self, present: int, start: str, end: str) -> int:
-        """Return the number of keys in a part of the range, given their present number."""
+        """Return the number of keys in a part of the range, given their current number."""
         return present - _count(self._created, start, end) + _count(self._deleted, start, end)
 
     def keys(self, present: Iterable[str], start: str, end: str, reverse: bool) -> Iterator[str]:
-        """Yield the keys in a part of the range with those that were created later, given the present ones."""
+        """Merge the current keys in part of the range with the deleted ones.
+
+        Keys that were created later are included.
+        """
         return iter(merge(present, self._deleted.irange(start, end, (True, False), reverse), reverse=reverse))
 
 

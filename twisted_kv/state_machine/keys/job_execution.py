@@ -1,4 +1,4 @@
-"""Takes and finishes jobs (state_machine/keys/jobs) without changing anything: the effect is returned."""
+"""Computes the effect of taking or finishing a job (state_machine/keys/jobs) without applying it."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import STEP_WORK, Work
 
 RETURNED_MAX: Final = 8
-"""So many abandoned jobs are looked at whenever a job is taken. The number decides replicated results."""
+"""The most abandoned jobs that one take requeues. It affects replicated results, so it must not change."""
 
 
 def take_job(keys: KeyTable, prefix: str, change: TakeJob) -> Work[Effect]:
-    """Return the effect of a TakeJob. It changes keys exactly if a job begins."""
+    """Return the effect of a TakeJob. It changes keys only if a job is taken."""
     revision = keys.revision + 1
     changed: dict[str, Value | None] = {}
     is_locked = False
@@ -84,7 +84,7 @@ def _abandoned(keys: KeyTable, prefix: str) -> Iterator[str]:
     """Yield the names of the running jobs without a worker, in ascending order.
 
     Each worker has a running job. So a range of names contains an abandoned job if it has more running jobs than
-    workers, and a binary search finds the first one without a look at the others.
+    workers, and a binary search finds the first one without examining the others.
     """
     order = keys.order
     (running, running_end), (worker, worker_end) = range_of_kind(prefix, "running"), range_of_kind(prefix, "worker")
@@ -94,12 +94,12 @@ def _abandoned(keys: KeyTable, prefix: str) -> Iterator[str]:
         return worker + order.key_at(index)[len(running) :]
 
     def surplus(index: int) -> int:
-        """Return by how many the running jobs from this one on exceed their workers."""
+        """Return the number of running jobs from this one on, minus the number of their workers."""
         return indexes.stop - index - (workers_end - order.position(worker_at(index)))
 
     while indexes and (count := surplus(indexes[0])) > 0:
         if worker_at(indexes[0]) in keys:
-            # The last job from which on the surplus is still as large has no worker.
+            # The last job at which the surplus is still this large has no worker.
             indexes = indexes[bisect_left(indexes, True, key=lambda index: surplus(index) < count) - 1 :]
         yield worker_at(indexes[0])[len(worker) :]
         indexes = indexes[1:]

@@ -1,8 +1,8 @@
-"""The names of jobs, and the counts of a queue, which follow from the names of its keys (state_machine/keys/jobs).
+"""Builds and parses job names, and derives a queue's counts from its keys (state_machine/keys/jobs).
 
-The servers have no time of day, and older workers would not delete a further key. So a name begins with the time at
-which its job is first due, by the clock of the client that adds it. Then comes a number, and perhaps the id that the
-program has chosen. Before version 0.3, a name was 16 hexadecimal digits.
+A name begins with the time at which its job is first due, by the clock of the client that adds it. The time is in the
+name because the state machine has no wall clock, and older workers would not delete an additional key. A number
+follows, and optionally the id that the program chose. Before version 0.3, a name was 16 hexadecimal digits.
 
 >>> name = job_name(1.5, 7, "order/17")
 >>> name, id_of(name), due_time(name)
@@ -22,7 +22,7 @@ import msgspec
 
 NUMBER_BITS: Final = 48
 ID_CHARACTERS_MAX: Final = 256
-"""A longer id is no part of the name, which must fit into keys."""
+"""A longer id is left out of the name, which must fit into a key."""
 COUNTED_KINDS: Final = ("waiting", "running", "worker", "delayed", "failed")
 _TIME: Final = re.compile("t([0-9a-f]{11})")
 
@@ -69,13 +69,13 @@ def id_of(name: str) -> str:
 
 
 def due_time(name: str) -> float | None:
-    """Return when a job was first due; None if its name does not say it."""
+    """Return when a job was first due; None if its name has no time."""
     found = _TIME.match(name)
     return None if found is None else int(found[1], 16) / 1000
 
 
 def range_by_time(prefix: str) -> tuple[str, str]:
-    """Return the range of the values of a queue whose order is that of their due times."""
+    """Return the range of a queue's value keys whose names begin with a due time."""
     return f"{prefix}value/t", f"{prefix}value/u"
 
 

@@ -13,9 +13,9 @@ A queue is ordinary keys with one tag, so they are in one shard. state_machine/k
  id/ID               the name of the job that was added with this id; it expires a day after the job is due
 ==================  ============================================================================
 
-Older clients make the same changes with transactions, so both kinds of workers can share a queue. To all of them, a
-job that is added with a delay looks like one that was given back, and a failed job has no keys. Only clients know the
-limit of attempts: the worker that ends the last attempt, or takes the job once more, moves it to ``failed``.
+Older clients make the same changes with transactions, so both kinds of workers can share a queue. To any worker, a job
+that is added with a delay looks like one that was given back, and a failed job has no keys. Only clients know the limit
+of attempts: the worker that ends the last attempt, or takes the job after that, moves it to ``failed``.
 
 A take and a finish are one request each, whatever the number of jobs. After a restart or a move of the shard, a server
 first sorts the jobs.
@@ -41,10 +41,10 @@ _QUEUE_PREFIX: Final = re.compile(r"queue/\{[^{}]+\}/")
 
 
 class TakeJob(msgspec.Struct, frozen=True, array_like=True, tag="take"):
-    """Let some abandoned jobs wait again, then begin the oldest waiting one with a new lease.
+    """Requeue some abandoned jobs, then start the oldest waiting job with a new lease.
 
-    This never waits for a transaction: it passes over the jobs that one has locked. Result: TakenJob, or NoJob, for
-    which no lease is granted.
+    This never waits for a transaction: it skips locked jobs. Result: TakenJob, or NoJob, in which case no lease is
+    granted.
     """
 
     lease: int
@@ -52,7 +52,7 @@ class TakeJob(msgspec.Struct, frozen=True, array_like=True, tag="take"):
 
 
 class FinishJob(msgspec.Struct, frozen=True, array_like=True, tag="finish"):
-    """Remove a job if the key of its worker was created at the revision ``token``. Result: FinishedJob.
+    """Remove a job if its worker key was created at the revision ``token``. Result: FinishedJob.
 
     The lease is revoked if it has no keys afterwards.
     """
@@ -63,11 +63,11 @@ class FinishJob(msgspec.Struct, frozen=True, array_like=True, tag="finish"):
 
 
 class TakenJob(msgspec.Struct, frozen=True, array_like=True, tag="taken"):
-    """A job that has begun.
+    """A job that a worker has taken.
 
     Attributes:
-        text, data: its value; both are None if somebody has deleted that key.
-        token: the revision at which it has begun.
+        text, data: its value; both are None if that key was deleted.
+        token: the revision at which it was taken.
     """
 
     name: str
@@ -78,7 +78,7 @@ class TakenJob(msgspec.Struct, frozen=True, array_like=True, tag="taken"):
 
 
 class NoJob(msgspec.Struct, frozen=True, array_like=True, tag="none"):
-    """No job can begin at this revision of the shard. ``is_locked``: one could, but a transaction has locked it."""
+    """No job is available at this revision of the shard. ``is_locked`` means that a transaction has locked one."""
 
     revision: int
     is_locked: bool = False
@@ -98,7 +98,7 @@ JOB_RESULTS: Final[Codec[TakenJob | NoJob | FinishedJob]] = Codec(
 
 
 def job_keys(prefix: str, name: str) -> tuple[str, str, str, str]:
-    """Return the keys value, waiting, running and worker of a job."""
+    """Return a job's ``value``, ``waiting``, ``running`` and ``worker`` keys."""
     return f"{prefix}value/{name}", f"{prefix}waiting/{name}", f"{prefix}running/{name}", f"{prefix}worker/{name}"
 
 
@@ -108,7 +108,7 @@ def range_of_kind(prefix: str, kind: str) -> tuple[str, str]:
 
 
 def queue_of(key: str) -> tuple[str, str]:
-    """Return the name of the queue of a key, "" if it has none, and the first key that can belong to a later queue.
+    """Return the name of a key's queue, or "", and the first key that can belong to a later queue.
 
     >>> queue_of("queue/{mail}/value/1"), queue_of("queue/{mail")
     (('mail', 'queue/{mail}0'), ('', 'queue/{mail\\x00'))

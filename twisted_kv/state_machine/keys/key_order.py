@@ -1,8 +1,8 @@
-"""Keys in ascending order, for scans: those of one shard copy, or of all that a group serves.
+"""A sorted index of keys for scans, over one shard copy or over all shards that a group serves.
 
-The order is made when it is first needed. Sorting a million keys takes seconds, so both that and later changes are
-carried out in slices. A change only names a key; whether the key exists is looked up when the change is carried out. So
-changes may be named repeatedly and in any order, also those of shards that leave and return meanwhile.
+The order is built when it is first needed. Sorting a million keys takes seconds, so both sorting and later updates run
+in slices. A change only records the key, and whether it exists is looked up when the change is processed. Changes may
+therefore be recorded repeatedly and in any order, even for shards that leave and return meanwhile.
 """
 
 from __future__ import annotations
@@ -16,15 +16,17 @@ from twisted_kv.state_machine.rows import merge_names, sort_names
 from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work, finish
 
 RUN_KEYS = 20_000
-"""Keys of one run, which are sorted at once. Sorted runs are then merged."""
+"""The number of keys that are sorted in one step. The sorted runs are then merged."""
 STEP_KEYS = 1000
-"""Keys that are merged at once."""
+"""The number of keys that are merged in one step."""
 HIDDEN_KEYS: Final = 200_000
-"""After each so many keys, an order is excluded from garbage collections, which would visit all its keys."""
+"""An order is hidden from the garbage collector whenever it has grown by this many keys, to keep collections short."""
 CHANGES_MIN: Final = 250
 CHANGED_SHARE: Final = 4
-"""An order is outdated when more changes wait than CHANGES_MIN and this share of its keys (a quarter): probably nobody
-scans any more. If somebody does, to sort all keys again takes about as long."""
+"""An order is abandoned when its pending changes exceed both CHANGES_MIN and its size divided by this.
+
+It is probably no longer used, and sorting again would take about as long as applying the changes.
+"""
 
 
 class KeyOrder:
@@ -54,7 +56,7 @@ class KeyOrder:
                 self._limit_changes(0)
 
     def record_all(self, keys: Collection[str]) -> None:
-        """Record the same of several keys."""
+        """Record that several keys were created or deleted."""
         if not self.is_outdated:
             self._limit_changes(len(keys))
         if not self.is_outdated:
@@ -89,13 +91,13 @@ class KeyOrder:
         return int(self._sorted.bisect_left(key))
 
     def key_at(self, position: int) -> str:
-        """Return the key that has so many before it. ``sort`` must have ended."""
+        """Return the key at this position. ``sort`` must have ended."""
         return str(self._sorted[position])
 
     def range(self, start: str, end: str | None, reverse: bool = False) -> Iterator[str]:
         """Yield the keys from ``start`` on and before ``end``; None: to the last one.
 
-        Sorts what is left to sort. The keys must not change during the iteration.
+        This finishes any pending sorting first. The keys must not change during the iteration.
         """
         finish(self.sort())
         found: Iterator[str] = self._sorted.irange(start, end, (True, False), reverse)

@@ -44,16 +44,19 @@ from twisted_kv.state_machine.rows import Rows, Value
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, in_order
 
 REVISION_SPACE: Final = "revision"
-"""Space of one row of a moving shard. On disk, it is part of the row of the copy (migration.CopyRow)."""
+"""The space of the row that carries a moving shard's revision. On disk, the revision is in migration.CopyRow."""
 REVISION_ROW: Final = "current"
 
 
 SPLIT_KEYS = 20_000
-"""A table is stored in parts from some size between the half of this and this. All shards grow equally fast, and
-would otherwise be split at the same moment. No constant: in some simulated runs it is small."""
+"""A table is split into parts at some size between half of this and this.
+
+The size varies because shards grow equally fast, and would otherwise all be split at the same moment. Some simulated
+runs lower it.
+"""
 NO_END: Final = End()
 DELETED_AT_ONCE = 250
-"""Keys of a large deletion between two pauses. No constant: in some simulated runs it is small."""
+"""The number of keys that a large deletion processes between pauses. Some simulated runs lower it."""
 
 T = TypeVar("T")
 
@@ -71,7 +74,7 @@ class StoredTable(Protocol):
         """Return the names of all rows, in any order."""
 
     def row_value(self, name: str) -> Value | None:
-        """Return the present value of a row, or None if there is no such row."""
+        """Return the current value of a row, or None if there is no such row."""
 
     def take_changes(self) -> Rows:
         """Return the rows that changed since the last call; None: deleted."""
@@ -92,17 +95,17 @@ class KeyTable:
     Attributes:
         records: key → record.
         revision: number of the last change.
-        expiries: when which keys expire.
-        leases: when which leases expire; by number, as text.
-        history: the last changes, if somebody watches the shard.
-        locks: of transactions over several groups.
-        coordinated: the state of such transactions of which this shard is the coordinator shard.
+        expiries: the expiry times of keys.
+        leases: the expiry times of leases, by their number as text.
+        history: the recent changes, while the shard is being watched.
+        locks: the locks of cross-group transactions.
+        coordinated: the state of the cross-group transactions that this shard coordinates.
         tables: space → the five tables above.
-        group_order: the order of all keys that the group serves, if this table is among them and the order was needed.
+        group_order: the order of all keys that the group serves, if it exists and includes this table.
         bytes: size of all keys and values; text is measured in UTF-8.
         wide_bytes: the memory that keys beyond ASCII need in addition to their size.
         databases: the number of keys in each database of Redis.
-        may_have_queues: False if it has had no key of a queue. This is no part of the stored state.
+        may_have_queues: False if the table has never had a queue's key. It is not stored.
     """
 
     __slots__ = (
@@ -178,14 +181,15 @@ class KeyTable:
         return None if record is None else entry_of(key, record, *self.end_of(key))
 
     def end_of(self, key: str) -> tuple[int | None, int]:
-        """Return the time in ms until a key expires, None: never, and its lease, 0: none."""
+        """Return the milliseconds until a key expires (None: never) and its lease (0: none)."""
         lease = self.expiries.lease_of(key)
         return (self.leases.remaining_ms(str(lease)) if lease else self.expiries.remaining_ms(key)), lease
 
     def change(self, key: str, value: Value | None, keeps_ttl: bool = False, ttl_ms: int = 0) -> None:
-        """Store a value, or delete a key (None), as a change of its own.
+        """Store a value, or delete a key (None), with its own revision.
 
-        ``keeps_ttl``: whether the key still expires, if it did before. Otherwise it expires after ``ttl_ms``; 0: never.
+        With ``keeps_ttl``, the key keeps its time to live or lease. Otherwise it expires after ``ttl_ms``, or never if
+        that is 0.
         """
         records = self.records.part(key)
         old = records.get(key)
@@ -200,7 +204,7 @@ class KeyTable:
             self.expiries.set(key, ttl_ms)
 
     def store(self, key: str, record: Value | None) -> None:
-        """Store a record, or delete a key (None). ``revision`` must be that of the record already."""
+        """Store a record, or delete a key (None). The caller must already have set ``revision``."""
         records = self.records.part(key)
         self._replace(records, key, records.get(key), record)
 
@@ -236,7 +240,7 @@ class KeyTable:
     def store_all(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> Work[None]:
         """Store the records of a transaction, which all have the next revision; None deletes a key.
 
-        ``ends``: of the keys whose end changes.
+        ``ends`` has the new time to live or lease of each key for which that changes.
         """
         self._changed_records = with_room(self._changed_records, len(changed))
         changes: list[ChangedKey] = []
@@ -265,7 +269,7 @@ class KeyTable:
                 yield KEY_WORK // 2
 
     def _delete_first(self, changes: Iterator[tuple[str, Value | None]]) -> Work[Iterable[tuple[str, Value | None]]]:
-        """Do the deletions with which some changes begin, faster than one by one; return the other changes."""
+        """Apply the leading deletions in bulk, and return the remaining changes."""
         while (some := dict(islice(changes, DELETED_AT_ONCE))) and not any(some.values()):
             self._changed_records.update(some)
             deleted = self.records.replace_all(some)
@@ -280,7 +284,7 @@ class KeyTable:
         return chain(some.items(), changes)
 
     def _remove_first_ends(self, ends: Iterator[tuple[str, End]]) -> Work[Iterable[tuple[str, End]]]:
-        """As ``_delete_first``, for keys that no longer end."""
+        """Like ``_delete_first``, for keys that lose their time to live or lease."""
         while (some := dict(islice(ends, DELETED_AT_ONCE))) and all(end is NO_END for end in some.values()):
             self.expiries.remove_all(some)
             yield 2 * KEY_WORK * len(some)
@@ -289,7 +293,7 @@ class KeyTable:
     def start_history(self) -> int:
         """Record the changes from now on; return the first recorded revision.
 
-        It has no changes. So all changes from the present revision on are recorded, for those who read the keys now.
+        That revision has no changes. A client that reads the keys now can therefore watch from the current revision.
         """
         first = self.revision if self.revision == FIRST_REVISION and not len(self) else self.revision + 1
         self.history.start(first - 1)
@@ -298,7 +302,10 @@ class KeyTable:
         return first
 
     def _changed_key(self, key: str, record: Value | None, old: Value | None, end: End | None) -> ChangedKey:
-        """Return a change for the history, before the end of its key changes; None: that stays."""
+        """Return a change for the history.
+
+        Call this before the key's lease changes; an ``end`` of None keeps the lease.
+        """
         old_lease = self.expiries.lease_of(key)
         return ChangedKey(key, record, old_lease if end is None else end.lease, old, old_lease)
 
@@ -316,7 +323,7 @@ class KeyTable:
         return (*rows, (HISTORY_SPACE, row_name(self.revision + 1))) if self.history.is_kept else rows
 
     def row_value(self, space: str, name: str) -> Value | None:
-        """Return the present value of a row, or None if it was deleted."""
+        """Return the current value of a row, or None if it was deleted."""
         table = self.tables.get(space)
         if table is not None:
             return table.row_value(name)
@@ -371,7 +378,7 @@ class KeyTable:
         self._count_rows(present, 1)
 
     def _as_in_memory(self, rows: Rows) -> Rows:
-        """Return rows with packed records. Keys and records that other tables have too become the same objects."""
+        """Return rows with packed records. Keys and records that other tables also have are shared with them."""
         if [record for record in rows.values() if type(record) is str and not record.isascii()]:
             rows = {key: pack(record) for key, record in rows.items()}
         if self.history.is_kept:
@@ -409,13 +416,13 @@ class KeyTable:
         return self.expiries.free(keys_max) or self.history.free(keys_max) or len(self) > 0
 
     def keys_between(self, start: str, end: str) -> Iterable[str]:
-        """Return the keys from ``start`` on and before ``end``, in ascending order. Call ``order.sort`` before."""
+        """Return the keys from ``start`` on and before ``end``, in ascending order. Run ``order.sort`` first."""
         return self.order.range(start, end)
 
     def find_expiring(self, footprint: Footprint, find: Callable[[str], T | None]) -> Work[list[T]]:
-        """Return what a function finds for the keys that a footprint names, and for those in its ranges.
+        """Apply ``find`` to the keys that a footprint covers, and return the results that are true.
 
-        The function must find nothing for a key that never expires, since it need not be called for these.
+        ``find`` must return a false value for a key that never expires, because such keys may be skipped.
         """
         if footprint.ranges:
             yield from self.order.sort()

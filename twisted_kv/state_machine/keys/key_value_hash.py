@@ -1,8 +1,8 @@
 """A hash of a set of keys and values, independent of their order.
 
 It is the sum, modulo 2**64, of one hash for each key with its value. So it can be updated when a key changes, and the
-hashes of several shards can be added. It finds differences by accident between replicas and backups; a client could
-create two different sets with the same hash on purpose.
+hashes of several shards can be added. It detects accidental differences between replicas and backups, but a client
+could deliberately create two different sets with the same hash.
 
 Members of different versions compare these hashes and stop if they differ, so the computation must never change under
 the same message name.

@@ -24,9 +24,12 @@ KEYS_PER_LEASE_MAX: Final = 10_000
 
 
 class LeaseChange(msgspec.Struct, frozen=True, array_like=True):
-    """Grant, renew or revoke a lease; revoking deletes its keys. The value of an operation, whose key tells the shard.
+    """Grant, renew or revoke a lease; revoking deletes its keys.
 
-    Result: Done(time to live in ms), Done(None) if there is no such lease; of a revocation Done(whether there was one).
+    This is the value of an operation whose key selects the shard.
+
+    Result: Done(time to live in ms), or Done(None) if there is no such lease. For a revocation, Done(whether it
+    existed).
     """
 
     action: Literal["grant", "renew", "revoke"]
@@ -38,7 +41,7 @@ LEASE_CHANGES: Final[Codec[LeaseChange]] = Codec(LeaseChange, 1 << 10)
 
 
 class End(NamedTuple):
-    """When a key ends: after a time of its own, or with a lease; without both never."""
+    """A key's time to live or its lease. With neither, the key never expires."""
 
     ttl_ms: int = 0
     lease: int = 0
@@ -55,7 +58,7 @@ def check_lease_change(operation: Operation) -> ErrorOutcome | None:
 
 
 def check_lease(lease: int, ttl_ms: int | None) -> ErrorOutcome | None:
-    """Return why the number of a lease is invalid, or the time to live of a new one; None if both are valid."""
+    """Return an error if a lease's number or a new lease's time to live is invalid, and otherwise None."""
     if not 0 < lease <= LEASE_MAX:
         return ErrorOutcome("BadRequest", "the number of a lease has at most 63 bits and is not 0")
     if ttl_ms is not None and not 0 < ttl_ms <= TTL_MS_MAX:
@@ -64,7 +67,7 @@ def check_lease(lease: int, ttl_ms: int | None) -> ErrorOutcome | None:
 
 
 def change_lease(leases: ExpiryTable, change: LeaseChange, caller: str) -> Outcome:
-    """Change a lease. If it was revoked, its keys are left to the caller."""
+    """Change a lease. After a revocation, the calling code must delete its keys."""
     name = str(change.lease)
     existing = leases.get(name)
     if existing is not None and existing.owner != caller:

@@ -1,4 +1,4 @@
-"""The rows of two-phase commit in one shard copy: its locks, and the transactions of which it is the coordinator shard.
+"""The two-phase commit state of a shard copy: its locks, and the transactions that it coordinates.
 
 Both tables are stored and move with the shard (state_machine/commit_commands).
 """
@@ -28,7 +28,7 @@ class TransactionRows(Generic[R]):
     """A StoredTable with one row for each transaction.
 
     Attributes:
-        rows: to be changed only here.
+        rows: the row of each transaction. Only this class may change it.
     """
 
     def __init__(self, codec: Codec[R]) -> None:
@@ -64,7 +64,7 @@ class TransactionRows(Generic[R]):
         return [_name_of(id_) for id_ in self.rows]
 
     def row_value(self, name: str) -> bytes | None:
-        """Return the present value of a row, or None if there is no such row."""
+        """Return the current value of a row, or None if there is no such row."""
         row = self.rows.get(_id_of(name))
         return None if row is None else self._codec.encode(row)
 
@@ -92,9 +92,9 @@ class LockTable(TransactionRows[LockedPart]):
     """The locks of a shard copy.
 
     Attributes:
-        locked: what the locks cover. Writes wait for it.
-        written: the part of it that a transaction may change. Reads wait for it, since the client of the transaction
-            may have its result already.
+        locked: the keys and leases that the locks cover. Writes to them must wait.
+        written: the subset that the transactions may change. Reads must wait too, because a transaction's client may
+            already have its result.
     """
 
     def __init__(self) -> None:

@@ -1,8 +1,8 @@
 """Keeps Redis listeners older than version 0.2.0 from erasing the consumer groups of a stream.
 
-They know only the first tree of a stream (redis_values/stored_keys), and store it alone after each change. No feature
-level covers them, since a listener can run where the group has no member. So the group refuses such a put. A newer
-listener that removes the second tree sends an edit, or deletes the key first.
+They know only the first tree of a stream (redis_values/stored_keys), and drop the others when they store a change. No
+feature level covers them, because a listener need not run on a member of the group. So the group refuses such a put. A
+newer listener that removes the second tree sends an edit, or deletes the key first.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finds the ranges that contain a key, without a look at each range."""
+"""Finds the ranges that contain a key, without examining every range."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ T = TypeVar("T")
 
 
 class RangeIndex(Generic[T]):
-    """Items by the ranges of keys that they belong to.
+    """An index of items by key range.
 
     A range is stored with the longest prefix that all of its keys have. So a search looks only at the prefixes of the
-    key. Ranges with the same prefix are compared one by one; those of a prefix or of a single key never have the same.
+    key. Ranges with the same prefix are compared one by one; two different prefix ranges or single-key ranges never
+    share one.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """Records: the stored form of keys, a line of numbers and then the value.
 
-The numbers are the revision of the last change, that of the creation, and the number of changes since then. They stand
-before the value because a separate object for each key would need several times as much memory.
+The numbers are the revision of the last change, the revision of the creation, and the number of changes since then.
+They are stored as a prefix of the value because a separate object for each key would need several times as much memory.
 
 A record with text beyond ASCII is made in its packed form (state_machine/packed_records). Most functions take both.
 
@@ -60,7 +60,7 @@ def value_in(record: Value) -> Value:
 
 
 def line_length(record: Value) -> int:
-    """Return the length of the line before the value, with its end; in bytes and in characters."""
+    """Return the length of a record's line of numbers, including the newline. The line is ASCII."""
     return (record.find("\n") if isinstance(record, str) else record.index(b"\n")) + 1
 
 

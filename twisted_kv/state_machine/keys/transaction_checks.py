@@ -66,7 +66,7 @@ _Parts = Sequence[Condition | Step]
 def check_request(operation: Operation, value_bytes_max: int, shards: int, level: int) -> ErrorOutcome | None:
     """Return why an operation must not be logged by a group of this feature level, or None if it may.
 
-    The value of a transaction is left to ``check_steps``, and that of a write of many keys to ``check_bulk_write``.
+    A transaction's value is checked separately by ``check_steps``, and a bulk write's by ``check_bulk_write``.
     """
     if operation.verb in NEW_VERBS:
         if level < LEVELS[operation.verb]:
@@ -146,7 +146,7 @@ def check_cross_shard_limits(
 
 
 def _check_order(steps: tuple[Step, ...]) -> Work[ErrorOutcome | None]:
-    """Refuse to return an entry that an earlier step has written: its revision is not known before the commit."""
+    """Reject a read of a key that an earlier step wrote, because its revision is unknown until the commit."""
     written, ranges = FootprintSet(), 0
     for number, step in enumerate(steps):
         footprint = footprint_of((step,))
@@ -171,7 +171,10 @@ def check_parts(transaction: Transaction, value_bytes_max: int) -> ErrorOutcome 
 
 
 def _flatten(transaction: Transaction, parts: list[Condition | Step], depth: int) -> int:
-    """Add ``transaction.parts()`` to a list. Return the length of its longest list; -1 if it has too many levels."""
+    """Append a transaction's parts to a list. Return its longest list's length, or -1 if it is nested too deeply.
+
+    Return the length of its longest branch, or -1 if it is nested too deeply.
+    """
     if depth > DEPTH_MAX:
         return -1
     parts += transaction.when

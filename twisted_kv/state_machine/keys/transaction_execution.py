@@ -1,4 +1,4 @@
-"""Executes a transaction (state_machine/transactions) without changing anything: its effect is returned."""
+"""Computes the effect of a transaction (state_machine/transactions) without applying it."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ _RELATIONS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
 _pack: Final = msgspec.msgpack.Encoder().encode
 _NO_NUMBERS: Final = (0, 0, 0)
 RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING + 32 * KIB
-"""Of an encoded result. It is stored in the session, and must fit into a command when the shard moves."""
+"""The size limit of an encoded result.
+
+It is stored in the session, and must fit into a command when the shard moves.
+"""
 
 
 class Effect(NamedTuple):
@@ -49,7 +52,7 @@ class Effect(NamedTuple):
 
     Attributes:
         changed: key → record; None: deleted.
-        ends: when keys end, of those for which it is set.
+        ends: the new time to live or lease of each key for which one is set or removed.
         outcome: Done(encoded TransactionResult), or a refusal, which changes nothing.
     """
 
@@ -63,7 +66,7 @@ class _Branch(NamedTuple):
 
     Attributes:
         succeeded: whether its conditions hold.
-        inner: of those steps that are transactions themselves, in order.
+        inner: the branches of the steps that are nested transactions, in order.
     """
 
     succeeded: bool
@@ -83,7 +86,7 @@ class _Entries:
         self._packed += _pack(entry)
 
     def as_list(self) -> msgspec.Raw:
-        """Return what is encoded as the list of all entries. Source: the specification of MessagePack, "array"."""
+        """Return all entries as one encoded list. Source: the MessagePack specification, "array"."""
         count = self.count
         if count < 16:
             return msgspec.Raw(bytes([0x90 + count]) + self._packed)
@@ -104,7 +107,7 @@ def _results_too_large() -> _StepRefused:
 def execute_transaction(
     transaction: Transaction, keys: KeyTable, value_bytes_max: int, caller: str = "", level: int = 0
 ) -> Work[Effect]:
-    """Return the effect of a transaction of this caller. A part that is decided is executed without a level."""
+    """Return the effect of a transaction by this caller. A decided part is executed with level 0."""
     execution = _Execution(keys, value_bytes_max, caller, level)
     try:
         branch = yield from execution.choose(transaction)
@@ -134,7 +137,7 @@ def try_part(
 ) -> Work[tuple[bool, list[BranchResults]]]:
     """Return whether the conditions of a part hold, and what each branch would return if all parts chose it.
 
-    One answer carries the results of both branches, so they share the largest size.
+    One response carries the results of both branches, so they share the size limit.
     """
     keys = next(iter(tables.values()))
     holds = yield from _Execution(keys, value_bytes_max, caller, level).hold_in(tables, part.when)
@@ -152,7 +155,7 @@ def try_part(
 def execute_last_part(
     part: Transaction, others_hold: bool, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str, level: int
 ) -> Work[tuple[bool, BranchResults, Effect]]:
-    """Return whether the conditions of all parts hold, and the results and the changes of that branch of this part."""
+    """Return whether all parts' conditions hold, and this part's results and changes in the chosen branch."""
     execution = _Execution(next(iter(tables.values())), value_bytes_max, caller, level)
     holds = False
     if others_hold:
@@ -187,7 +190,7 @@ class _Execution:
         self._caller = caller
         self._revision = keys.revision + 1
         self._result_bytes = 0
-        # The keys that were written, and that their table does not have.
+        # The written keys that do not exist in their table.
         self._created: list[str] = []
         self.changed: MutableMapping[str, Value | None] = {}
         self.ends: MutableMapping[str, End] = {}
@@ -227,7 +230,7 @@ class _Execution:
     def execute_in(
         self, tables: Mapping[str, KeyTable], steps: Sequence[Step]
     ) -> Work[tuple[list[Any], ErrorOutcome | None]]:
-        """Execute each step in the table of its key; return the results up to the first refusal, and that."""
+        """Execute each step in the table of its key; return the results before the first error, and that error."""
         results: list[Any] = []
         try:
             for step in steps:
@@ -283,7 +286,7 @@ class _Execution:
         changed = self.changed = with_room(self.changed, more)
         ends = self.ends = with_room(self.ends, more)
         entries, count = _Entries(), 0
-        if not changed and not tells_old:  # as below, faster
+        if not changed and not tells_old:  # a fast path for the loop below
             unread, expiring = iter(keys), self._keys.expiries.entries
             while some := [*islice(unread, key_table.DELETED_AT_ONCE)]:
                 changed.update(dict.fromkeys(some))
@@ -347,7 +350,7 @@ class _Execution:
         return entry_of(key, record, self._keys.leases.remaining_ms(str(lease)) if lease else ttl_ms or None, lease)
 
     def _range(self, start: str, end: str) -> Work[Iterable[str]]:
-        """Return the keys from ``start`` on and before ``end``, ascending, with those that a step has deleted."""
+        """Return the keys from ``start`` on and before ``end``, in ascending order, including deleted ones."""
         yield from self._keys.order.sort()
         yield len(self._created) * KEY_WORK // 8
         stored = self._keys.keys_between(start, end)
@@ -397,7 +400,7 @@ class _Execution:
         return LeaseFacts(existing.ttl_ms, self._keys.leases.remaining_ms(str(lease)) or 0, tuple(sorted(keys)))
 
     def _own_lease(self, name: str) -> Expiry | None:
-        """Return a lease of the caller. Those of others are not told, since the caller may not know their keys."""
+        """Return one of the caller's leases. Other users' leases are hidden, because they would reveal keys."""
         existing = self._keys.leases.get(name)
         return None if existing is None or existing.owner != self._caller else existing
 
