@@ -1,4 +1,4 @@
-"""Computes the result of an administrator's change: the next configuration, the next table of users, or a refusal.
+"""Computes the configuration that results from an administrator's change, or the reason to reject it.
 
 Used by the controllers, and by clients that show the effect of a change in advance. A change is applied as a whole or
 not at all. The texts of refusals are stored in the audit log, which is replicated state: controllers of different
@@ -40,8 +40,8 @@ def apply_change(
 ) -> Configuration | ErrorOutcome:
     """Return the configuration that follows ``newest``, or ``newest`` itself if nothing has to change.
 
-    ``shared_address_advice`` differs only for old commands (state_machine/group/older_commands); without one, an
-    address of another group is not refused.
+    ``shared_address_advice`` differs only for old commands (state_machine/group/older_commands); if it is empty,
+    addresses that other groups use are accepted.
     """
     if shared_address_advice and (refused := _check_unique(newest, change, shared_address_advice)):
         return refused
@@ -75,7 +75,7 @@ def _join(newest: Configuration, asked: Sequence[tuple[int, tuple[str, ...]]]) -
 
 
 def _check_unique(newest: Configuration, change: ConfigurationChange, advice: str) -> ErrorOutcome | None:
-    """Refuse an address that is listed for another group: a server there answers only one of them."""
+    """Reject an address that is listed for another group, because a server belongs to only one group."""
     asked = change.groups if isinstance(change, Join) else ()
     if isinstance(change, Readdress):
         asked = ((change.gid, change.endpoints),)
@@ -123,10 +123,10 @@ def placing_nums(newest: Configuration) -> set[int]:
 
 
 def moved_shards(newest: Configuration, history: Mapping[int, Configuration] | Sequence[Configuration]) -> set[int]:
-    """Return the shards that are where a Move has put them; no other change gives a single shard to a present group.
+    """Return the shards that were last placed by a Move. No other change gives just one shard to an existing group.
 
     Args:
-        history: number → configuration. Those of ``placing_nums`` are needed, and the ones before these.
+        history: the configurations by number. It must include each of ``placing_nums`` and its predecessor.
     """
     moved: set[int] = set()
     for num in placing_nums(newest):
@@ -149,10 +149,10 @@ def readdress(
 ) -> Configuration | ErrorOutcome:
     """Return the next configuration, in which a group has other endpoints.
 
-    It can have left: others may still need its data, and find it only there.
+    The group may have left, because others may still need to fetch its data.
 
     Args:
-        is_claimed: whether this group has the claim of a member, if the gid was given to another one since.
+        is_claimed: returns whether an entry with this gid means this group. The gid may have been reused since.
     """
     known = [member for member in newest.members + newest.former[::-1] if member.gid == gid]
     if not known:

@@ -91,7 +91,7 @@ class ControllerMachine:
     """An IStateMachine over CONTROLLER_COMMANDS. Queries: QueryConfiguration, QueryUsers, QueryAudit, EndEpoch.
 
     Args:
-        on_event: called with each new configuration, for the log of the server; no part of the state.
+        on_event: called with each new configuration, for the log of the server; not part of the state.
 
     Attributes:
         hosts: the table of hosts.
@@ -309,7 +309,7 @@ class ControllerMachine:
             text = audit.describe_change(command.change, controller_rules(self._levels).quoted)
             self._add_audit_record(command.at, command.caller, text, outcome)
             self._sessions.record(session, sequence, digest, outcome)
-        # A result is kept as a number only: the history has the rest, and never changes.
+        # The session stores only the configuration's number, because the history never changes.
         return Configured(self._history[outcome.value]) if isinstance(outcome, Done) else outcome
 
     def _change_hosts(self, command: ChangeHosts) -> Done | ErrorOutcome:
@@ -405,7 +405,7 @@ class ControllerMachine:
         if isinstance(change, RotateSecret) and (gid := self._find_older_group()):
             return ErrorOutcome("BadRequest", f"group {gid} would reject the old password: {Reason.OLD_SERVERS.value}")
         is_limited = not isinstance(change, RemoveUser) and controller_rules(self._levels).limits_users
-        # Permissions can be taken away also if the table was too large before.
+        # A table that is already too large may still shrink, so that permissions can be revoked.
         if is_limited and len(users.to_json().encode()) > max(TABLE_BYTES_MAX, len(self._users.to_json().encode())):
             return ErrorOutcome("BadRequest", f"the table of users has at most {TABLE_BYTES_MAX >> 20} MiB")
         if users != self._users:
@@ -413,7 +413,7 @@ class ControllerMachine:
         return None
 
     def _find_older_group(self) -> int:
-        """Return the gid of a group that has not reported ROTATION_LEVEL, which is MOVES_LEVEL too; 0 if all have."""
+        """Return the gid of a group that has not reported ROTATION_LEVEL (equal to MOVES_LEVEL), or 0 if all have."""
         identities = {each.gid: self._claims.identity(each.gid, each.joined) for each in self._newest.members}
         return next((gid for gid, identity in identities.items() if not self._moves.is_asking(identity)), 0)
 

@@ -2,8 +2,8 @@
 
 The *revision floor* is where a shard's revisions continue after a loss. No revision is more than half a REVISION_GAP
 above both the floor and ``(newest configuration + 1) << COPY_BITS``: a restore raises the floor before it raises any
-revision, and groups report revisions that an older version has raised. So each loss adds one gap to the larger of the
-two.
+revision, and groups report revisions that an older version has raised. Each loss therefore sets the floor to the larger
+of the two, plus one gap.
 
 A move is *finished* once its source has deleted its copy. From then on, nothing may wait for the source.
 """

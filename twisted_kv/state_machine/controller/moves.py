@@ -1,7 +1,7 @@
 """Decides for each move of a shard whether it is committed or cancelled (docs/internals/moving-shards.md).
 
-A source asks the controllers before it freezes a shard. Until then the move is *open*, and a configuration that assigns
-the shard anew cancels it. Both decisions are entries of the same log, so exactly one of them wins.
+A source asks the controllers before it freezes a shard. Until then the move is *open*, and a configuration that
+reassigns the shard cancels it. Both decisions are entries of the same log, so exactly one of them wins.
 
 A move is never open unless both groups follow these rules, which they do from the feature level MOVES_LEVEL on. But
 the level of a group is unknown until it *arrives*, which means that it fetches the configuration in which it joined.
@@ -32,7 +32,7 @@ class Moves:
     """The moves of all shards.
 
     Args:
-        claims: identify the groups.
+        claims: the claims, which identify the groups.
         store: called with space, name and text of each changed row.
     """
 
@@ -76,7 +76,7 @@ class Moves:
         return identity in self._rows[ABANDONED_SPACE]
 
     def abandon(self, gid: int, joined: int, num: int) -> None:
-        """Take all claims away from the group that has the claim of a member."""
+        """Abandon the group that joined as ``gid`` in configuration ``joined``, by giving all its claims to LOST."""
         identity = self._claims.claim(gid, joined, LOST)
         if identity != LOST:
             self._claims.replace(gid, identity, LOST)
@@ -119,7 +119,7 @@ class Moves:
         self._mark(_ALL_SHARDS, newest.num)
 
     def settle(self, history: Sequence[Configuration], following: Configuration) -> Configuration:
-        """Cancel or commit each move whose shard the next configuration assigns anew; return that configuration.
+        """Cancel or commit the move of each shard that the next configuration reassigns. Return that configuration.
 
         After a cancellation, the holder and the source are as if the move had never been ordered.
         """

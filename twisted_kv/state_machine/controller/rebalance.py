@@ -3,7 +3,7 @@
 Each group gets the number of shards divided by the number of groups, rounded down or up. The groups that already have
 the most shards get the larger numbers, which minimizes the moves. Ties are broken by gid and shard number.
 
-All replicas must compute the same, also in different versions: the result for a given input must never change.
+All replicas must compute the same result, even with different versions, so it must never change for a given input.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ def rebalance(shards: Sequence[int], gids: Collection[int]) -> tuple[int, ...]:
 
     Args:
         shards: the previous owner (gid) of each shard; owners that are not in ``gids`` lose their shards.
-        gids: the present groups, in any order.
+        gids: the current groups, in any order.
 
     Returns:
         The gid of each shard; NO_GROUP for all shards if there are no groups. The groups differ by at most one shard. A

@@ -1,4 +1,4 @@
-"""The rule by which the controllers let one server of two go on alone (replica/membership/pair).
+"""Decides whether one server of a pair may continue alone (replica/membership/pair).
 
 Source: Liskov and Cowling, Viewstamped Replication Revisited (views); Lamport, Malkhi and Zhou, Vertical Paxos (another
 service decides the next configuration). An epoch is a view, its leader the primary, its follower the backup.
@@ -17,7 +17,7 @@ def end_epoch(request: EndEpoch, claims: Claims, recoveries: int) -> Done | Erro
     """Return the result of a request, and store it if it is a new decision.
 
     Args:
-        recoveries: of the controllers so far.
+        recoveries: how often the controllers were recovered.
     """
     identity, next_epoch = request.following.members.identity, request.following.members.epoch
     if not claims.has_claim(request.gid, identity):
@@ -33,7 +33,7 @@ def end_epoch(request: EndEpoch, claims: Claims, recoveries: int) -> Done | Erro
 
 
 def _refusal(request: EndEpoch, claims: Claims, recoveries: int) -> str:
-    """Return why a server must not go on alone; "" if it may."""
+    """Return why a server must not continue alone; "" if it may."""
     members = request.following.members
     voters, (term, index) = claims.voters(members.identity), claims.committed(members.identity)
     if voters.recoveries < recoveries:
