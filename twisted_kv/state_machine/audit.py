@@ -101,7 +101,7 @@ def find_broken_record(texts: Sequence[str]) -> int | None:
 def describe_change(change: Change, quoted: Callable[[str], str] = quote) -> str:
     """Describe a change in one line, without secrets.
 
-    The text is replicated state: controllers of different versions must write the same.
+    The text is replicated state: controllers of different versions must write the same text.
 
     >>> describe_change(Move(3, 100))
     'move shard 3 to group 100'

@@ -1,8 +1,8 @@
 """The operation that puts or deletes many keys of one shard, with one sequence number and one result.
 
-It has the effect of single puts and deletions in its order: each changed key gets a revision of its own, so watches and
-the order of jobs see no difference. It is executed or refused as a whole. A client that gets a refusal repeats the keys
-one by one (client/calls/bulk), so the rules for permissions and for a full group need not be finer here.
+It has the same effect as individual puts and deletions in that order. Each changed key gets its own revision, so
+watches and the order of jobs are unaffected. It is executed or rejected as a whole. After a rejection, the client
+retries the keys one by one (client/calls/bulk), so permissions and a full group need no finer rules here.
 """
 
 from __future__ import annotations

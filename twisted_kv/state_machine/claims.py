@@ -1,9 +1,9 @@
-"""The claims of gids, as the controllers store them: which replica group owns a gid, its voters, and how far it is.
+"""The controllers' records of which replica group owns each gid, with its voters and its progress.
 
-A group reports its voters, so that a group recovered from an older directory can be refused
-(replica/membership/recovery): the directory of a server that was replaced does not contain that, and lacks all writes
-since then. It also reports an entry that it has committed, so that older copies of its directories are noticed
-(replica/membership/committed_report), also after a recovery.
+A group reports its voters, so that a recovery from an outdated directory can be refused (replica/membership/recovery).
+A replaced server's directory does not record its replacement, and lacks all later writes. A group also reports an entry
+that it has committed, so that older copies of its directories are detected, even after a recovery
+(replica/membership/committed_report).
 
 For groups of two the controllers are the view service: they decide which server may end an epoch alone
 (replica/membership/pair).
@@ -27,7 +27,10 @@ COMMITTED_SPACE: Final = "committed"  # identity → term.index
 DECISION_SPACE: Final = "decision"  # identity → Membership
 SPACES: Final = (CLAIM_SPACE, COMMITTED_SPACE, DECISION_SPACE, VOTERS_SPACE)
 LOST: Final = "lost"
-"""The identity that has the claim of an abandoned group. Its own servers stop when they see that they have lost it."""
+"""The identity that takes over an abandoned group's claim.
+
+That group's servers stop when they see that they have lost it.
+"""
 _ACCEPT_LOSS: Final = "If all of them are lost for good, repeat readdress with --newer-servers-lost"
 
 
@@ -35,9 +38,9 @@ class GroupVoters(msgspec.Struct, frozen=True, omit_defaults=True):
     """The voters of a group in one of its epochs (state_machine/members). Stored as JSON.
 
     Attributes:
-        epoch: 0: as the group has formed.
+        epoch: the epoch; 0 for the voters with which the group formed.
         servers: (number, endpoint at which the others reach it) of each voter.
-        recoveries: of the controllers, before the leader of this epoch has confirmed that it leads.
+        recoveries: how often the controllers had been recovered when this epoch's leader confirmed its leadership.
     """
 
     epoch: int = 0
@@ -46,7 +49,7 @@ class GroupVoters(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def voters_of(members: Members, recoveries: int) -> GroupVoters:
-    """Return what the controllers store of these members."""
+    """Return the voters of these members, in the form that the controllers store."""
     return GroupVoters(members.epoch, tuple([(voter.node, voter.endpoint) for voter in members.voters]), recoveries)
 
 
@@ -77,13 +80,13 @@ class Claims:
         return self._committed.get(identity, (0, 0))
 
     def find_loss(self, identity: str, epoch: int | None, index: int | None) -> str:
-        """Return what a recovered group lacks of the reports of the former one, and what to do; "" if nothing.
+        """Return an error message if a recovered group is behind what the original group reported, and otherwise "".
 
         The text is stored in the audit log (config_changes).
 
         Args:
-            identity: of the former group.
-            epoch, index: the last ones of the recovered directory; None is not compared.
+            identity: the identity of the original group.
+            epoch, index: the recovered directory's last epoch and log index; None skips the comparison.
         """
         voters, (_, committed) = self.voters(identity), self.committed(identity)
         if epoch is not None and voters.epoch > epoch:
@@ -102,11 +105,11 @@ class Claims:
         return ""
 
     def decision(self, identity: str) -> Membership | None:
-        """Return the record with which a server of a group has last ended an epoch alone; None if none has."""
+        """Return the record with which one of the group's servers last ended an epoch alone, or None."""
         return self._decisions.get(identity)
 
     def has_claim(self, gid: int, identity: str) -> bool:
-        """Return whether a group has a claim of this gid. It keeps that after it has left."""
+        """Return whether a group has a claim of this gid. It keeps the claim after it has left."""
         return any(key[0] == gid and claimed_by == identity for key, claimed_by in self._identities.items())
 
     def claim(self, gid: int, joined: int, identity: str) -> str:
@@ -141,7 +144,7 @@ class Claims:
         self.report_voters(identity, voters_of(following.members, self.voters(identity).recoveries))
 
     def forget_decisions(self) -> None:
-        """The controllers were recovered: the lost ones may have committed other decisions in place of these."""
+        """Forget all decisions after a recovery of the controllers, because the lost ones may have replaced them."""
         for identity in self._decisions:
             self._store(DECISION_SPACE, identity, None)
         self._decisions.clear()
@@ -149,8 +152,8 @@ class Claims:
     def replace(self, gid: int, identity: str, claimant: str) -> bool:
         """Delete the claims of a group, or give them to another one; return whether there was any.
 
-        They are deleted if a group of another cluster was joined by mistake: it never applied a configuration of this
-        cluster, so it has no data of it. They are given to a group that was recovered from this one.
+        Claims are deleted if a group of another cluster was joined by mistake. It never applied a configuration of this
+        cluster, so it has none of its data. Claims are transferred to a group that was recovered from their owner.
         """
         claims = [key for key, claimed_by in self._identities.items() if key[0] == gid and claimed_by == identity]
         for key in claims:

@@ -6,9 +6,9 @@
 A copy of a shard is identified by (shard, num): ``num`` is the number of the configuration that gave the shard to the
 group.
 
-``cluster`` is the id of the cluster that the sender means, since an address may belong to another cluster by mistake.
-The server that receives the request compares it; in the log it has no meaning. It is empty if the sender does not know
-it or runs a version that did not send it.
+``cluster`` is the id of the cluster that the sender intends to reach, because an address may belong to another cluster
+by mistake. The server that receives the request checks it, and it has no meaning in the log. It is empty if the sender
+does not know it, or is too old to send it.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Write(msgspec.Struct, frozen=True, array_like=True, tag="w"):
 
 
 class Begin(Write, frozen=True, array_like=True, tag="b"):
-    """A Write of one long cross-shard transaction, which takes two-phase commit even within one group.
+    """A Write of one long cross-shard transaction, which uses two-phase commit even within one group.
 
     Only a leader makes this command.
     """
@@ -113,10 +113,10 @@ class Configure(msgspec.Struct, frozen=True, array_like=True, tag="c"):
 
     Attributes:
         cluster: id of the controllers' cluster; a group accepts only the first id that it gets.
-        mine: whether the entry with this group's gid is this group, not other servers under the same gid: the
-            controllers have granted its claim.
-        is_outdated: the group was recovered, and there were later configurations already when it got its claim: it
-            serves nothing by this one, since others have taken over shards that it gives to this group.
+        mine: whether the controllers have granted this group's claim, so that the configuration's entry for its gid
+            means this group and not other servers.
+        is_outdated: whether this group was recovered, and later configurations already existed when it got its claim.
+            It then serves nothing under this configuration, because other groups may have taken over its shards.
         revision_floor: where a recovered group continues its revisions and sessions. Needs LOSSES_LEVEL.
     """
 
@@ -128,9 +128,9 @@ class Configure(msgspec.Struct, frozen=True, array_like=True, tag="c"):
 
 
 class AdoptUsers(msgspec.Struct, frozen=True, array_like=True, tag="u"):
-    """Replace the table of users. ``cluster`` as in Configure.
+    """Replace the user table. ``cluster`` as in Configure.
 
-    Ignored unless it is newer than the present one, or adds the previous passwords that a lower level has dropped.
+    Ignored unless it is newer than the current one, or adds the previous passwords that a lower level has dropped.
     """
 
     cluster: str
@@ -170,7 +170,7 @@ class AdvanceClock(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
 
     Result: Done(True), or Done(False) if the clock is not at ``since``.
 
-    ``shards``: only these follow the clock now, and the others at a later entry; none: all (PIECES_LEVEL).
+    ``shards``: if not empty, only these shards advance now, and the others catch up at a later entry (PIECES_LEVEL).
     """
 
     since: int
@@ -179,7 +179,7 @@ class AdvanceClock(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
 
 
 class KeepHistory(msgspec.Struct, frozen=True, array_like=True, tag="h"):
-    """Record the changes of these shards from now on, for those who watch them (keys/history), or stop it.
+    """Start or stop recording the changes of these shards for watches (keys/history).
 
     Result: Done(True). Shards that are not served here are left out.
     """
@@ -192,7 +192,7 @@ class SetMembers(msgspec.Struct, frozen=True, array_like=True, tag="m"):
     """Change the servers of this group. The same command is used by groups and controllers.
 
     The state machine returns it to the replica, which keeps the members (replica/membership/epochs). Result:
-    Done(True), or Done(False) if ``members`` do not follow the present ones.
+    Done(True), or Done(False) if ``members`` do not follow the current ones.
     """
 
     members: Members
@@ -201,7 +201,7 @@ class SetMembers(msgspec.Struct, frozen=True, array_like=True, tag="m"):
 class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag="l"):
     """Raise the feature level, which every member understands. Result: Done(True) if it was lower before.
 
-    The same command is used by groups and controllers. ``version``: of the leader's program.
+    The same command is used by groups and controllers. ``version`` is the leader's version of twisted-kv.
     """
 
     level: int
@@ -212,7 +212,8 @@ class SetFull(msgspec.Struct, frozen=True, array_like=True, tag="z"):
     """Refuse growth from now on, or accept it again (state_machine/keys/growth). Result: Done(True).
 
     Attributes:
-        gid, limit_bytes: the group and the memory limit of its servers, for the message; 0: the group has room.
+        gid, limit_bytes: the group and its servers' memory limit, for the error message. A limit of 0 means that the
+            group is no longer full.
         has_reserve: whether locks and queues may still grow.
         reserve_end_bytes: the estimated size of the data at which the leader ends the reserve.
     """
@@ -304,7 +305,7 @@ KeyRange = tuple[str, str | None]
 
 
 RangeContent = Literal["items", "keys", "count", "entries", "usage", "sizes"]
-"""What to read of each key in a range: its value or not; its Entry; or only a count, the Usage or the RangeSizes."""
+"""What a range read returns: keys and values, keys only, a count, entries, the Usage, or the RangeSizes."""
 
 
 class DatabaseUsage(NamedTuple):
@@ -320,7 +321,7 @@ class Usage(msgspec.Struct, array_like=True):
 
     Attributes:
         databases: prefix of a database of Redis that has keys → its counters.
-        need_bytes, capacity_bytes: the memory that all data need, and what their groups can hold; 0: any amount.
+        need_bytes, capacity_bytes: the memory that the data need, and the capacity of their groups (0: unlimited).
     """
 
     databases: dict[str, DatabaseUsage] = {}
@@ -368,7 +369,7 @@ class RestoreReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OtherRange(msgspec.Struct, frozen=True, array_like=True):
-    """A further range in a ReadRange, which explains the fields; no ``shards``: the same as there."""
+    """An additional range in a ReadRange, with the same fields. Empty ``shards`` means those of the ReadRange."""
 
     start: str
     end: str | None
@@ -382,22 +383,22 @@ class ReadRange(msgspec.Struct, frozen=True, array_like=True, tag="rr"):
     """Read keys in order. Result: RangePage.
 
     Attributes:
-        shards: read only these.
+        shards: the shards to read.
         start, end: a KeyRange.
         reverse: whether the last keys come first.
-        keys_max: most keys in the page, up to PAGE_KEYS_MAX.
+        keys_max: the maximum number of keys in the page, up to PAGE_KEYS_MAX.
         bytes_max: approximate size of the page; a single value may be larger.
-        what: "items": keys and values; "entries": keys, and an Entry of each as value; "keys"; "count": only their
-            number. "usage": the one value is the Usage of the shards, and the range says only whose locks it waits for.
-            "sizes": the values are the encoded RangeSizes, with the ``keys_max`` largest keys and the level below the
-            first ``length_max`` characters, and the approximate number of keys in later pages.
-            Older servers refuse these two with BadRequest.
+        what: "items" returns keys and values, "entries" keys and entries, "keys" only keys, and "count" only their
+            number. "usage" returns the shards' Usage as the only value; the range then only determines which locks to
+            wait for. "sizes" returns the encoded RangeSizes and the approximate number of keys in later pages. It
+            reports the ``keys_max`` largest keys, and the prefixes one level below the first ``length_max`` characters.
+            Older servers reject the last two with BadRequest.
         caller: the user who reads; keys that this user may not read are left out.
         others: ranges to read at the same moment.
-        by_follower: whether a follower may answer, too (replica/handlers/follower_reads). Older ones refuse that as any
-            read.
-        length_max: with "items" and without ``others``: values may be cut to this length; 0: not.
-        restore: the leader logs this, in a query without shards. Older servers ignore the field.
+        by_follower: whether a follower may answer, too (replica/handlers/follower_reads). Older followers reject it
+            like any other read.
+        length_max: with "items" and without ``others``, the length to which values may be truncated; 0: no limit.
+        restore: a report for the leader's server log, sent in a query without shards. Older servers ignore it.
     """
 
     shards: Annotated[tuple[int, ...], msgspec.Meta(max_length=SHARDS_MAX)]
@@ -419,14 +420,14 @@ class RangePage(msgspec.Struct, frozen=True, array_like=True, tag="rp"):
     """Some keys of a range.
 
     Attributes:
-        keys: in the order that was requested.
-        values: of these keys; none if only keys were requested.
+        keys: the keys, in the requested order.
+        values: the corresponding values; empty if only keys were requested.
         count: number of keys.
         rest: the range that is left to read; None: nothing.
         missing: requested shards that this group does not serve.
         others: the pages of the other ranges, in the same order. The last ones are left out if the answer is long
             enough; request these ranges again. None: there were no other ranges, or the server does not know the field.
-        is_locked: a transaction has locked a key of the page, so all shards are ``missing``.
+        is_locked: whether a transaction has locked a key of the page. If so, all shards are reported as ``missing``.
         permissions: the fingerprint of the prefixes that the caller may read (readable_ranges), from each group that
             has contributed to the page. It is empty if there is no caller, or the server does not know the field.
     """
@@ -461,9 +462,9 @@ class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag="ra"):
     """Read keys of one shard in order, as they were at a revision. Result: PageAt, WrongGroup or ErrorOutcome.
 
     Attributes:
-        start, end: a KeyRange, all of which the caller must have the right to read. ``start`` selects the shard.
-        revision: 0: the present one.
-        keys_max: most keys in the page. It can have fewer, if they are many or large.
+        start, end: a KeyRange, all of which the caller must be allowed to read. ``start`` selects the shard.
+        revision: the revision to read at; 0 for the current one.
+        keys_max: the maximum number of keys in the page. It can have fewer, because its size is limited too.
         reverse: whether the last keys come first.
         lacks_values: whether the entries have empty values.
     """
@@ -479,12 +480,12 @@ class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag="ra"):
 
 
 class PageAt(msgspec.Struct, frozen=True, array_like=True, tag="at"):
-    """The first keys of a range at a revision. There are none if that is not from ``oldest`` to ``present``.
+    """The first keys of a range at a revision. It is empty if the shard cannot be read at that revision.
 
     Attributes:
         count: number of all keys in the range.
-        oldest, present: the revisions at which the shard can be read.
-        bytes: present size of all keys and values of the shard.
+        oldest, present: the first and the last revision at which the shard can be read.
+        bytes: the current size of all keys and values in the shard.
     """
 
     entries: tuple[Entry, ...]
@@ -495,10 +496,10 @@ class PageAt(msgspec.Struct, frozen=True, array_like=True, tag="at"):
 
 
 class ShardPosition(msgspec.Struct, frozen=True, array_like=True):
-    """How far the changes of a shard are known: all of earlier revisions, and of this one those up to ``key``.
+    """A position in a shard's history: after all earlier revisions, and after the keys up to ``key`` in this one.
 
     Attributes:
-        revision: FROM_NOW_ON: only what changes from now on is wanted.
+        revision: the revision, or FROM_NOW_ON to receive only future changes.
     """
 
     shard: int
@@ -515,9 +516,9 @@ class ReadChanges(msgspec.Struct, frozen=True, array_like=True, tag="wa"):
     Attributes:
         start, end: a KeyRange.
         caller: changes of keys that this user may not read are left out.
-        ranges: only the keys in these, in ascending order and without overlap (key_ranges.merge_ranges); none: all. A
-            server that does not know this field returns other changes, too.
-        seconds: the answer waits at most so long, if this is above 0 and below what the server allows.
+        ranges: if not empty, only keys in these ranges are watched. They ascend and do not overlap
+            (key_ranges.merge_ranges). A server that does not know this field returns other changes too.
+        seconds: the longest time to wait for changes. 0, or more than the server allows, means the server's limit.
         expectation: the answer does not wait if the caller's permissions differ from it (readable_ranges).
     """
 
@@ -532,7 +533,7 @@ class ReadChanges(msgspec.Struct, frozen=True, array_like=True, tag="wa"):
 
 
 class ShardChange(msgspec.Struct, frozen=True, array_like=True):
-    """A change of a key. The numbers of an Entry, with its value, are in ``new`` and ``old``; None: no such key."""
+    """A change of a key. ``new`` and ``old`` are its entries after and before, or None if it did not exist."""
 
     shard: int
     revision: int
@@ -542,13 +543,13 @@ class ShardChange(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ChangesPage(msgspec.Struct, frozen=True, array_like=True, tag="cp"):
-    """Changes of several shards; those of a shard are in order.
+    """Changes in several shards. Each shard's changes are in order.
 
     Attributes:
-        positions: after these changes, of each shard that is served here.
+        positions: the position after these changes, for each shard that is served here.
         lost: shards whose history begins after the requested position.
         missing: shards that this group does not serve.
-        revisions: present revision of each shard in ``positions``, in the same order.
+        revisions: the current revision of each shard in ``positions``, in the same order.
         readable: the prefixes that the caller may read; the page has all their changes after the requested positions.
             None if there is no caller, or the server does not know the field.
     """
@@ -612,7 +613,7 @@ TEXT_WRITES: Codec[_TextWrite] = Codec(_TextWrite, COMMAND_BYTES_MAX)
 
 
 def decode_write(body: object) -> Write:
-    """Return the request, which may be of a subclass of Write. Raises Malformed as ``WRITES`` does.
+    """Decode a write request, possibly as a subclass of Write. Raises Malformed as ``WRITES`` does.
 
     ``WRITES`` looks at the type of each value before it decodes it, which takes longer than the decoding. Nearly all
     requests have only text, so a decoder that accepts nothing else is tried first.

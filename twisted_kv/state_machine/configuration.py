@@ -1,7 +1,7 @@
 """Configurations: which group owns which shard, and which group owned it before.
 
-Controllers create configurations; groups and Clerks follow them. Beside the assignment itself, a configuration contains
-for each shard the group that has the data and the one before, from which it must be copied. So a group needs no other
+Controllers create configurations; groups and Clerks follow them. Besides the assignment itself, a configuration names
+each shard's holder, which has the data, and its source, from which the holder copies them. So a group needs no other
 source of information, even if it was down for long or if all groups left in between.
 """
 
@@ -20,7 +20,7 @@ from twisted_kv.state_machine.key_shards import shard_of as shard_of
 NO_GROUP = 0
 """The gid of a shard without an owner."""
 FORMER_KEPT = 100
-"""So many groups that left last stay in ``Configuration.former``, also if no shard refers to them."""
+"""The number of recently departed groups that stay in ``Configuration.former`` even if no shard refers to them."""
 SHARED_ADDRESS_ADVICE: Final = (
     "readdress that first; if the two have exchanged addresses, to an unused one for the moment"
 )
@@ -136,12 +136,12 @@ def plain_configuration(configuration: Configuration) -> dict[str, Any]:
 def next_configuration(previous: Configuration, members: Sequence[GroupEntry], shards: Sequence[int]) -> Configuration:
     """Return the configuration after ``previous``, with these groups and owners.
 
-    When a shard gets another owner, this becomes its holder, and the previous holder becomes its source. A shard that
-    has no owner keeps its holder, so that its data can be found again.
+    A shard's new owner becomes its holder, and the previous holder becomes its source. A shard that has no owner keeps
+    its holder, so that its data can be found again.
 
     Args:
-        members: in ascending order of gid; a new one has ``joined == previous.num + 1``.
-        shards: gid of each shard, one of the members or NO_GROUP; as many as before.
+        members: the groups, in ascending order of gid. A new one has ``joined == previous.num + 1``.
+        shards: the gid of each shard's owner, or NO_GROUP.
     """
     num = previous.num + 1
     listed = {member.gid: member for member in members}
@@ -173,7 +173,7 @@ def with_holders(
 
 
 def with_endpoints(previous: Configuration, moved: GroupEntry, endpoints: tuple[str, ...]) -> Configuration:
-    """Return the configuration after ``previous``, in which one present or former member has new endpoints."""
+    """Return the configuration after ``previous``, in which one current or former member has new endpoints."""
     updated = msgspec.structs.replace(moved, endpoints=endpoints)
     return msgspec.structs.replace(
         previous,

@@ -54,7 +54,7 @@ class Move(msgspec.Struct, frozen=True, array_like=True, tag="M"):
 
 
 class Exchange(msgspec.Struct, frozen=True, array_like=True, tag="W"):
-    """Give each of two shards to the group of the other one. Needs the feature level HOSTS_LEVEL.
+    """Swap the owners of two shards. Needs the feature level HOSTS_LEVEL.
 
     ErrorOutcome unless configuration ``num``, from which the shards were chosen, is still the newest.
     """
@@ -72,7 +72,7 @@ class Readdress(msgspec.Struct, frozen=True, array_like=True, tag="R"):
 
 
 class SetUser(msgspec.Struct, frozen=True, array_like=True, tag="U"):
-    """Add or replace a user. ``keep_secret``: keep the verifier of the present secret."""
+    """Add or replace a user. With ``keep_secret``, the user keeps the current password."""
 
     user: User
     keep_secret: bool = False
@@ -99,7 +99,7 @@ class RemoveUser(msgspec.Struct, frozen=True, array_like=True, tag="X"):
 class RecordRestore(msgspec.Struct, frozen=True, array_like=True, tag="B"):
     """Store that a backup of another cluster was restored into this one. Needs the feature level RESTORES_LEVEL.
 
-    Running clients of that cluster then continue with this one.
+    Running clients of that cluster then switch to this one.
     """
 
     origin: str
@@ -141,10 +141,10 @@ class AdminCommand(msgspec.Struct, frozen=True, array_like=True, tag="A"):
         caller: the user who requests the change (state_machine/users).
         at: time of the request in seconds since 1970, by the clock of the server that received it; for the audit log
             and for grace periods.
-        pepper: random bytes from a server with authentication, kept if the table of users has none (``Users.pepper``).
-        disclaimed: only with Readdress: identity of a group of another cluster that was joined by mistake. Its claim to
-            the gid is deleted.
-        claimant: identity of the group that gets the claim of ``disclaimed``, because it was recovered from that one.
+        pepper: random bytes from a server with authentication, kept if the user table has none (``Users.pepper``).
+        disclaimed: with Readdress, the identity of a group that loses its claim to the gid, because it was recovered or
+            belongs to another cluster.
+        claimant: the identity of the group that takes over that claim, because it was recovered from ``disclaimed``.
         known_epoch: the last epoch of ``disclaimed`` (state_machine/members) that the directory of ``claimant`` knew.
             ErrorOutcome if the controllers know a later one. None: not compared.
         known_index: likewise, the last entry of its log. ErrorOutcome if ``disclaimed`` has reported a later one.
@@ -173,7 +173,7 @@ class Configured(msgspec.Struct, frozen=True, array_like=True, tag="cf"):
 class CommitMove(msgspec.Struct, frozen=True, array_like=True):
     """The move of copy (shard, source_num) to ``destination`` (state_machine/controller/moves).
 
-    ``is_unconfirmed``: the destination is too old to say for which of its copies it asks.
+    ``is_unconfirmed`` means that the destination runs a version that does not say which of its copies it is requesting.
     """
 
     shard: int
@@ -183,15 +183,16 @@ class CommitMove(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
-    """Claim for a replica group that it is the one that joined as ``gid`` in configuration ``joined``.
+    """Claim that a replica group is the one that joined as ``gid`` in configuration ``joined``.
 
     The first claim wins. Result: Done(identity of the group with the claim); ErrorOutcome if no such group joined.
 
     Attributes:
-        voters: of the group, if they have changed; stored if it has the claim.
+        voters: the group's voters, if they have changed. They are stored if it has the claim.
         committed: (term, index) of an entry that the group has committed; stored if it has the claim.
         asks_after: a configuration that the group had applied when it had the feature level MOVES_LEVEL.
-        move: to be committed; the result is ErrorOutcome if it was cancelled. Both fields are ignored below that level.
+        move: a move to commit. The result is an ErrorOutcome if it was canceled. This field and ``asks_after`` are
+            ignored below MOVES_LEVEL.
         revision: the highest revision in the group's shards, or 0 if it is not reported.
         finished: the shard and number of copies whose sources have deleted theirs. This field and ``revision`` are
             ignored below LOSSES_LEVEL.
@@ -231,7 +232,7 @@ class EndEpoch(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     Attributes:
         following: the record of the next epoch; ``ended_by`` names the directory that asks.
         last: (term, index) of its last entry.
-        is_query: decide nothing; the result is Done("") if this request would win.
+        is_query: whether to only check the request. The result is then Done("") if it would win.
     """
 
     gid: int
@@ -244,12 +245,12 @@ class EndEpoch(msgspec.Struct, frozen=True, array_like=True, tag="V"):
 class ChangeHosts(msgspec.Struct, frozen=True, array_like=True, tag="H"):
     """Change the table of hosts, and with it perhaps the configuration. Needs the feature level HOSTS_LEVEL.
 
-    Result: Done(whether the table and the configuration were still those from which the change was computed; if not,
-    nothing is changed), or ErrorOutcome if the change of the configuration is.
+    Result: Done(True) if the change was made; Done(False) if the table or the configuration has changed since it was
+    computed; or an ErrorOutcome if the configuration change is invalid.
 
     Attributes:
-        num: of that configuration.
-        event: for the history of the hosts.
+        num: the number of the configuration from which the change was computed.
+        event: an entry for the history of the hosts.
         caller: the administrator who has requested the change, which then goes into the audit log too.
     """
 
@@ -269,16 +270,15 @@ class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
     """Read a configuration. Result: ConfigurationAnswer, or ErrorOutcome for a negative number other than -1.
 
     Attributes:
-        num: its number; -1 or a number that does not exist yet: the newest one.
-        gid: the group whose claim is returned with it.
-        users: only from servers: version of their table of users; a newer table is returned too.
-        controllers: only from servers: the number of changes of the controllers that they know; a long poll is
-            answered when there is another one. None: it is not.
-        identity, epoch: only from servers: of their group (state_machine/members). A long poll is answered when the
-            controllers lack its voters of this epoch.
-        capacity_bytes, needs: only from servers: the memory of their group (memory/group_room), as pairs of a shard and
-            its size in KiB.
-        level: only from servers: the feature level of their group.
+        num: its number. -1, or a number that does not exist yet, selects the newest one.
+        gid: the group whose claim is returned with it. The fields below, except ``cluster``, are sent only by servers.
+        users: the version of the sender's user table. A newer table is returned too.
+        controllers: the number of controller changes that the sender knows. If given, a long poll ends when there is
+            another change.
+        identity, epoch: the identity and epoch of the sender's group (state_machine/members). A long poll ends if the
+            controllers do not know the voters of this epoch.
+        capacity_bytes, needs: the group's capacity (memory/group_room), and each shard with its size in KiB.
+        level: the group's feature level.
     """
 
     num: int
@@ -299,12 +299,13 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
     Attributes:
         cluster: id of the cluster; empty before it is created.
         claimed_by: identity of the group that has claimed the requested gid; empty if none has.
-        users: the table of users, if the server that asks has an older one.
+        users: the user table, if the server that asks has an older one.
         controllers: endpoints of all controllers; empty if they were never changed.
-        controllers_num: number of their changes so far.
+        controllers_num: the number of changes to the controllers so far.
         lacks_voters: whether the group that asks has the claim, and should report its voters with a Claim.
-        committed: (term, index) of the last entry reported by the group with the claim, else by the one that asks.
-        recoveries: of the controllers so far.
+        committed: the (term, index) of the last entry reported by the group with the claim, or, if there is no claim,
+            by the group that asks.
+        recoveries: how often the controllers were recovered.
         is_successor: whether a backup of the cluster in the query was restored into this one.
         node_endpoint: from a kv-node, the endpoint that it advertises (transport/forwarded_node).
         lacks_level: whether the group that asks has a claim, and should report ``asks_after`` as soon as it can.
@@ -333,7 +334,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
 
 
 class QueryUsers(msgspec.Struct, frozen=True, array_like=True, tag="qu"):
-    """Read the table of users. Result: Users without secrets; the user ``salt_of`` has its salt and cost."""
+    """Read the user table. Result: Users without secrets; only the user ``salt_of`` keeps its salt and cost."""
 
     cluster: str = ""
     salt_of: str = ""

@@ -1,7 +1,7 @@
 """Edits: the difference between two values, which is much shorter in the log than the new value.
 
 An edit is a digest of the old value, followed by the new value in DEFLATE (RFC 1951) with the old one as its
-dictionary. So it is also a condition. Like an append, it adds at most its own size to a value.
+dictionary. It therefore applies only to that old value. Like an append, it adds at most its own size to a value.
 
 >>> old = bytes(range(256)) * 4
 >>> edit = make_edit(old, old[:500] + b"new" + old[500:])
@@ -18,7 +18,7 @@ from typing import Final
 from twisted_kv.constants import KIB
 
 EDITED_BYTES_MAX: Final = 32 * KIB
-"""Of both values: the window of DEFLATE."""
+"""The size limit for the old and the new value, which is DEFLATE's window size."""
 _DIGEST_BYTES: Final = 16
 _RAW: Final = -zlib.MAX_WBITS
 
@@ -31,7 +31,7 @@ def make_edit(old: bytes, new: bytes) -> bytes:
 
 
 def apply_edit(old: bytes, edit: bytes) -> bytes | None:
-    """Return the new value; None if this is no edit of the old one."""
+    """Return the new value; None if the edit was not made for this old value."""
     if len(old) > EDITED_BYTES_MAX or edit[:_DIGEST_BYTES] != sha256(old).digest()[:_DIGEST_BYTES]:
         return None
     size_max = min(len(old) + len(edit), EDITED_BYTES_MAX)

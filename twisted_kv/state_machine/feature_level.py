@@ -1,13 +1,13 @@
 """Feature levels: which commands the log of a group may contain.
 
-A version that does not know a command would stop at it, and one that does not know a field would ignore it and then
-differ from the other replicas. So each new command or field belongs to a level. A group starts at level 0. Its leader
-raises the level with a command when every member understands the next one, and uses nothing of a level before. A
-version refuses to open a directory whose level it does not understand.
+A version that does not know a command would stop when it applied it. One that does not know a field would ignore it,
+and diverge from the other replicas. So each new command or field belongs to a level. A group starts at level 0. Its
+leader raises the level with a command when every member understands the next one, and uses no feature of a level until
+then. A version refuses to open a directory whose level it does not understand.
 
-What is new joins the highest level until a release has that, and then begins the next one. Level 0 is that of
-commit c818954e, and level 1 that of commit 087eefe5; level 2 is that of version 0.2.0. Level 3 is that of commit
-ca0f87fe and of version 0.3.0. Level 4 is that of version 0.4.0. Level 5 is in no release yet.
+New features join the highest level until it is released, and then start the next one. Level 0 is that of commit
+c818954e, and level 1 that of commit 087eefe5; level 2 is that of version 0.2.0. Level 3 is that of commit ca0f87fe and
+of version 0.3.0. Level 4 is that of version 0.4.0. Level 5 is in no release yet.
 
 Level 1 has transactions over several shards, or with more than 128 steps. Level 2 has those with scans, more than 1,000
 steps or conditions, or more than 4 MiB in several shards; shared locks for reads; jobs in two requests; small changes
@@ -16,12 +16,12 @@ older listeners from erasing consumer groups, and has bulk writes, maintenance a
 cancel moves, abandon lost groups, rotate passwords, and conclude transactions without a lock in their coordinating
 group. Level 5 records finished moves and the revision floor in the controllers.
 
-Apart from small cases that stay with their subject, the code for older versions is in these modules. Each line says
-when its module is used. Two of them also run between present versions. The module older_listeners does so because a
-server cannot tell the age of a listener, and older_servers of Redis checks why a write waits.
+Apart from a few small cases, the code for older versions is in the modules below. Two of them are also used between
+current versions: older_listeners, because a server cannot tell a listener's version, and Redis' older_servers, which
+checks why a write is waiting.
 
 - ``storage/conversion``, ``storage/older_members``: used when a directory is opened, for files of an older format.
-- ``state_machine/group/older_commands``: used until the log has a command of the present format, for the entries in a
+- ``state_machine/group/older_commands``: used until the log has a command of the current format, for the entries in a
   converted log.
 - ``state_machine/keys/older_listeners``: used when a transaction puts a stream of Redis, for listeners that would erase
   its consumer groups.
@@ -32,7 +32,7 @@ server cannot tell the age of a listener, and older_servers of Redis checks why 
   no large transactions or none across shards.
 - ``etcd/older_reads``: used after a rejection, for ranges at a revision, if the leader cannot read them.
 - ``client_environment``, ``machines``, ``service``, ``admin/cli``, ``admin/__main__``, ``client/watches``,
-  ``transport/wire``: used by older programs, as former names of modules, which only import the present ones.
+  ``transport/wire``: used by older programs, as former names of modules, which only import the current ones.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class FeatureLevel(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def check_level(level: int, source: str = "") -> None:
-    """Raise StartRefused if this version does not understand the level. ``source`` says who raised it, if known."""
+    """Raise StartRefused if this version does not understand the level. ``source`` names the version that raised it."""
     if level > FEATURE_LEVEL:
         raise StartRefused(
             f"this directory has feature level {level}{source}; version {__version__} understands levels up to "
@@ -107,14 +107,14 @@ def lacks_transaction_rules(level: int, source_level: int) -> bool:
 
 
 class LevelState:
-    """The part of a state machine that says by which rules its log is applied.
+    """The feature level of a state machine, which determines the rules by which its log is applied.
 
     Args:
         store: called with space, name and value of each row that changes; None deletes it.
 
     Attributes:
-        has_begun: whether a command of the present format was applied.
-        old_facts: until then, what old commands need to know of those before them (state_machine/group/older_commands).
+        has_begun: whether a command of the current format was applied.
+        old_facts: until then, the state that old commands pass on to later ones (state_machine/group/older_commands).
     """
 
     def __init__(self, store: Callable[[str, str, str | None], None]) -> None:
@@ -129,13 +129,13 @@ class LevelState:
         return self._current.level
 
     def begin(self) -> None:
-        """Begin level 0, with the first command of the present format."""
+        """Begin level 0, with the first command of the current format."""
         for name in [*self.old_facts]:
             self.set_old_fact(name, 0)
         self._set(FeatureLevel())
 
     def raise_to(self, level: int, version: str) -> bool:
-        """Store a level that a leader of this version has raised; return False if it was reached before.
+        """Store a level that a leader running ``version`` has raised. Return False if it was already reached.
 
         Raises:
             StartRefused: the running version does not understand it.

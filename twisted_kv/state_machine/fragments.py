@@ -1,7 +1,7 @@
-"""A large command that is logged in fragments, so that it does not delay the commands behind it on links and disks.
+"""Splits a large command into fragments in the log, so that it does not delay other commands on links and disks.
 
-The last fragment executes the command. A group collects the fragments of one command at a time. Those of a leader that
-has failed stay until the next large command begins, so they take at most the memory of one command.
+The last fragment executes the command. A group collects the fragments of one command at a time. A failed leader's
+fragments stay until the next large command begins, so they take at most the memory of one command.
 """
 
 from __future__ import annotations
@@ -19,11 +19,12 @@ INCOMPLETE: Final = Done("incomplete")
 
 
 class Fragment(msgspec.Struct, frozen=True, array_like=True, tag="g", gc=False):
-    """A part of an encoded command. Result: that of the command if this part completes it, else INCOMPLETE.
+    """A part of an encoded command. Result: the command's result if this part completes it, or INCOMPLETE.
 
     Attributes:
-        id: random, and the same in all fragments of the command. With Paxos, those of two leaders can be mixed.
-        number, count: its place, from 0, and the number of all fragments.
+        id: a random number that all fragments of the command share. With Paxos, two leaders' fragments can be
+            interleaved.
+        number, count: its index, from 0, and the total number of fragments.
     """
 
     id: int
@@ -33,7 +34,7 @@ class Fragment(msgspec.Struct, frozen=True, array_like=True, tag="g", gc=False):
 
 
 class Fragments:
-    """The fragments that a group has collected. Each is a row, whose name has its id and its number."""
+    """The fragments received so far, stored as rows by command id and fragment number."""
 
     def __init__(self) -> None:
         self._rows: dict[str, bytes] = {}

@@ -22,7 +22,7 @@ EVENT_SPACE: Final = "host_event"  # version of the table → HostEvent
 SPACES: Final = (HEADER_SPACE, HOST_SPACE, EVENT_SPACE)
 EVENTS_MAX: Final = 200
 DROPPED_KEPT_SECONDS: Final = 60 * 86400
-"""Twice as long as the certificates of a host are valid, since clocks may differ."""
+"""Twice the lifetime of a host's certificates, to allow for clock skew."""
 
 ServerID = tuple[int, int]
 """(gid, node); the controllers have the gid 0."""
@@ -50,7 +50,7 @@ class ServerRow(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """The name of its directory, which messages use too."""
+        """The name of its directory, which is also used in messages."""
         return f"group-{self.gid}-{self.node}" if self.gid else f"controller-{self.node}"
 
 
@@ -80,15 +80,15 @@ class HostRow(msgspec.Struct, frozen=True):
     """A host.
 
     Attributes:
-        id: random; made when the host joins.
+        id: a random id, created when the host joins.
         secret_hash: SHA-256 of the secret by which the host proves its id.
         zone: the failure domain; "": the host shares one with no other host.
         places: how many members of groups the host is meant to run.
         state: a host that is "leaving" hands over its servers, and is "removed" afterwards.
-        version: of the table, when this row was last changed.
+        version: the version of the table in which this row last changed.
         no_leaders: whether its servers lead only if no others can.
-        maintenance_ends_at: until this time, in seconds since 1970, it has no leaders and is not replaced.
-            This field and the one before need LEADERS_LEVEL, and are stored only while they are set.
+        maintenance_ends_at: the Unix time until which it runs no leaders and is not replaced. This field and
+            ``no_leaders`` need LEADERS_LEVEL, and are stored only while they are set.
     """
 
     id: str
@@ -104,14 +104,15 @@ class HostRow(msgspec.Struct, frozen=True):
 
     @property
     def needed_servers(self) -> list[ServerRow]:
-        """The servers except those that are to be deleted."""
+        """The servers that are not being deleted."""
         return [server for server in self.servers if server.stage != "deletes"]
 
     @property
     def certificate_owners(self) -> list[str]:
-        """The names by which its certificates are revoked (transport/tls): its id, and for older ones its servers.
+        """The names under which its certificates are revoked (transport/tls): its id, and its servers' names.
 
-        A host that was not removed is revoked when another one replaces it, which then runs these servers.
+        Only older certificates use the servers' names. These are left out for a replaced host, because its successor
+        runs the same servers.
         """
         servers = self.servers if self.state == "removed" else ()
         return [self.id, *[f"group/{s.gid}/{s.node}" if s.gid else f"controller/{s.node}" for s in servers]]
@@ -129,9 +130,9 @@ class PlacementSettings(msgspec.Struct, frozen=True):
 
     Attributes:
         replicas: the number of voters of each group, if there are enough hosts.
-        replace_seconds: a host or server that is silent for so long is replaced; -1: never.
-        balance_seconds: shards are exchanged when the load has been uneven for so long; -1: never.
-        consensus: of new groups.
+        replace_seconds: a host or server that is unresponsive for this long is replaced; -1: never.
+        balance_seconds: shards are exchanged when the load has been uneven for this long; -1: never.
+        consensus: the consensus algorithm for new groups.
         leader_zone: the zone in which leaders should run. It needs LEADERS_LEVEL, and is stored only while it is set.
     """
 
@@ -147,7 +148,7 @@ class BackupSettings(msgspec.Struct, frozen=True):
 
     Attributes:
         target: the path of a directory, or a URL without secrets (admin/backup_targets).
-        keep: so many of the newest backups are not deleted.
+        keep: the number of recent backups to keep.
         since: when the target was chosen, in seconds since 1970.
     """
 
@@ -170,10 +171,11 @@ class HostsHeader(msgspec.Struct, frozen=True):
     Attributes:
         version: grows with each change.
         last_gid: the highest gid that was founded on a host. No gid is founded twice.
-        tokens: (SHA-256 of the secret, end in seconds since 1970) of the tokens with which hosts can join.
-        dropped: (owner of certificates, time in seconds since 1970) of the rows that were deleted lately. Until there
-            is one, the field is not stored, so that versions without it store the same text.
-        backups, last_backup: they need LEADERS_LEVEL, and are likewise stored only while they are set.
+        tokens: the SHA-256 hash and Unix expiry time of each token with which hosts can join.
+        dropped: the certificate owner and Unix time of each recently deleted row. The field is not stored until there
+            is one, so that older versions store the same text.
+        backups, last_backup: the backup schedule and its last result. They need LEADERS_LEVEL, and are stored only
+            while they are set.
     """
 
     version: int = 0
@@ -185,7 +187,7 @@ class HostsHeader(msgspec.Struct, frozen=True):
     last_backup: LastBackup | msgspec.UnsetType = msgspec.UNSET
 
     def with_dropped(self, owners: Iterable[str], now: float) -> HostsHeader:
-        """Return the header with these further owners, and without those whose certificates have expired."""
+        """Return the header with these owners added to ``dropped``, and expired entries removed."""
         kept = [(owner, at) for owner, at in self.dropped or () if now - at < DROPPED_KEPT_SECONDS]
         return msgspec.structs.replace(self, dropped=(*kept, *[(owner, now) for owner in owners]))
 
@@ -201,8 +203,8 @@ class HostsChange(msgspec.Struct, frozen=True):
     """A change of the table.
 
     Attributes:
-        header: the new one, with the version from which the change was computed.
-        rows: are added or replaced.
+        header: the new header, with the version from which the change was computed.
+        rows: the rows to add or replace.
         dropped: ids of the rows that are deleted.
     """
 
@@ -231,7 +233,7 @@ class HostTable:
         self.revoked: tuple[str, ...] = ()
 
     def apply(self, change: HostsChange, event: HostEvent | None = None) -> None:
-        """Make a change that was computed from the present version."""
+        """Make a change that was computed from the current version."""
         assert change.header.version == self.header.version
         version = self.header.version + 1
         self.header = msgspec.structs.replace(change.header, version=version)

@@ -1,4 +1,4 @@
-"""Ranges of keys: the first key, and the key before which the range ends; None: it has no end."""
+"""Key ranges. A range is its first key and its exclusive end, which is None if the range is unbounded."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _SURROGATES: Final = range(0xD800, 0xE000)
 
 
 def end_of_prefix(prefix: str) -> str | None:
-    """Return the lowest text above all that begin with a prefix; None if there is none.
+    """Return the exclusive end of the range of keys with this prefix, or None if it is unbounded.
 
     >>> end_of_prefix("user/"), end_of_prefix(""), end_of_prefix("a\\U0010ffff")
     ('user0', None, 'b')
@@ -27,7 +27,7 @@ def end_of_prefix(prefix: str) -> str | None:
 
 
 def common_prefix(start: str, end: str | None) -> str:
-    """Return the longest prefix of all keys from ``start`` on and before ``end``; None: the range has no end.
+    """Return the longest prefix that all keys in a range share.
 
     >>> common_prefix("user/7", "user/8"), common_prefix("user/7", "user0"), common_prefix("user/7", None)
     ('user/7', 'user/', '')

@@ -1,6 +1,6 @@
-"""Containers with millions of keys, which one entry can fill or give up.
+"""Containers for millions of keys, which a single log entry can add or delete.
 
-A dict that grows looks at all its keys at once, and so does one that is freed. Here both happen in parts.
+Growing or freeing a dict visits all its keys in one step. These containers do both in parts.
 """
 
 from __future__ import annotations
@@ -16,26 +16,25 @@ from sortedcontainers import SortedList
 V = TypeVar("V")
 
 LARGE_KEYS = 20_000
-"""From this size on, a dict takes more than some milliseconds to grow. No constant: in some simulated runs it is
-small."""
+"""A dict of this size takes more than a few milliseconds to grow. Some simulated runs lower it."""
 INDEX_PARTS: Final = 64
 FREED_AT_ONCE: Final = 30_000
 FREED_SHARE: Final = 100
-"""At least this share of the discarded containers is freed at once, so that they cannot pile up."""
+"""Each call frees at least one in this many discarded containers, so that they cannot pile up."""
 
 _discarded: deque[Sized] = deque()
 
 
 def with_room(mapping: MutableMapping[str, V], more: int) -> MutableMapping[str, V]:
-    """Return a mapping to use in place of another one, to which so many keys can be added without a long pause."""
+    """Return the mapping, or a LargeDict that replaces it, so that ``more`` keys can be added without a long pause."""
     return LargeDict(mapping) if type(mapping) is dict and len(mapping) + more > LARGE_KEYS else mapping
 
 
 def store_hashes(table: dict[Any, Any]) -> None:
-    """To be called after each addition to a dict of texts that cannot be a LargeDict, since keys are deleted from it.
+    """Make a large dict store its hashes. Call this after each addition to a dict that cannot be a LargeDict.
 
-    Once a dict has had a key that is no text, CPython stores the hashes in it. It then grows and shrinks several times
-    as fast, since it need not fetch each key.
+    CPython stores the hashes in a dict once it has had a key that is not a string. The dict then grows and shrinks
+    several times as fast, because it need not fetch each key.
     """
     if len(table) == LARGE_KEYS:
         table[None] = None
@@ -43,21 +42,21 @@ def store_hashes(table: dict[Any, Any]) -> None:
 
 
 def discard(parts: Iterable[Sized]) -> None:
-    """Free these containers later, some with each call of ``free_some``."""
+    """Schedule these containers to be freed gradually by ``free_some``."""
     _discarded.extend(parts)
 
 
 def free_some() -> None:
-    """Free some of what was discarded in this process."""
+    """Free some of the containers that were discarded in this process."""
     left, remaining_max = FREED_AT_ONCE, len(_discarded) - len(_discarded) // FREED_SHARE
     while _discarded and (left > 0 or len(_discarded) > remaining_max):
         left -= len(_discarded.popleft())
 
 
 class Parts(list[Any]):
-    """A list of containers, which are discarded together with it."""
+    """A list of containers that are freed gradually when the list is deleted."""
 
-    # The argument outlives the globals of this module, at the exit of Python.
+    # The default argument outlives this module's globals when Python exits.
     def __del__(self, discard: Callable[[Any], None] = _discarded.extend) -> None:
         if len(self) > 2:
             discard(self)
@@ -80,23 +79,23 @@ def sublists_of(sorted_list: Any) -> list[list[Any]]:
 
 
 class LargeDict(MutableMapping[str, V]):
-    """A mapping in the order of insertion, as a dict is. No key can be deleted.
+    """An insertion-ordered mapping that grows without long pauses. Keys cannot be deleted.
 
-    It is a sequence of dicts. Keys often come in ascending order, and then the highest key of each dict shows where a
-    key is. An index has the others.
+    It is a sequence of dicts. Keys often arrive in ascending order, so the highest key of each dict shows where to
+    look. An index locates the keys that arrived out of order.
 
     Args:
-        first: its first keys. They are not copied, and the caller must not use them any more.
+        first: the initial contents. They are not copied, so the caller must not use this dict any more.
     """
 
     def __init__(self, first: dict[str, V]) -> None:
         self._first = first
         self._last: dict[str, V] = {}
         self._parts = Parts([first, self._last])
-        # The highest key before each dict after the second one was begun, and now.
+        # The highest key at the time when each later dict was started, and the highest key now.
         self._tops: list[str] = []
         self._highest = ""
-        # By their hashes: the keys that were not above all earlier ones → their dict.
+        # Maps each out-of-order key to its dict; split into parts by hash.
         self._index = Parts([{} for _ in range(INDEX_PARTS)])
 
     def __len__(self) -> int:
@@ -128,7 +127,7 @@ class LargeDict(MutableMapping[str, V]):
         if not 0 < len(keys) < LARGE_KEYS or keys != sorted(keys):
             super().update(other)
             return
-        # The same, faster.
+        # A fast path for sorted keys.
         rest, last, index = dict(other), self._last, self._index
         first, end = bisect_left(self._tops, keys[0]) + 1, bisect_left(self._tops, keys[-1]) + 2
         for part in (self._first, *self._parts[first:end]):

@@ -15,7 +15,7 @@ from twisted_kv.state_machine.rows import Cursor
 class NextConfiguration(msgspec.Struct, frozen=True):
     """Fetch configuration ``num`` from the controllers and log Configure.
 
-    If a table of users newer than version ``users`` arrives first, log AdoptUsers.
+    If a user table newer than version ``users`` arrives first, log AdoptUsers.
     """
 
     num: int
@@ -23,13 +23,13 @@ class NextConfiguration(msgspec.Struct, frozen=True):
 
 
 class FollowUsers(msgspec.Struct, frozen=True):
-    """Fetch only a table of users newer than version ``users``, since a move may block the next configuration."""
+    """Fetch only a user table newer than version ``users``, since a move may block the next configuration."""
 
     users: int
 
 
 class Pull(msgspec.Struct, frozen=True):
-    """Fetch the next chunk of a shard from its source group, log Install, and continue with the following ones.
+    """Fetch the next chunk of a shard from its source group, log Install, and continue with the next ones.
 
     Attributes:
         shard, num: the copy in this group; in the source group it is (shard, source.num).
@@ -49,7 +49,7 @@ class Pull(msgspec.Struct, frozen=True):
 
 
 class HandOver(msgspec.Struct, frozen=True):
-    """Log Freeze for a copy that is HANDING if it blocks a configuration and its destination is silent too long."""
+    """Log Freeze for a copy that is HANDING if it blocks a configuration and its destination stays unresponsive."""
 
     shard: int
     num: int
@@ -76,8 +76,8 @@ class TakenCopy(msgspec.Struct, frozen=True):
 class DropTaken(msgspec.Struct, frozen=True):
     """Log Drop for each of these copies that its destination has received.
 
-    Only for a group that was recovered: its former servers may have deleted the copy already, and nobody will ask for
-    that again.
+    This is for copies whose deletion may never be requested: the lost servers of a recovered group may already have
+    answered that request, or the destination may have been abandoned.
     """
 
     copies: tuple[TakenCopy, ...]

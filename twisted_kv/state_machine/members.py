@@ -1,12 +1,14 @@
-"""The servers of a group, or of the controllers. Commands in the log change them, and each member keeps the result in
-one record (replica/membership/member_record); the state machine has no copy.
+"""The membership of a group or of the controllers.
+
+Commands in the log change it. Each member keeps the result in one record (replica/membership/member_record), and the
+state machine has no copy.
 
 The log consists of *epochs*, each with fixed voters. The command that changes the voters is the last one of its epoch
 that takes effect; then every member starts a new consensus core with the new voters (replica/membership/epochs). So the
 cores need no rules for changes, and Raft and Paxos change their voters in the same way.
 
-Voters change one at a time: each majority of an epoch then has a member in each majority of the next one. A server is
-added as a learner, which has no vote, and becomes a voter when it has caught up.
+Voters change one at a time: every majority of one epoch then overlaps every majority of the next. A server is added as
+a learner, which has no vote, and becomes a voter when it has caught up.
 """
 
 from __future__ import annotations
@@ -26,11 +28,11 @@ RECOVERIES_SPACE: Final = "members"
 RECOVERIES_ROW: Final = "current"
 MEMBERSHIP_FACT: Final = "membership"
 REMOVED_FACT: Final = "removed"
-"""Names of facts in the log file: the record, and that the directory was a member and is none any more."""
+"""The names of two facts in the log file: the membership record, and a mark that the directory was removed."""
 CONTROLLERS: Final = 0
-"""Number of the controllers, in place of a gid."""
+"""The number that stands for the controllers wherever a gid is expected."""
 PAIR: Final = 2
-"""``Members.replicas`` of a group whose servers may go on alone (replica/membership/pair)."""
+"""The value of ``Members.replicas`` for a group in which either server may continue alone (replica/membership/pair)."""
 RECOVERY_EPOCHS: Final = 1_000_000
 """A recovery begins the next epoch that is a multiple of this."""
 
@@ -39,11 +41,11 @@ class GroupMember(msgspec.Struct, frozen=True):
     """A server of a group.
 
     Attributes:
-        node: its number; another directory can take its place, but after a removal none gets it.
+        node: its number. Another directory can take over the number, but it is never reused after a removal.
         incarnation: random id of its directory.
-        endpoint: at which the others reach it; Twisted client endpoint string.
-        returns: whether it gets the vote without a command, since it has the slot of a voter.
-        is_spare: whether it is a learner that waits for the slot of a silent voter.
+        endpoint: the Twisted client endpoint at which the others reach it.
+        returns: whether it has a voter's slot, and so is promoted automatically when it has caught up.
+        is_spare: whether it is a learner that waits for the slot of an unresponsive voter.
     """
 
     node: int
@@ -54,7 +56,7 @@ class GroupMember(msgspec.Struct, frozen=True):
 
 
 class Relation(Enum):
-    """What another group is to a group."""
+    """How another group is related to this one."""
 
     SAME = "same"
     SUCCESSOR = "recovered from the same group, and later"
@@ -66,14 +68,14 @@ class Members(msgspec.Struct, frozen=True):
     """All servers of a group. Stored as JSON.
 
     Attributes:
-        num: number of changes so far; 0: as the group has formed.
+        num: the number of changes since the group formed.
         epoch: number of changes of the voters so far.
-        voters, learners: in ascending order of their numbers.
+        voters, learners: the servers, in ascending order of node number.
         last_node: the highest number that was ever used.
         identity: random id of the group, made when it was founded or recovered (replica/membership/recovery).
-        former_identities: those before; each recovery adds one.
-        former_epochs: for each of these the last epoch whose beginning the recovered directory had in its log.
-        promoted: the server that the last change has made a voter; 0: the last change was another one.
+        former_identities: its earlier identities. Each recovery adds one.
+        former_epochs: for each earlier identity, the last epoch whose first entry was in the recovered directory's log.
+        promoted: the server that the last change made a voter; 0 if that change was not a promotion.
         replicas: how many voters the group is meant to have; 0: not set. Spares make up for missing ones.
         recovered_index: the last entry that the directories of the last recovery had; None: unknown, or there was none.
     """
@@ -95,12 +97,12 @@ class Members(msgspec.Struct, frozen=True):
         return next((member for member in (*self.voters, *self.learners) if member.node == node), None)
 
     def has_directory(self, node: int, incarnation: str) -> bool:
-        """Return whether this directory is the voter or the learner of its number."""
+        """Return whether the member with this node number has this incarnation."""
         found = self.find(node)
         return found is not None and found.incarnation == incarnation
 
     def relation_of(self, other: Members) -> Relation:
-        """Return what another group is to this one.
+        """Return how another group is related to this one.
 
         >>> first = formed_members({1: "x"}, {}, "a")
         >>> second = first.recovered(GroupMember(1, "y", ""), "b")
@@ -126,8 +128,8 @@ class Members(msgspec.Struct, frozen=True):
         return own[0] == its[0] and self.identity not in its and other.identity not in own
 
     def followed_by(self, proposed: Members) -> Members | None:
-        """Return the members after a command; None if it has no effect, because it was not made from these."""
-        # No command changes the identity, which those of converted logs do not contain.
+        """Return the new membership, or None if the proposal was based on an outdated one."""
+        # Keep the identity. No command changes it, and the commands in converted logs do not contain it.
         return msgspec.structs.replace(proposed, identity=self.identity) if proposed.num == self.num + 1 else None
 
     @property
@@ -142,7 +144,7 @@ class Members(msgspec.Struct, frozen=True):
 
     @property
     def slots(self) -> tuple[GroupMember, ...]:
-        """The voters, and the learners that get the vote without a command."""
+        """The voters, and the learners that are promoted automatically."""
         return (*self.voters, *(learner for learner in self.learners if learner.returns))
 
     @property
@@ -151,7 +153,7 @@ class Members(msgspec.Struct, frozen=True):
         return tuple([learner for learner in self.learners if learner.is_spare])
 
     def with_endpoints(self, known: Mapping[int, str]) -> Members:
-        """Return the members with the endpoints of those voters that have none, as far as they are known."""
+        """Return the members with the voters' missing endpoints filled in from ``known``."""
         voters = [
             voter if voter.endpoint else msgspec.structs.replace(voter, endpoint=known.get(voter.node, ""))
             for voter in self.voters
@@ -159,7 +161,7 @@ class Members(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, voters=tuple(voters))
 
     def moved_to(self, present: Mapping[int, str]) -> Members:
-        """Return the members after some have got these addresses; the same ones if none has changed."""
+        """Return the members with these addresses, or this object if none has changed."""
         if all(present.get(node, endpoint) == endpoint for node, endpoint in self.endpoints.items()):
             return self
         voters, learners = (
@@ -172,7 +174,7 @@ class Members(msgspec.Struct, frozen=True):
         """Return the members after a server was added as a learner.
 
         Raises:
-            ValueError: that is impossible; the text says why.
+            ValueError: its number or its endpoint is not available.
         """
         self.check_number(learner.node)
         if learner.endpoint in self.endpoints.values():
@@ -187,14 +189,14 @@ class Members(msgspec.Struct, frozen=True):
             raise ValueError(f"node {node} may have been used before: numbers begin at {self.last_node + 1} now")
 
     def with_voter(self, node: int) -> Members:
-        """Return the members after a learner has become a voter. Raises ValueError as above."""
+        """Return the members after a learner has become a voter. Raise ValueError if it is not a learner."""
         promoted = [msgspec.structs.replace(each, is_spare=False) for each in self.learners if each.node == node]
         if not promoted:
             raise ValueError(f"node {node} is no learner")
         return self._with_voters([*self.voters, *promoted], node)
 
     def without(self, node: int) -> Members:
-        """Return the members after a server was removed. Raises ValueError as above."""
+        """Return the members after a server was removed. Raise ValueError if it is unknown or the only voter."""
         if any(learner.node == node for learner in self.learners):
             learners = tuple([learner for learner in self.learners if learner.node != node])
             return msgspec.structs.replace(self, num=self.num + 1, learners=learners, promoted=0)
@@ -210,7 +212,7 @@ class Members(msgspec.Struct, frozen=True):
         return self._with_learners({node: {"incarnation": incarnation}})
 
     def with_successor(self, learner: GroupMember) -> Members:
-        """Return the members after a learner at another address has got the number of a server. Raises ValueError."""
+        """Return the members after a learner at another address takes over a server's number. Raises ValueError."""
         if learner.endpoint in self.endpoints.values():
             raise ValueError(f"{learner.endpoint} {Reason.ADDRESS_IN_USE.value}")
         fields = {"incarnation": learner.incarnation, "endpoint": learner.endpoint, "returns": False}
@@ -221,7 +223,7 @@ class Members(msgspec.Struct, frozen=True):
         return self._with_learners({node: {}})
 
     def with_spare_for(self, node: int, spare: int) -> Members:
-        """Return the members after a spare has got the slot of a server, which is a spare now.
+        """Return the members after a spare takes over a server's slot. That server becomes a spare.
 
         >>> spare = GroupMember(3, "z", "c", is_spare=True)
         >>> after = formed_members({1: "x", 2: "y"}, {}).with_learner(spare).with_spare_for(2, 3)
@@ -232,18 +234,21 @@ class Members(msgspec.Struct, frozen=True):
         return self._with_learners({node: waits, spare: returns})
 
     def with_missing_voter(self, spare: int) -> Members | None:
-        """Return the members after a spare has got a slot that nobody has or will get; None if there is none."""
+        """Return the members after a spare fills a vacant slot, or None if no slot is vacant."""
         is_missing = len(self.slots) < self.replicas and {*self.learners} <= {*self.slots, *self.spares}
         return self._with_learners({spare: {"returns": True, "is_spare": False}}) if is_missing else None
 
     def with_replicas(self, replicas: int) -> Members:
-        """Return the members with this setting; the same ones if they have it."""
+        """Return the members with this number of replicas, or this object if it is unchanged."""
         if replicas == self.replicas:
             return self
         return msgspec.structs.replace(self, num=self.num + 1, promoted=0, replicas=replicas)
 
     def _with_learners(self, changes: Mapping[int, Mapping[str, Any]]) -> Members:
-        """Return the members with these servers as learners, with these fields. Only the first can be a voter."""
+        """Return the members with these servers turned into learners with these fields.
+
+        Only the first may be a voter.
+        """
         others = self.without(next(iter(changes)))
         learners = {learner.node: learner for learner in others.learners}
         for node, fields in changes.items():
@@ -253,7 +258,7 @@ class Members(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(others, learners=tuple([learners[node] for node in sorted(learners)]))
 
     def check_replacement(self, old: int, new: int) -> None:
-        """Raise ValueError if ``new`` cannot take the place of ``old``. An interrupted replacement can go on."""
+        """Raise ValueError if ``new`` cannot take the place of ``old``. An interrupted replacement can continue."""
         if self.find(old) is None and self.find(new) is None:
             raise ValueError(f"there is no node {old} to replace; if it was removed, use member add")
         if old != new and self.find(old) is not None and new in self.incarnations and new != self.promoted:
@@ -271,21 +276,21 @@ class Members(msgspec.Struct, frozen=True):
 
     @property
     def told_num(self) -> int:
-        """The number of changes for others. After a recovery it is above all that the lost servers may have told."""
+        """The change number that is reported to others. After a recovery, it exceeds any that lost servers reported."""
         return self.num + RECOVERY_EPOCHS * len(self.former_identities)
 
     @property
     def recoveries(self) -> Recoveries:
-        """What the state machine keeps of these members."""
+        """The part of the membership that the state machine stores."""
         return Recoveries(self.identity, self.former_identities) if self.former_identities else Recoveries()
 
     def recovered(self, survivor: GroupMember, identity: str, index: int | None = None) -> Members:
-        """Return the members after the group was recovered from one server. No lost one has reached their epoch.
+        """Return the members after the group was recovered from one server. The epoch jumps past the lost servers'.
 
         Args:
-            survivor: its incarnation is a new one.
-            identity: of the group, afterwards.
-            index: of the last entry that is left.
+            survivor: the only voter, with a new incarnation.
+            identity: the group's new identity.
+            index: the index of the last surviving entry.
         """
         epoch = (self.epoch // RECOVERY_EPOCHS + 1) * RECOVERY_EPOCHS
         former = (*self.former_identities, self.identity), (*self.former_epochs, self.epoch)
@@ -298,9 +303,9 @@ class Membership(msgspec.Struct, frozen=True):
 
     Attributes:
         start: index and term of the entry that began the epoch of the members.
-        previous_start: of the entry that began the epoch before; ``start`` if the server was not in that, or if no
-            majority has committed its end.
-        ended_by: the directory that has ended the epoch before alone (replica/membership/pair); "": a majority has.
+        previous_start: the same for the previous epoch. It equals ``start`` if the server did not take part in that
+            epoch, or if no majority committed its end.
+        ended_by: the directory that ended the previous epoch alone (replica/membership/pair); "" if a majority did.
     """
 
     members: Members
@@ -309,13 +314,13 @@ class Membership(msgspec.Struct, frozen=True):
     ended_by: str = ""
 
     def entered_from(self, own: Membership | None) -> Membership:
-        """Return this record as a server stores it that was a member by another one so far; None: by none."""
+        """Return this record as a server stores it. ``own`` is its previous record; None if it was not a member."""
         is_next = own is not None and self.members.epoch == own.members.epoch + 1 and not self.ended_by
         return msgspec.structs.replace(self, previous_start=own.start if own is not None and is_next else self.start)
 
     @property
     def facts(self) -> dict[str, str]:
-        """The facts for the log file. Only programs of users read those beside the record itself."""
+        """The facts to store in the log file. ``formed`` and ``voters`` are read only by users' programs."""
         voters = ",".join(f"{voter.node}={voter.incarnation}" for voter in self.members.voters)
         return {MEMBERSHIP_FACT: msgspec.json.encode(self).decode(), "formed": "yes", "voters": voters}
 
@@ -340,7 +345,7 @@ class ServerChange(NamedTuple):
     """A change of the servers of one group.
 
     Attributes:
-        gid: of the group; CONTROLLERS: of the controllers.
+        gid: the group, or CONTROLLERS.
         added: number and endpoint of the new server; None: none is added.
         removed: number of the server that is removed; 0: none is.
     """
@@ -396,16 +401,16 @@ def _parse(text: str | bytes, kind: type[T]) -> T:
 
 
 class ServerProgress(msgspec.Struct, frozen=True):
-    """How far a server is, as its leader sees it.
+    """A server's progress, as its leader sees it.
 
     Attributes:
         answers: whether it has answered lately.
         behind: committed entries that it lacks; None: unknown.
-        fetched_bytes: received so far of the data of another server, which it copies if the log is not enough.
-        total_bytes: size of all keys and values; only beside ``fetched_bytes``.
-        is_copy: whether it is a learner in place of a voter whose directory was lost.
+        fetched_bytes: the bytes received so far of a snapshot that it is fetching.
+        total_bytes: the size of all keys and values; set only with ``fetched_bytes``.
+        is_copy: whether it is a learner that replaces a voter whose directory was lost.
         is_late: whether it lacks entries that were committed some seconds ago (replica/recent_commits).
-        is_applying: whether it has not applied all of those yet, as after a restart. It should not lead then.
+        is_applying: whether it has yet to apply some of those entries, as after a restart. If so, it should not lead.
     """
 
     node: int
@@ -442,8 +447,8 @@ class MembersReport(Members, frozen=True):
     """The members, and the progress of all but the leader.
 
     Attributes:
-        leader: number of the server that answers; 0: the answer contains no progress.
-        chosen_seconds: how long ago an administrator has chosen that leader; None: none has.
+        leader: the node that responded; 0 if the report contains no progress.
+        chosen_seconds: how long ago an administrator chose that leader; None if it was not chosen.
         level: the feature level of the group; 0 from an older version.
     """
 
@@ -459,7 +464,7 @@ def report_of(members: Members, leader: int = 0, progress: tuple[ServerProgress,
 
 
 def encode_report(report: MembersReport) -> str:
-    """Return a report as JSON; read as Members it is valid too."""
+    """Return a report as JSON, which can also be parsed as Members."""
     return msgspec.json.encode(report).decode()
 
 
@@ -467,7 +472,7 @@ def parse_report(text: str) -> MembersReport:
     """Return the report from JSON; without a progress if the text contains only Members.
 
     Raises:
-        Malformed: it is neither.
+        Malformed: the text is neither a report nor Members.
     """
     try:
         return msgspec.json.decode(text, type=MembersReport)

@@ -12,12 +12,15 @@ from twisted_kv.state_machine.rows import BEGINNING, Cursor
 from twisted_kv.state_machine.runs import Run
 
 PULL_FORMAT: Final = 6
-"""Older versions, whose keys have other forms, send their feature level in its place: up to 5, or nothing."""
+"""The format of the rows in a move.
+
+Older versions store keys differently, and send their feature level (up to 5) or nothing in this field.
+"""
 OTHER_FORMAT: Final = "group {} runs an older version of twisted-kv: shards move when both groups run the new one"
 
 
 class Rescue(msgspec.Struct, frozen=True, array_like=True):
-    """The group from which a shard is copied in place of an abandoned one."""
+    """The group from which a shard is copied instead of an abandoned one."""
 
     source: ShardOwner
     endpoints: tuple[str, ...]
@@ -30,7 +33,7 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag="i", omit_defaul
         shard, num: the copy in this group.
         chunk: number of the chunk, from 0.
         runs, cursor, caught_up, last, total_bytes: as in PullAnswer.
-        rescue: discard all earlier chunks, and continue with this source. Needs the feature level MOVES_LEVEL.
+        rescue: if given, discard all earlier chunks and continue with this source. Needs the feature level MOVES_LEVEL.
     """
 
     shard: int
@@ -47,9 +50,8 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag="i", omit_defaul
 class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f", omit_defaults=True):
     """Stop serving a copy: HANDING becomes LEAVING.
 
-    ``spares_transactions``: the command is ignored while the copy has a lock or is the coordinator shard of a
-    transaction. A destination of a lower level cannot take those rows, and nothing could delete them from a frozen
-    copy.
+    With ``spares_transactions``, the command is ignored while the copy has a lock or coordinates a transaction. A
+    destination at a lower level cannot accept those rows, and they could never be deleted from a frozen copy.
 
     ``destination``: from the feature level MOVES_LEVEL on, the destination of the move that the controllers have
     committed.
@@ -64,7 +66,7 @@ class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f", omit_default
 class Drop(msgspec.Struct, frozen=True, array_like=True, tag="d"):
     """Delete a copy that its destination has stored: LEAVING becomes ABSENT.
 
-    Result: Done(True), also if the copy was deleted before; Done(False) if it is not frozen yet: try again later;
+    Result: Done(True), even if the copy was deleted before; Done(False) if it is not frozen yet: try again later;
     ErrorOutcome if the copy goes to another group than ``destination``.
 
     ``gid`` and ``destination`` as in PullRows; in the log, ``gid`` has no meaning.
@@ -91,15 +93,15 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
 
     Attributes:
         shard, num: the copy in the source group.
-        cursor: how far the destination has come.
+        cursor: how much the destination has copied.
         bytes_max: approximate size of the rows; a single row may be larger.
         freeze: freeze the copy, and return the last changes.
         gid: the source group. If the address belonged to another group by mistake, that group would answer "gone" for
             a copy that it never had. 0: not checked.
         destination: the destination group; 0: not given, which servers with authentication refuse.
-        level: the feature level of the destination. Its members would stop at rows of a higher one.
+        level: the destination's feature level. Its members would stop if they received rows of a higher level.
         holder: the copy in the destination group; None from an older server.
-        is_rescue: the destination replaces an abandoned group, for which the copy is frozen.
+        is_rescue: whether the destination replaces an abandoned group, for which the copy was frozen.
         is_early: the destination is still copying other shards, so even a small copy is not frozen yet.
     """
 
@@ -127,13 +129,13 @@ class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
             the destination has stored it. Two states are used inside the server only: "sorting": ask again in the
             next reactor iteration; "handing": commit the move, log Freeze, then ask again.
         runs: encoded rows of the copy in the source group. A chunk contains each row at most once.
-        cursor: for the next request.
+        cursor: the cursor for the next request.
         caught_up: whether there are no more rows at the moment.
-        last: whether there will be none either, because the copy is frozen. With "wait": whether this group has the
-            whole copy, and keeps it.
+        last: whether no more rows will follow, because the copy is frozen. With "wait", whether this group has the
+            whole copy and is keeping it.
         total_bytes: size of all keys and values of the copy.
-        identity: with "gone", of the group that answers. Another one with the same gid says so too: it never had the
-            copy.
+        identity: with "gone", the identity of the responding group. Another group with the same gid would also respond
+            "gone", although it never had the copy.
         need_bytes: the estimated memory of the copy; 0 from an older server.
     """
 
@@ -152,7 +154,7 @@ class OldPullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pa"):
 
 
 class ReceivedPull(PullRows, frozen=True):
-    """A PullRows that may be of an older version."""
+    """A PullRows that may come from an older version."""
 
     format: int = 0
 

@@ -1,8 +1,8 @@
 """The operations on one key (put, append and others), and the checks of a request before it is logged.
 
 An operation is a pure function of the old value, the argument and the limit, so all replicas compute the same result.
-This includes the text of a refusal, which is stored in the session. The table ``OPERATIONS`` contains all that other
-modules know of an operation; CONTRIBUTING.md, "Add an operation", lists what else it needs.
+This includes the text of a refusal, which is stored in the session. The table ``OPERATIONS`` contains everything that
+other modules need to know about an operation; CONTRIBUTING.md, "Add an operation", lists what else it needs.
 """
 
 from __future__ import annotations
@@ -35,10 +35,9 @@ def put(old: Value | None, argument: Value | None, value_bytes_max: int) -> Resu
 
 
 def append(old: Value | None, argument: Value | None, value_bytes_max: int) -> Result:
-    """Add to the end of the value; without a key the same as put.
+    """Append to the value. If the key does not exist, this is the same as put.
 
-    ErrorOutcome with WrongType if one is text and the other bytes, and with ValueTooLarge if the result exceeds the
-    limit.
+    Fails with WrongType if one is text and the other bytes, and with ValueTooLarge if the result exceeds the limit.
 
     >>> append("a", "b", 10)
     ('ab', Done(value=None))
@@ -75,9 +74,9 @@ def _put_hash_in_slices(old: Value | None, argument: Value | None) -> Work[Resul
 
 
 def increment(old: Value | None, argument: Value | None, value_bytes_max: int) -> Result:
-    """Add a whole number to the value, which is decimal text; without a key it counts as 0. The outcome has the sum.
+    """Add an integer to a value in decimal text, and return the sum as the outcome. A missing key counts as 0.
 
-    ErrorOutcome with WrongType if the value is not such a number, and with BadRequest if the sum has more than 64 bits.
+    Fails with WrongType if the value is not such a number, and with BadRequest if the sum has more than 64 bits.
 
     >>> increment("7", "-10", 10)
     ('-3', Done(value='-3'))
@@ -103,17 +102,17 @@ def edit(old: Value | None, argument: Value | None, value_bytes_max: int) -> Res
 
 
 class Rules(NamedTuple):
-    """What the servers have to know of an operation.
+    """The properties of an operation.
 
     Attributes:
         execute: function of the old value (None: no key), an argument that ``validate_write`` accepts, and the
             cluster's limit of the value size in bytes.
-        argument: what it takes besides the key.
-        reveals: what its result contains of the value before it. "value" and "computed" need the right to read; a
-            "value" can be large, so it counts for the limit of stored results.
+        argument: the kind of argument that it takes besides the key.
+        reveals: what its result reveals about the old value. "value" and "computed" require read permission. A "value"
+            can be large, so it counts toward the limit on stored results.
         ends_ttl: whether the key loses its time to live or lease.
-        level: the feature level from which on a log may contain it (state_machine/feature_level).
-        in_slices: used in place of ``execute``, if that does much more with a value than to copy it.
+        level: the lowest feature level at which a log may contain it (state_machine/feature_level).
+        in_slices: replaces ``execute`` for an operation that does much more work than copying the value.
     """
 
     execute: Callable[[Value | None, Value | None, int], Result]
@@ -133,7 +132,7 @@ OPERATIONS: Final[Mapping[str, Rules]] = {
     "h": Rules(put_hash, argument="value", reveals="value", ends_ttl=False, level=0, in_slices=_put_hash_in_slices),
     "i": Rules(increment, argument="number", reveals="computed", ends_ttl=False, level=0),
 }
-"""By verb."""
+"""The operations that clients can call, by verb."""
 
 OPERATION_NAMES: Final = {verb: rules.execute.__name__ for verb, rules in OPERATIONS.items()}
 """Verb → name of the operation, which is also that of the Clerk's method and of the remote function."""
@@ -143,7 +142,7 @@ RULES: Final[Mapping[str, Rules]] = {
     **OPERATIONS,
     EDIT: Rules(edit, argument="value", reveals="computed", ends_ttl=False, level=EDITS_LEVEL),
 }
-"""Also of the operation for which clients have no method. The listener for Redis changes collections with it."""
+"""All operations, including the edit, which clients cannot call. The Redis listener uses it to change collections."""
 
 TRANSACT: Final = "t"
 """The verb of a transaction (state_machine/transactions), also as a step of another one."""
@@ -168,7 +167,7 @@ LEVELS: Final[Mapping[str, int]] = {
 
 
 def to_number(value: Value | None) -> int | None:
-    """Return the number of at most 64 bits that a value is in decimal text; None if it is none.
+    """Parse a value as a decimal integer of at most 64 bits. Return None if it is not one.
 
     >>> to_number("-7"), to_number("7.0"), to_number("1" * 20), to_number(b"7")
     (-7, None, None, None)

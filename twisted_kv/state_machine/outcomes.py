@@ -29,9 +29,9 @@ class WrongGroup(msgspec.Struct, frozen=True, array_like=True, tag="wg"):
     """The request was not executed: this group does not serve the shard, or a key is locked.
 
     Attributes:
-        num: number of the configuration that this group has applied; 0: none, or another group has its gid there.
+        num: the configuration that this group has applied; 0 if there is none, or if another group has its gid in it.
         gid: the group that serves the shard as far as this one knows; 0: unknown, ask the controllers.
-        is_locked: a transaction has locked a key. Older clients ignore this field, and so send the request again.
+        is_locked: whether a key is locked. Older clients ignore this field, and simply resend the request.
         shard: in the outcome of a step of two-phase commit, the shard that is not served.
     """
 
@@ -55,5 +55,5 @@ class Undecided(msgspec.Struct, frozen=True, array_like=True, tag="ud"):
 Outcome = Done | ErrorOutcome | WrongGroup | Expired | Undecided
 
 LOCKED: Final = WrongGroup(1, 0, is_locked=True)
-"""It names the first configuration, since 0 would mean that the group has none."""
+"""The outcome for a locked key. It names configuration 1, because 0 would mean that the group has none."""
 UNDECIDED: Final = Undecided()

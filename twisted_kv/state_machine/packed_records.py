@@ -1,4 +1,4 @@
-"""The form in memory of a record (keys/records.py) whose value is text beyond ASCII.
+"""The in-memory form of a record (keys/records.py) whose value is non-ASCII text.
 
 As a str, such a record would need up to five times its size (object_sizes.py). So it is *packed*: it is kept as UTF-8,
 and a tab after its first number distinguishes it from a record of bytes. Both forms have the same size in bytes. Rows
@@ -18,7 +18,8 @@ _is_packed: Final = re.compile(rb"\d+\t\d+ \d+\n").match
 
 def pack(record: Any) -> Any:
     """Return a record in the form that it has in memory; None stays None."""
-    # The copy is made last. ``encode`` allocates four times the size at first, and so would fill no hole of the heap.
+    # Copy the result last: ``encode`` first allocates four times the size, so its result would not fill holes in the
+    # heap.
     return record.encode().replace(b" ", b"\t", 1) if type(record) is str and not record.isascii() else record
 
 

@@ -1,7 +1,7 @@
-"""A dict that consists of many smaller ones, once it is large.
+"""A dict that is split into many smaller ones once it is large.
 
-A dict that grows looks at all of its keys at once. With a million keys that takes 0.2 s, in which the server answers
-nobody. In parts it takes a few milliseconds, and what reads all keys can pause after each part.
+A dict rehashes all its keys when it grows. With a million keys, that blocks the server for 0.2 s. Growing one part
+takes a few milliseconds, and code that reads all keys can pause after each part.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _HASH_SHIFT: Final = 32
 
 def part_of(key: str) -> int:
     """Return the part of a key in a dict that is split."""
-    # A dict uses the lowest bits itself: keys that have these in common would collide.
+    # Use the high bits. A dict uses the low ones itself, so keys that shared them would collide.
     return hash(key) >> _HASH_SHIFT & (PARTS - 1)
 
 
@@ -70,7 +70,7 @@ class PartedDict:
         return chain.from_iterable([part.items() for part in self.parts])
 
     def split(self) -> None:
-        """Distribute the keys over PARTS dicts. The former one stays as it is, for those who still read it."""
+        """Distribute the keys over PARTS dicts. The old dict is left unchanged, because it may still be in use."""
         (former,) = self.parts
         self.parts = [{} for _ in range(PARTS)]
         self.update(former)
@@ -85,11 +85,11 @@ class PartedDict:
             parts[part_of(key)][key] = value
 
     def replace_all(self, rows: Mapping[str, Value | None]) -> dict[str, Value]:
-        """Store some values; None deletes a key. Returns the former values of the keys that existed."""
+        """Store some values; None deletes a key. Return the previous values of the keys that existed."""
         parts, mask = self.parts, len(self.parts) - 1
         former: dict[str, Value] = {}
         if not mask and None not in rows.values() and parts[0].keys().isdisjoint(rows):
-            parts[0].update(cast("Mapping[str, Value]", rows))  # as nearly always while small shards are loaded
+            parts[0].update(cast("Mapping[str, Value]", rows))  # the usual case while small shards are loaded
             return former
         for key, value in rows.items():
             part = parts[hash(key) >> _HASH_SHIFT & mask]  # part_of, without the cost of a call
@@ -110,11 +110,11 @@ class PartedDict:
 class UnchangedRows:
     """The rows of a table that have not changed since the last checkpoint, in sorted parts.
 
-    The table may change meanwhile: each part is yielded as its rows are then.
+    The table may change during the iteration. Each part has the values at the time when it is yielded.
 
     Args:
         stored: all rows.
-        changed: those that have changed; None: deleted.
+        changed: the rows that have changed; None for a deleted one.
     """
 
     __slots__ = ("_changed", "_stored")
@@ -124,7 +124,7 @@ class UnchangedRows:
         self._changed = changed
 
     def __len__(self) -> int:
-        """Return their number; less, if rows were deleted."""
+        """Return the number of unchanged rows. It is too low if rows were deleted."""
         return max(len(self._stored) - len(self._changed), 0)
 
     def __iter__(self) -> Iterator[dict[str, Value | None]]:

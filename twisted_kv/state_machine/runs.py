@@ -1,7 +1,7 @@
-"""Runs: rows of one space of a shard copy as JSON with a checksum, by ascending name.
+"""Runs: sorted rows from one space of a shard copy, encoded as JSON with a checksum.
 
-A run is written once and then passed on unchanged: to disk, to a follower that catches up, and back into memory. Of two
-runs with the same name, that of the later generation counts.
+A run is written once and then passed on unchanged: to disk, to a follower that catches up, and back into memory. If two
+runs contain the same row, the later generation wins.
 """
 
 from __future__ import annotations

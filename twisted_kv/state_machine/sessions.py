@@ -1,4 +1,4 @@
-"""Client sessions: each write is executed once, however often it is sent, also with many calls in flight.
+"""Client sessions, which ensure that each write is executed once, even with retries and many calls in flight.
 
 A write contains (session, sequence, floor). Its result is stored, and returned to every retry, until the floor passes
 it: the lowest sequence whose result the client still needs. A write in an unknown session or below the floor is refused
@@ -42,10 +42,13 @@ RESULT_INLINE_BYTES = 1024
 is not written again when its session changes."""
 
 NUMBERS_SKIPPED: Final = 1 << 32
-"""More than any server can have given out since it was last in contact with the others."""
+"""How far numbers jump after a recovery: more than a lost server can have issued."""
 
 _TOTAL_BYTES_FACTOR: Final = 4
-"""All sessions of a shard may store so many times the results of one. Then the user with the most loses a session."""
+"""All sessions of a shard together may store this multiple of one session's limit.
+
+Beyond that, the user with the largest results loses a session.
+"""
 _VERB_HASHES: Final = {verb: crc32(verb.encode()) for verb in LEVELS}
 
 
@@ -53,8 +56,8 @@ class Sessions:
     """The sessions of one shard copy, or of the controllers.
 
     Args:
-        sessions_max: most sessions; beyond it one is evicted (state_machine/sessions).
-        results_max: most stored results per session.
+        sessions_max: the maximum number of sessions. Beyond it, one is evicted.
+        results_max: the maximum number of stored results per session.
         result_bytes_max: largest size of the stored results per session. All sessions together may store four times as
             much; beyond it sessions are evicted, since a client that disappeared never moves its floor.
 
@@ -74,7 +77,7 @@ class Sessions:
         self._result_bytes_max = result_bytes_max
         self._opened = 0
         self._uses = 0
-        # Beginning of a nonce → no such session was last used before this. It only saves searches.
+        # Nonce prefix → a lower bound on the last use of the sessions with that prefix. It only avoids searches.
         self._first_uses: dict[bytes, int] = {}
         self._result_bytes = self.result_count = self.result_memory = 0
         self._sessions: dict[int, _Session] = {}
@@ -89,11 +92,11 @@ class Sessions:
 
     @property
     def uses(self) -> int:
-        """The number of uses so far, which is the time of the last one."""
+        """The number of uses so far, which serves as the clock for a session's last use."""
         return self._uses
 
     def unused_since(self, uses: int, nonce_start: bytes = b"") -> list[tuple[int, int, int]]:
-        """Return number, last use and count of results of each such session whose last use is at most ``uses``."""
+        """Return (number, last use, result count) of each session with this nonce prefix and no use after ``uses``."""
         if uses < self._first_uses.get(nonce_start, 0):
             return []
         sessions = {number: each for number, each in self._sessions.items() if each.nonce.startswith(nonce_start)}
@@ -101,12 +104,12 @@ class Sessions:
         return [(number, each.used, len(each.results)) for number, each in sessions.items() if each.used <= uses]
 
     def close_unused(self, number: int, used: int) -> bool:
-        """Delete a session if this is still its last use. Returns whether it was deleted."""
+        """Delete a session unless it was used again after ``used``. Return whether it was deleted."""
         session = self._sessions.get(number)
         return session is not None and session.used == used and self.close(number)
 
     def open(self, nonce: bytes, caller: str = "") -> int:
-        """Return the number of the session with this nonce, which is opened if there is none.
+        """Return the number of the session with this nonce, opening the session if necessary.
 
         Args:
             caller: the user who opens it (state_machine/users); stored after the nonce.
@@ -140,7 +143,7 @@ class Sessions:
         return session is not None
 
     def belongs_to(self, number: int, caller: str) -> bool:
-        """Return False if the session belongs to another caller; True also if there is no such session."""
+        """Return whether a session belongs to this caller or does not exist."""
         session = self._sessions.get(number)
         return session is None or session.owner == caller.encode()
 
@@ -172,7 +175,7 @@ class Sessions:
             if first != digest:
                 return ErrorOutcome("BadRequest", f"sequence {sequence} of session {number} was another request")
             return outcome
-        # The lowest one is accepted, else the floor could not move.
+        # The lowest sequence is always accepted. Otherwise the floor could never advance.
         if self._is_full(session) and sequence > session.floor:
             return ErrorOutcome("Overloaded", f"session {number} has {len(results)} answers waiting")
         return None
@@ -180,7 +183,7 @@ class Sessions:
     def accept_put(self, operation: Operation, caller: str) -> bool:
         """Like ``recall``, for a put in a session of this caller that is certainly new. It needs no digest.
 
-        Returns True: execute it, then call ``record_put``. False: nothing was changed, and ``recall`` decides.
+        If this returns True, execute the put and call ``record_put``. Otherwise nothing was changed; use ``recall``.
         """
         number, sequence, floor = operation.session, operation.sequence, operation.floor
         session = self._sessions.get(number)
@@ -298,7 +301,7 @@ class Sessions:
             yield COUNTER_ROW
 
     def row(self, name: str) -> bytes | None:
-        """Return the present value of a row, or None if there is no such row."""
+        """Return the current value of a row, or None if there is no such row."""
         row = self._row(name)
         return None if row is None else _encode(row)
 
@@ -407,7 +410,7 @@ _DONE: Final = Done()
 
 
 def _decoded(stored: Result | Operation) -> Result:
-    """Return a stored result. That of a plain put is stored as its operation: most digests are never needed."""
+    """Return a stored result. A plain put is stored as its operation, because its digest is rarely needed."""
     return (request_digest(stored), _DONE) if isinstance(stored, Operation) else stored
 
 
@@ -439,7 +442,7 @@ class _Session:
         self.result_bytes = 0
 
     def head(self) -> bytes:
-        """Return the value of the session's row. From now on, its results do not keep the values of puts in memory."""
+        """Return the value of the session's row. This also releases the values that stored puts still refer to."""
         results = [(sequence, _decoded(stored)) for sequence, stored in sorted(self.results.items())]
         self.results = dict(results)
         inline = tuple([(sequence, result) for sequence, result in results if _inline(result)])
@@ -503,7 +506,7 @@ class SessionInfo(NamedTuple):
 
 
 class SessionEvictor:
-    """Number and size of the sessions of each caller.
+    """Selects sessions for eviction, based on the number and size of each caller's sessions.
 
     Args:
         sessions: all sessions of the shard.
@@ -593,7 +596,7 @@ class _Ranking:
     """Finds the owner with the largest ``measure``, an attribute of ``_Owner``.
 
     A heap of (-measure, oldest use, owner), updated lazily. Only the last entry of each owner is valid. An owner whose
-    measure grows gets a new entry at once. An entry that is too far in front, because the measure shrank or a session
+    measure grows gets a new entry immediately. An entry that ranks too high, because the measure shrank or a session
     was used, is corrected when it reaches the top. So the first correct entry at the top is the maximum.
     """
 

@@ -1,8 +1,8 @@
 """Work that may be too long for one reactor iteration (docs/internals/design.md, "Long-running work").
 
-Such work is a generator. Wherever it can pause, it yields how much it has done since its last yield, and in the end it
-returns its result. The replica decides where it really pauses (replica/log/work_queue). The amounts are counted, never
-measured, and have no influence on the result.
+Such work is a generator. Wherever it can pause, it yields how much it has done since its last yield, and finally it
+returns its result. The replica decides where it actually pauses (replica/log/work_queue). The amounts are estimated
+from counts, never timed, and do not affect the result.
 
 >>> def total_length(values):
 ...     total = 0
@@ -27,7 +27,7 @@ from twisted_kv.state_machine.rows import SORTED_AT_ONCE, sorted_run
 
 T = TypeVar("T")
 Work = Generator[int, None, T]
-"""The unit of its amounts is the work to copy or hash one byte."""
+"""Work that yields amounts. One unit is the work of copying or hashing one byte."""
 
 KEY_WORK: Final = 1 * KIB
 """The work to look at one key, or to change it in one table."""
@@ -38,11 +38,11 @@ STEP_WORK: Final = 4 * KEY_WORK
 SLICE_WORK = 4 * MIB
 """The work of one iteration, which takes about a hundredth of a second."""
 LARGER_STEP_WORK = SLICE_WORK // 32
-"""For ``in_larger_steps``. No constant: in some simulated runs it is small."""
+"""The step size of ``in_larger_steps``. Some simulated runs lower it."""
 
 
 def finish(work: Work[T]) -> T:
-    """Do all work at once, and return its result."""
+    """Run work to its end without pausing, and return its result."""
     try:
         while True:
             next(work)
@@ -52,7 +52,10 @@ def finish(work: Work[T]) -> T:
 
 
 def in_larger_steps(work: Iterable[int]) -> Work[None]:
-    """Do work without a result, with fewer pauses. Each passes through all callers, which can cost as much as a key."""
+    """Run work that has no result, with fewer yields.
+
+    A yield passes through all callers, so it can cost as much as a key.
+    """
     done = 0
     for amount in work:
         done += amount
@@ -63,13 +66,13 @@ def in_larger_steps(work: Iterable[int]) -> Work[None]:
 
 
 def returning(result: T, amount: int = 0) -> Work[T]:
-    """Return work that only has this result, and counts as this amount. Without one it never pauses."""
+    """Return work that yields this amount and returns this result. With an amount of 0, it never causes a pause."""
     yield amount
     return result
 
 
 def one_slice(do_some: Callable[[], bool]) -> Work[bool]:
-    """Call a function that does up to one slice of some work, and returns whether that has ended; return the same."""
+    """Call a function that does up to one slice of work, and return its result: whether the work has ended."""
     has_ended = do_some()
     yield 0 if has_ended else SLICE_WORK
     return has_ended
@@ -78,7 +81,7 @@ def one_slice(do_some: Callable[[], bool]) -> Work[bool]:
 def in_order(
     items: Iterable[Any], key: Callable[[Any], Any] | None = None, reverse: bool = False
 ) -> Work[Iterator[Any]]:
-    """Return what ``sorted`` does. The items must not change meanwhile."""
+    """Sort items in slices, and return an iterator over them. The items must not change meanwhile."""
     unsorted, runs = iter(items), []
     while run := sorted_run(islice(unsorted, SORTED_AT_ONCE), key, reverse):
         runs.append(run)

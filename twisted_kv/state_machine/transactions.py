@@ -1,7 +1,7 @@
-"""Transactions over keys: if all conditions hold, one list of steps is executed, else another one.
+"""Transactions: one list of steps is executed if all conditions hold, and another one otherwise.
 
 A transaction is an operation whose value is the encoded ``Transaction``. So sessions, retries and moving shards treat
-it like any other write. Its changes of a shard have one revision, and none is made if a step is refused
+it like any other write. All its changes to a shard have one revision, and none is made if a step is refused
 (state_machine/keys/transaction_execution).
 
 A condition or a step can be about a range of keys, and a step can be a transaction itself. A *cross-shard* transaction
@@ -39,18 +39,18 @@ READ_STEP: Final = "g"
 READ_LEASE: Final = "q"
 TRANSACTION_VERBS: Final = frozenset({TRANSACT, TRANSACT_CROSS_SHARD})
 STEPS_MAX: Final = 50_000
-"""Of each branch, and of the conditions."""
+"""The limit on the steps of each branch, and on the conditions."""
 LEVEL_0_STEPS_MAX: Final = 128
 LEVEL_1_STEPS_MAX: Final = 1000
 LEVEL_1_CROSS_SHARD_BYTES_MAX: Final = 4 * MIB
 PARTS_MAX: Final = 4 * STEPS_MAX
-"""Of all conditions and steps together, with those of inner transactions."""
+"""The limit on all conditions and steps together, including those of nested transactions."""
 DEPTH_MAX: Final = 8
 
 _TELLING_VERBS: Final = frozenset(
     [READ_STEP, CHANGE_JOB, *[verb for verb, rules in RULES.items() if rules.reveals in ("value", "computed")]]
 )
-"""Those whose results need the right to read."""
+"""The verbs whose results require read permission."""
 READ_VERBS: Final = frozenset({READ_STEP, READ_LEASE})
 NEW_VERBS: Final = frozenset(LEVELS.keys() - {*"padh"})
 """Verbs that the first release does not know."""
@@ -73,8 +73,8 @@ class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
         number: compared with revision, created, version, lease or count.
         text, data: compared with the value, whichever is not None. If ``fact`` is "bytes", ``data`` is compared with
             the value in bytes, text in UTF-8; this never holds for an absent key.
-        end: not None: the condition is about all keys from ``key`` on and before this one. If there are none, it is
-            about an absent key. The fact "count" needs such a range, and is the number of its keys.
+        end: if given, the condition applies to every key from ``key`` up to but excluding ``end``. An empty range is
+            treated as one absent key. The fact "count" requires a range, and is the number of its keys.
     """
 
     key: str
@@ -90,8 +90,9 @@ class ByAge(msgspec.Struct, frozen=True, array_like=True):
     """Which keys of a range are read, in the order of their creation.
 
     Attributes:
-        keys_max: so many at most.
-        created_below: only keys that were created before this revision, the newest first; 0: all, the oldest first.
+        keys_max: the maximum number of keys.
+        created_below: if not 0, read only keys created before this revision, newest first. Otherwise read the oldest
+            first.
     """
 
     keys_max: int
@@ -104,16 +105,15 @@ class Step(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
     Attributes:
         verb: READ_STEP, READ_LEASE, TRANSACT, or one of ``RULES``.
         text, data: the argument; at most one of them is not None.
-        ttl_ms: only of a put: the key expires after this time; 0: never.
-        lease: only of a put: the key ends with this lease; 0: with none. Of READ_LEASE the lease, 0: all of the
-            caller.
-        end: only to read and delete: the step is about all keys from ``key`` on and before this one.
-        tells_old: only of a put or delete: the result is the old entry; if ``end`` is given, a list of them.
-        steps: of TRANSACT.
-        keys_max: only to read a range; not None: the result is the number of its keys, and so many first entries.
-        lacks_values: only to read: the entries have empty values.
-        keeps_end: only of a put: the key expires, or ends with its lease, as before.
-        by_age: only to read a range: the result is a list of these entries. Servers that do not know it return all.
+        ttl_ms: for a put, the key's time to live; 0: it never expires.
+        lease: for a put, the key's lease, or 0. For READ_LEASE, the lease to read, or 0 to list the caller's leases.
+        end: for a read or a deletion, makes the step cover every key from ``key`` up to but excluding ``end``.
+        tells_old: for a put or a deletion, whether the result is the old entry, or a list of them for a range.
+        steps: for TRANSACT, the nested transaction.
+        keys_max: for a range read, makes the result the number of keys and at most this many entries.
+        lacks_values: for a read, whether the entries have empty values.
+        keeps_end: for a put, whether the key keeps its time to live or lease.
+        by_age: for a range read, selects entries in order of creation. Servers that do not know it return all entries.
     """
 
     verb: str
@@ -136,9 +136,9 @@ class Step(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
 
 
 def deletion_in_shard(start: str, end: str) -> Step:
-    """Return a step that deletes those keys of a range that are in the shard of its transaction. It needs no tag.
+    """Return a step that deletes the keys of a range that are in its transaction's shard. The range needs no tag.
 
-    The mark is the field ``lacks_values``. Older leaders refuse the step, but all members execute it alike.
+    The step is marked by ``lacks_values``. Older leaders reject it, but all members execute it identically.
     """
     return Step(DELETE, start, end=end, lacks_values=True)
 
@@ -156,7 +156,7 @@ _RawParts = Annotated[tuple[msgspec.Raw, ...], msgspec.Meta(max_length=STEPS_MAX
 class Transaction(msgspec.Struct, frozen=True, array_like=True):
     """Execute ``then`` if all conditions ``when`` hold, else ``otherwise``.
 
-    A step sees the changes of those before it. All conditions are checked first, also those of steps, as etcd does it.
+    Each step sees the changes of earlier steps. As in etcd, all conditions are checked first, including nested ones.
     """
 
     when: _Conditions = ()
@@ -164,7 +164,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     otherwise: _Steps = ()
 
     def parts(self) -> Iterator[Condition | Step]:
-        """Yield all conditions and steps, also those of steps."""
+        """Yield all conditions and steps, including those of nested transactions."""
         yield from self.when
         for step in (*self.then, *self.otherwise):
             if step.steps is not None:
@@ -175,7 +175,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     def split(self, targets: Mapping[str, K]) -> dict[K, Transaction]:
         """Return the conditions and steps for each target, in the order in which the targets are first used.
 
-        No step uses another key, so each part can be executed alone. Keys without a target are left out.
+        No step depends on another key, so each part can be executed alone. Keys without a target are left out.
         """
         lists: dict[K, tuple[list[Any], list[Any], list[Any]]] = {}
         own: tuple[tuple[Condition | Step, ...], ...] = (self.when, self.then, self.otherwise)
@@ -193,7 +193,7 @@ _EMPTY_LIST: Final = msgspec.Raw(b"\x90")
 
 
 class Hints(msgspec.Struct, frozen=True, array_like=True):
-    """An encoded Transaction with fields for the leader, which its own decoder ignores.
+    """An encoded Transaction with extra fields for the leader. Decoding it as a Transaction ignores them.
 
     Attributes:
         turn: the number of its turn (replica/handlers/turns); 0: it has none.
@@ -213,11 +213,11 @@ class TransactionResult(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         succeeded: whether the conditions held.
-        results: of each executed step: for a read the Entry or None, of a range a list, with ``keys_max`` the number of
-            keys and a list; for a lease of the caller LeaseFacts, for another one None, for all a list of numbers; for
-            a transaction a TransactionResult; for the deletion of a range the number of keys; else the value of its
-            Done.
-        revision: of the shard after the transaction; 0 if it is cross-shard.
+        results: one for each executed step. A read gives an Entry or None; a range read gives a list of entries, or
+            with ``keys_max`` the number of keys and a list. READ_LEASE gives LeaseFacts, None for an unknown or another
+            user's lease, or a list of the caller's lease numbers. A nested transaction gives a TransactionResult, a
+            range deletion the number of keys, and any other step the value of its Done.
+        revision: the shard's revision after the transaction; 0 if it is cross-shard.
     """
 
     succeeded: bool
@@ -300,15 +300,15 @@ _decode_step_outline: Final = msgspec.msgpack.Decoder(_StepOutline).decode
 
 
 def count_outer_parts(encoded: bytes) -> int:
-    """Count the conditions and steps without those of inner transactions, and decode none. Raises Malformed."""
+    """Count the top-level conditions and steps without decoding them. Raises Malformed."""
     return _OUTLINES.decode(encoded).count
 
 
 def count_parts(encoded: bytes) -> Work[int]:
-    """Count the conditions and steps of an encoded transaction, up to somewhat more than PARTS_MAX.
+    """Count the conditions and steps of an encoded transaction, stopping once there are more than PARTS_MAX.
 
     Raises:
-        Malformed: it is no transaction.
+        Malformed: it is not a transaction.
     """
     outlines = [_OUTLINES.decode(encoded)]
     count = outlines[0].count
@@ -329,14 +329,14 @@ def count_parts(encoded: bytes) -> Work[int]:
 
 
 def keys_read(operation: Operation) -> Iterable[str]:
-    """Return the keys whose values or numbers the result of a write can tell; of a range their common prefix."""
+    """Return the keys whose values or numbers a write's result can reveal. A range counts as its common prefix."""
     if operation.verb not in TRANSACTION_VERBS:
         return [operation.key] if operation.verb in _TELLING_VERBS else []
     return keys_told(TRANSACTIONS.decode(operation.value))
 
 
 def keys_told(transaction: Transaction) -> Iterable[str]:
-    """Return the keys whose values or numbers the result of a transaction can tell; of a range their common prefix."""
+    """Return the keys whose values or numbers a transaction can reveal. A range counts as its common prefix."""
     return [
         _covered(part)
         for part in transaction.parts()
@@ -345,7 +345,7 @@ def keys_told(transaction: Transaction) -> Iterable[str]:
 
 
 def keys_written(operation: Operation) -> Iterable[str]:
-    """Return the keys that a write can change; of a range their common prefix."""
+    """Return the keys that a write can change. A range counts as its common prefix."""
     if operation.verb == WRITE_BULK:
         return BULK_WRITES.decode(operation.value).values
     if operation.verb not in TRANSACTION_VERBS:

@@ -1,7 +1,7 @@
 """Users and their permissions to read and write keys.
 
-The controllers keep the table of users, and each group has a copy of some version. Every command contains its *caller*,
-a text set by the server that authenticated the client:
+The controllers keep the user table, and each group has a copy of some version. Every command contains its *caller*, a
+text set by the server that authenticated the client:
 
 - ``""``: a client of a server without authentication; may do everything;
 - ``admin:NAME``: an administrator with a certificate; may do everything;
@@ -29,11 +29,11 @@ TABLE_BYTES_MAX: Final = VALUE_BYTES_CEILING - 1 * MIB
 PREFIXES_MAX: Final = 64
 PREFIX_CHARACTERS_MAX: Final = 256
 PREVIOUS_SECRETS_MAX: Final = 3
-"""For one user."""
+"""The limit for each user."""
 GRACE_SECONDS_MAX: Final = 366 * 86400
 PEPPER_BYTES: Final = 32
 VERSIONS_SKIPPED: Final = 1 << 32
-"""More changes than lost controllers can have made."""
+"""How far the version jumps after a recovery: more than lost controllers can have reached."""
 NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 
 ANONYMOUS: Final = ""
@@ -50,7 +50,7 @@ class Verifier(msgspec.Struct, frozen=True, array_like=True):
         salt: 16 random bytes.
         cost: N of scrypt; r is 8 and p is 1.
         stored_key: SHA-256 of the client key.
-        server_key: with it a server proves to the client that it has the verifier.
+        server_key: lets a server prove to the client that it has the verifier.
     """
 
     salt: bytes
@@ -81,7 +81,8 @@ class PreviousSecret(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         name: the username.
-        verifier: it has the salt and cost of the current password, so that one login challenge fits both.
+        verifier: the password's verifier. It shares the current password's salt and cost, so that one login challenge
+            fits both.
         until: the Unix time at which the grace period ends. Each server compares it with its own clock.
     """
 
@@ -176,7 +177,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
         return Users(self.version + VERSIONS_SKIPPED, self.users, self.pepper, self.previous)
 
     def to_json(self) -> str:
-        """Return the stored form. Without previous passwords it is that of version 0.3.0, so that digests agree."""
+        """Return the stored form. Without previous passwords, it matches version 0.3.0, so that digests agree."""
         fields = ("us", self.version, self.users, self.pepper)
         return msgspec.json.encode(self if self.previous else fields).decode()
 
@@ -223,7 +224,7 @@ def user_error(user: User) -> str | None:
 def missing_right_text(caller: str, what: str) -> str:
     """Return the text of a refusal. It names no key, since it may be logged.
 
-    The text is replicated state: members of different versions must write the same.
+    The text is replicated state: members of different versions must write the same text.
 
     >>> missing_right_text("user:bob", "write this key")
     'user bob may not write this key; an administrator can grant it'
@@ -236,7 +237,7 @@ def _name_of(user: User) -> str:
 
 
 def prefixes(texts: Iterable[str]) -> Iterator[str]:
-    """Yield distinct prefixes in ascending order, without those that another one covers.
+    """Yield distinct prefixes in ascending order, omitting any that another one covers.
 
     >>> list(prefixes(["b/x", "a/", "b/"]))
     ['a/', 'b/']
