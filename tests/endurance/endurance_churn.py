@@ -16,7 +16,8 @@ from twisted_kv.redis.execution.caches import PAGE_BYTES_MAX
 from twisted_kv.transport import scram
 
 EXPIRING_PREFIX = "expiring:"
-COLLECTION = {f"field{number}": "x" * 50 for number in range(200)}
+FIELD = "x" * 50
+COLLECTION = {f"field{number}": FIELD for number in range(200)}
 """Large enough for pages, which have no time to live. A much larger one would displace the whole history that moves
 with its shard, so the watch of the run would resync."""
 WATCHES_PER_STEP = 20
@@ -37,8 +38,9 @@ class Churn:
 
     def fill_page_cache(self) -> None:
         """Fill the listener's cache of pages, which would otherwise grow for minutes. No watch may be open yet."""
-        fields = dict.fromkeys(COLLECTION, "x" * 1000)
-        for number in range(2 + PAGE_BYTES_MAX // (1000 * len(fields))):
+        # The fields have the usual size, because the cache counts stored bytes, and small fields need more memory.
+        fields = {f"field{number}": FIELD for number in range(20 * len(COLLECTION))}
+        for number in range(2 + PAGE_BYTES_MAX // (len(FIELD) * len(fields))):
             key = f"{EXPIRING_PREFIX}filler{number}"
             self._redis.pipeline().hset(key, mapping=fields).expire(key, 1).execute()
         while next(self._clerk.keys(f"redis:{EXPIRING_PREFIX}"), None):

@@ -27,8 +27,9 @@ HOSTS, LASTING, OTHERS = (1, 2, 3), 1, (2, 3)
 """The processes of one host are never ended, because a process that is restarted often cannot show a leak."""
 LOG_BYTES_MAX = 2**20
 """The log is so short that each quarter of a run has many checkpoints."""
-HISTORY_BYTES = 2**20
-"""The history of watches is always at this limit. Otherwise its size would follow the calls and the restarts."""
+HISTORY_BYTES = 4 * 2**20
+"""The history of watches is always at this limit. Otherwise its size would follow the calls and the restarts. The
+busiest shard's share must outlast a fault, or the watch of the run would resync."""
 SHUFFLED_SHARDS = 6
 MOVE_SECONDS = 0.2
 """Moving a shard back before it has arrived would only cancel its move."""
