@@ -98,7 +98,9 @@ class PBNetwork:
 
     def busy_until(self) -> float:
         """As in ``IConnections``."""
-        return max([link.handshake_due for link in self._connections.values()], default=-inf)
+        latest = max([link.handshake_due for link in self._connections.values()], default=-inf)
+        # A due time is never that far ahead, unless the system's clock has been set back.
+        return latest if latest <= self._reactor.seconds() + self._timeouts.connect else -inf
 
     def handshake_due(self, endpoint: str) -> float:
         """As in ``IConnections``."""
