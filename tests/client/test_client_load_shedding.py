@@ -7,9 +7,9 @@ from twisted_kv.client.batching.load_shedding import (
     QUEUE_CALLS_MIN,
     RETRY_SECONDS_MAX,
     SAMPLE_SECONDS_MIN,
-    WAIT_SHARE_MAX,
     QueueEstimator,
 )
+from twisted_kv.scheduling.budget import QUEUE_SHARE
 
 
 class Queue:
@@ -46,14 +46,14 @@ def test_a_call_is_refused_if_it_would_wait_too_long(queue: Queue):
     queue.add(3000)
     queue.answer(1000, 1.0)
     assert queue.estimator.wait_seconds == pytest.approx(3.0, rel=0.05)
-    assert queue.retry_after(3.2 / WAIT_SHARE_MAX) is None
-    assert queue.retry_after(2.8 / WAIT_SHARE_MAX) is not None
+    assert queue.retry_after(3.2 / QUEUE_SHARE) is None
+    assert queue.retry_after(2.8 / QUEUE_SHARE) is not None
 
 
 def test_a_refused_call_may_retry_when_half_of_the_queue_is_done(queue: Queue):
     queue.add(3000)
     queue.answer(1000, 1.0)
-    assert queue.retry_after(2.0 / WAIT_SHARE_MAX) == pytest.approx(3.0 - 1.0, rel=0.1)
+    assert queue.retry_after(2.0 / QUEUE_SHARE) == pytest.approx(3.0 - 1.0, rel=0.1)
 
 
 def test_retry_after_has_a_maximum(queue: Queue):

@@ -32,12 +32,12 @@ from twisted_kv.constants import (
     CALL_TIMEOUT_SECONDS,
     LEADER_CHANGE_POLL_SECONDS,
     OUTBOX_BYTES_MAX,
-    WAITING_SHARE,
     WIRE_BODY_BYTES_MAX,
 )
 from twisted_kv.errors import KVError, NotAuthorized, Reason
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.scheduling.backoff import FAILED_SERVER
+from twisted_kv.scheduling.budget import CallBudget
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.tasks import ROUNDING_SECONDS, CancelledUnsent, Occurrence, Timer
 from twisted_kv.transport import chunks
@@ -249,7 +249,7 @@ class Connection:
         self._held_bytes += len(body)
         try:
             root = await self._connected()
-            latest = exchange.began_at + WAITING_SHARE * (exchange.ends_at - exchange.began_at)
+            latest = CallBudget(exchange.ends_at, exchange.ends_at - exchange.began_at).admission_deadline()
             upload = 0 if self._upload_window.takes_whole(len(body)) else await self._upload(verb, body, latest)
         finally:
             self._held_bytes -= len(body)

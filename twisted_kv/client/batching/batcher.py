@@ -1,11 +1,9 @@
 """Sends the calls to one group in batches.
 
-All calls queued in a reactor iteration are sent together, in their order; those that follow the answer of the only
-batch in flight are sent at once. While several batches are in flight, further calls wait until they form one of the
-same size. Each attempt forms its batches anew, so a cancelled or timed-out call is not sent again. According to its
-answer a call is settled, sent again with the same ids, or returned to the Clerk, which finds the right group. Calls
-that wait for a transaction are repeated in a request of their own, which the leader holds, so they delay no other
-calls.
+The calls of one reactor iteration are sent together, in order. While several batches are in flight, further calls wait
+until they form a batch of the same size. Each attempt forms new batches, so a canceled or expired call is not sent
+again. Depending on its outcome, a call is settled, retried with the same IDs, or returned to the router. Calls that
+wait for a transaction are repeated in a separate long poll, so that they delay no other calls.
 """
 
 from __future__ import annotations
@@ -21,13 +19,15 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MIN
+from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MIN, RequestTime
 from twisted_kv.client.batching.older_servers import is_too_new
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
-from twisted_kv.client.routing.leader_client import DEADLINE_MARGIN_SECONDS, LeaderClient
-from twisted_kv.constants import KIB, MIB, WAITING_SHARE
+from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import Reason, by_name
+from twisted_kv.scheduling.budget import JITTER_SECONDS, SEND_SECONDS, poll_seconds, request_seconds, seconds_needed
+from twisted_kv.state_machine.abort_reasons import Abort
 from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import WAIT_REQUESTS, WaitKind, WaitRequest
 from twisted_kv.state_machine.group.extents import count_many_steps
@@ -44,10 +44,6 @@ BATCH_BYTES: Final = 512 * KIB
 BATCHES_IN_FLIGHT_MAX: Final = 6
 BYTES_IN_FLIGHT_MAX: Final = 12 * MIB
 """With one more batch of any size, this fits into the outbox of a connection."""
-RETRY_MARGIN_SECONDS: Final = 0.05
-"""A call is not retried with less time left than this, so that its outcome stays known."""
-DURATION_MARGIN: Final = 1.5
-"""Safety factor for the expected duration of a request."""
 PURGE_SECONDS: Final = 1.0
 """While there is no route, the calls that have ended are removed from the queue at this interval."""
 KEY_LOCKED: Final = "a transaction has locked a key"
@@ -76,7 +72,7 @@ class IRouter(Protocol):
     def retry_later(self, call: Call) -> None:
         """Retry the call a little later."""
 
-    def on_aborted(self, call: Call, text: str, write_seconds: float) -> None:
+    def on_aborted(self, call: Call, abort: Abort, write_seconds: float) -> None:
         """Retry a transaction that its coordinator has aborted or had no room for."""
 
     def session_of(self, shard: int) -> Session:
@@ -117,7 +113,8 @@ class Batcher(ABC):
         leader: client of the group's leader, shared by both queues.
 
     Attributes:
-        level: as in Outcomes, known once a session was opened.
+        level: the group's feature level, which is known once a session was opened.
+        request_time: the duration of this queue's last request.
     """
 
     _log_system: ClassVar[str]
@@ -138,11 +135,7 @@ class Batcher(ABC):
         self._servers_num = 0
         self._bytes_in_flight = 0
         self._awaits_route = False
-        # The duration of the last request of the current backlog, and how many requests shared that time.
-        self._request_seconds = 0.0
-        self._sharing = 1
-        self._last_answer_seconds = 0.0
-        self._was_large = False
+        self.request_time = RequestTime(clock)
         self.level = 0
 
     def submit(self, call: Call) -> None:
@@ -195,8 +188,8 @@ class Batcher(ABC):
                 break
             request = self._next_request()
             if request is None:
-                if not self._in_flight:  # the next backlog may meet other conditions
-                    self._request_seconds = 0.0
+                if not self._in_flight:
+                    self.request_time.end_backlog()
                 return
             self._in_flight += 1
             self._calls_in_flight += request.call_count
@@ -211,7 +204,8 @@ class Batcher(ABC):
         for call in queued:
             (self._lease_changes if call.verb == CHANGE_LEASE else self._queue).append(call)
         if queued:
-            self._awaits_route, self._request_seconds = True, 0.0
+            self._awaits_route = True
+            self.request_time.end_backlog()
             self._leader.wait_for_route(PURGE_SECONDS).addCallback(self._on_wait_ended)
 
     def _on_wait_ended(self, _: bool) -> None:
@@ -241,13 +235,13 @@ class Batcher(ABC):
             self._flush()
 
     def _measure(self, answer: Any, request: Request, seconds: float, in_flight: int) -> None:
+        time = self.request_time
         if type(answer) is Outcomes:
-            self._last_answer_seconds = seconds
             # A request that was not executed has spent all its time waiting for other clients.
-            self._request_seconds, self._sharing = seconds, in_flight if Done in map(type, answer.outcomes) else 1
-        elif seconds + DEADLINE_MARGIN_SECONDS >= request.seconds_max:  # it would have taken even longer
-            self._request_seconds, self._sharing = max(self._request_seconds, seconds), in_flight
-        self._was_large = len(request.body) > BATCH_BYTES
+            time.record(seconds, in_flight if Done in map(type, answer.outcomes) else 1)
+        elif request_seconds(request.seconds_max, seconds) <= 0:  # it has timed out, and would have taken even longer
+            time.record(max(time.backlog_seconds, seconds), in_flight)
+        time.was_large = len(request.body) > BATCH_BYTES
 
     def _handle_answer(self, answer: Any, request: Request) -> None:
         kind = type(answer)
@@ -281,34 +275,34 @@ class Batcher(ABC):
             self._lease_changes.clear()
         elif not self._queue or self._is_too_small(len(self._queue)):
             return []
-        seconds_needed = DURATION_MARGIN * self._request_seconds
-        calls = self._take_calls(seconds_needed * max(1.0, (self._in_flight + 1) / self._sharing))
+        seconds, sharing = self.request_time.backlog_seconds, self.request_time.sharing
+        calls = self._take_calls(seconds * max(1.0, (self._in_flight + 1) / sharing))
         if calls or self._in_flight or not self._queue:
             return calls
         # One slow request says little about small ones, unless there is a long queue of them.
         oldest = self._queue[0]
-        is_large = self._was_large and oldest.size > BATCH_BYTES
+        is_large = self.request_time.was_large and oldest.size > BATCH_BYTES
         is_slow = is_large or bool(oldest.estimator and oldest.estimator.wait_seconds)
-        calls = self._take_calls(seconds_needed / self._sharing if is_slow else 0.0)
+        calls = self._take_calls(seconds / sharing if is_slow else 0.0)
         if not calls:
             self._queue.clear()  # they time out unsent, so their outcome is known
         return calls
 
-    def _take_calls(self, seconds_needed: float) -> list[Call]:
-        """Return a batch of the calls that have this much time left, or half of their timeout."""
+    def _take_calls(self, work_seconds: float) -> list[Call]:
+        """Return a batch of the calls that have time for a request of this duration."""
         calls: list[Call] = []
         queue = self._queue
         size, calls_max = 0, BATCH_CALLS_MAX
         if len(queue) <= BATCH_CALLS_MAX + REST_CALLS_MAX:
             calls_max += REST_CALLS_MAX
-        now = self._clock.seconds()
+        now, needed = self._clock.seconds(), seconds_needed(work_seconds) if work_seconds else 0.0
         late: list[Call] = []
         while queue:
             call = queue[0]
             left = call.deadline - now
-            if call.settled or left <= (RETRY_MARGIN_SECONDS if call.last_failure else DEADLINE_MARGIN_SECONDS):
+            if call.settled or left <= (JITTER_SECONDS if call.last_failure else SEND_SECONDS):
                 pass
-            elif left < seconds_needed and left < call.timeout / 2 and call.verb != CHANGE_LEASE:
+            elif left < needed and now > call.budget.latest_start(work_seconds) and call.verb != CHANGE_LEASE:
                 call.last_failure = "it has waited behind other calls"
                 if self._leader.leader_known:
                     call.retry_after = RETRY_SECONDS_MIN
@@ -349,7 +343,7 @@ class Batcher(ABC):
         def on_retry(answer: Any) -> None:
             self._retry(calls, failure_text(answer), isinstance(answer, MAYBE_EXECUTED), busy_retry_after(answer))
 
-        seconds = max([call.deadline for call in calls]) - self._clock.seconds() - DEADLINE_MARGIN_SECONDS
+        seconds = request_seconds(max([call.deadline for call in calls]), self._clock.seconds())
         return Request(verb, body, seconds, on_results, on_rejected, on_retry, len(calls))
 
     def _long_poll(
@@ -365,21 +359,26 @@ class Batcher(ABC):
             call.last_failure, call.retry_after = reason, None
             if not call.has_waited and not call.settled:
                 call.mark_waited()
-        # The answer must come before the deadline, or a write that was never executed would have an unknown outcome.
-        # Asking for a decision executes nothing, so it is useful until the end.
-        margin = DEADLINE_MARGIN_SECONDS if kind == "decisions" else RETRY_MARGIN_SECONDS
-        calls = [call for call in calls if not call.settled and call.deadline > now + margin]
+        waits = {call: self._wait_seconds(call, kind, now) for call in unsettled(calls)}
+        calls = [call for call, seconds in waits.items() if seconds > 0]
         if self._stopped or any(call.is_withdrawn and not call.maybe_executed for call in calls):
             self._retry(calls, reason)
         elif calls:
             for call in calls:
                 call.in_flight = True
             left = min([call.deadline for call in calls]) - now
-            seconds = min([left / 2, *[call.poll_seconds_max for call in calls]])
+            seconds = min([poll_seconds(left), *[min(call.poll_seconds_max, waits[call]) for call in calls]])
             body = WAIT_REQUESTS.encode(WaitRequest(kind, encode(calls), seconds, self._router.caller, left))
             request = self._make_request(KV_WAIT, body, calls)
             attempt = self._leader.attempt(KV_WAIT, body, request.seconds_max)
             attempt.addCallback(self._handle_answer, request).addErrback(self._log_bug)
+
+    def _wait_seconds(self, call: Call, kind: WaitKind, now: float) -> float:
+        """Return how long a call may still wait in long polls. Only a write must end early, to have a known outcome."""
+        if kind != "write":
+            return request_seconds(call.deadline, now)
+        # The leader itself rejects a long write that is too late.
+        return call.budget.latest_answer(0.0 if _is_long(call) else self.request_time.seconds) - now
 
     def _retry(
         self, calls: Sequence[Call], failure: str, maybe_executed: bool = False, retry_after: float | None = None
@@ -421,11 +420,14 @@ class Batcher(ABC):
             )
 
 
+def _is_long(call: Call) -> bool:
+    """Return whether a call probably needs a permit (replica/handlers/long_work)."""
+    return call.size > BATCH_BYTES or (call.verb in TRANSACTION_VERBS and count_many_steps(call.value) > 0)
+
+
 def _has_waited_too_long(call: Call, now: float) -> bool:
     """Return whether a call is long, has had no effect, and has used the time in which it could have got a permit."""
-    is_long = call.size > BATCH_BYTES or (call.verb in TRANSACTION_VERBS and count_many_steps(call.value) > 0)
-    is_late = call.deadline - now < (1 - WAITING_SHARE) * call.timeout
-    return is_long and is_late and not call.settled and not call.maybe_executed
+    return _is_long(call) and now > call.budget.admission_deadline() and not call.settled and not call.maybe_executed
 
 
 def count_answers(calls: Sequence[Call], executed: int) -> None:

@@ -46,6 +46,7 @@ from twisted_kv.errors import KVError, Unavailable, by_name
 from twisted_kv.interfaces import INetwork, Random, connections_of
 from twisted_kv.scheduling.backoff import UNSERVED_SHARD
 from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.state_machine.abort_reasons import Abort
 from twisted_kv.state_machine.commands import SCANS, ErrorOutcome, RangePage, ReadRange, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
@@ -333,8 +334,14 @@ class KeyRouter:
             self._retry_timer.start(UNSERVED_SHARD.longest, self._retry_waiting, None)
         self._refresh()
 
-    def on_aborted(self, call: Call, text: str, write_seconds: float) -> None:
-        delay = self.aborts.prepare_retry(call, text, self.clock.seconds(), write_seconds)
+    def write_seconds(self, key: str) -> float:
+        """Return how long the last write to a key's group took, or 0 if that is unknown."""
+        shards = self._group_of_shard
+        group = shards[shard_of(key, len(shards))] if shards else None
+        return 0.0 if group is None else group.writes.request_time.seconds
+
+    def on_aborted(self, call: Call, abort: Abort, write_seconds: float) -> None:
+        delay = self.aborts.prepare_retry(call, abort, self.clock.seconds(), write_seconds)
         if delay:
             pause = self._controllers.sleep(delay)
             ensureDeferred(pause).addCallback(lambda _: None if call.settled else self.route(call))

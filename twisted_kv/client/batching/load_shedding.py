@@ -11,6 +11,8 @@ from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
+from twisted_kv.scheduling.budget import queue_seconds
+
 QUEUE_CALLS_MIN: Final = 64
 """Shorter queues are neither measured nor limited: their rate depends on the caller, not on the group."""
 SAMPLE_SECONDS_MIN: Final = 0.3
@@ -18,11 +20,50 @@ SAMPLE_CALLS_MIN: Final = 32
 SAMPLES_MAX: Final = 5
 SAMPLES_MIN: Final = 2
 """One sample may contain a pause, such as an election; the next one begins after it."""
-WAIT_SHARE_MAX: Final = 0.3
-"""Part of a call's timeout that it may spend in the queue. Estimates are often wrong by a factor of two."""
 RETRY_SECONDS_MIN: Final = 0.1
 RETRY_SECONDS_MAX: Final = 10.0
 """A longer estimate comes from a disturbance, such as a pause of this process, and does not predict its end."""
+VALID_SECONDS: Final = 10.0
+"""An older request time is ignored. A Clerk that gives up too early because of it would never measure a new one."""
+
+
+class RequestTime:
+    """How long the last request of one queue took. For writes, this is the Clerk's only estimate of a commit.
+
+    Attributes:
+        sharing: the number of requests that were in flight together, and so shared that time.
+        was_large: whether the request exceeded the usual size of a batch.
+    """
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self._clock = clock
+        self._seconds = self._measured_at = 0.0
+        self._is_of_backlog = False
+        self.sharing = 1
+        self.was_large = False
+
+    @property
+    def seconds(self) -> float:
+        """The duration, or 0 if no request has ended recently."""
+        return self._seconds if self._clock.seconds() < self._measured_at + VALID_SECONDS else 0.0
+
+    @property
+    def backlog_seconds(self) -> float:
+        """The duration, or 0 if the queue has been empty since then."""
+        return self._seconds if self._is_of_backlog else 0.0
+
+    def record(self, seconds: float, sharing: int) -> None:
+        """Record a request that has just ended."""
+        self._seconds, self._measured_at, self._is_of_backlog, self.sharing = (
+            seconds,
+            self._clock.seconds(),
+            True,
+            sharing,
+        )
+
+    def end_backlog(self) -> None:
+        """Note that the queue is empty or has lost its route. The next backlog may meet other conditions."""
+        self._is_of_backlog = False
 
 
 class QueueEstimator:
@@ -62,7 +103,7 @@ class QueueEstimator:
         if not self._calls_sum:
             return None
         wait = self.waiting * self._seconds_sum / self._calls_sum
-        wait_max = WAIT_SHARE_MAX * (deadline - self._clock.seconds())
+        wait_max = queue_seconds(deadline - self._clock.seconds())
         if wait <= wait_max:
             return None
         # All refused calls will come back, so let half of the allowed queue drain first, not one place.

@@ -23,6 +23,7 @@ from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unkn
 from twisted_kv.constants import EXPIRING_NONCE, LOCK_POLL_SECONDS, SESSION_RESULTS_MAX
 from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable, WrongType, by_name
 from twisted_kv.interfaces import Random
+from twisted_kv.scheduling.budget import CallBudget
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.twisted_internals import FastDeferred
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, TakeJob
@@ -200,6 +201,11 @@ class Call:
         self.batch_calls_max = _NO_BATCH_LIMIT
         self.estimator: QueueEstimator | None = None
         self.deferred: Deferred[Any] = FastDeferred(self._cancelled)
+
+    @property
+    def budget(self) -> CallBudget:
+        """The call's deadline and timeout."""
+        return CallBudget(self.deadline, self.timeout)
 
     @property
     def is_outcome_unknown(self) -> bool:

@@ -9,7 +9,6 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.batcher import (
     KEY_LOCKED,
-    RETRY_MARGIN_SECONDS,
     Batcher,
     IRouter,
     Request,
@@ -19,6 +18,7 @@ from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import by_name
+from twisted_kv.state_machine.abort_reasons import AbortKind, parse_abort
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     Done,
@@ -32,9 +32,7 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.commit_commands import (
-    ABORTED,
     DECISION_READS,
-    TOO_MANY_OPEN,
     ReadDecisions,
 )
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
@@ -84,9 +82,8 @@ class WriteBatcher(Batcher):
 
     def _encode_ids(self, calls: list[Call]) -> bytes:
         ids = [(call.shard, session.number, call.sequence) for call in calls if (session := call.session) is not None]
-        # An abort takes as long as a write, and may just miss a request for results, which all calls share.
-        now, abort_seconds = self._clock.seconds(), 2 * self._last_answer_seconds + RETRY_MARGIN_SECONDS
-        seconds = [max(call.deadline - now - min(abort_seconds, call.timeout / 4), 1e-3) for call in calls]
+        now, write_seconds = self._clock.seconds(), self.request_time.seconds
+        seconds = [max(call.budget.latest_answer(write_seconds) - now, 1e-3) for call in calls]
         return DECISION_READS.encode(
             ReadDecisions(tuple(ids), self._router.caller, self._router.cluster, tuple(seconds))
         )
@@ -123,22 +120,8 @@ class WriteBatcher(Batcher):
                 self._router.on_wrong_group(call, self._leader, outcome)
             elif isinstance(outcome, Expired):
                 self._on_expired(call)
-            elif outcome.error == "Overloaded":
-                # Servers do not store this refusal as a result, so the same ids can be used again.
-                call.last_failure, call.retry_after = outcome.text, SESSION_FULL_RETRY_SECONDS
-                if outcome.text.endswith(TOO_MANY_OPEN):
-                    self._router.on_aborted(
-                        call, f"{outcome.text} (the shard of {quote(call.key)})", self._last_answer_seconds
-                    )
-                else:
-                    self._router.retry_later(call)
-            elif outcome.error == ABORTED:
-                # The abort is stored in the session, so no attempt with these ids can have an effect any more.
-                call.retry_after, call.maybe_executed = None, False
-                call.clear_ids()
-                self._router.on_aborted(call, outcome.text, self._last_answer_seconds)
             else:
-                call.refuse(outcome)
+                self._on_error(call, outcome)
         count_answers(calls, executed)
         if locked:
             self._long_poll(locked, KEY_LOCKED, "write", self._encode)
@@ -147,6 +130,26 @@ class WriteBatcher(Batcher):
             for first in range(0, len(undecided), size):
                 some = undecided[first : first + size]
                 self._long_poll(some, "the transaction waits for other groups", "decisions", self._encode_ids)
+
+    def _on_error(self, call: Call, outcome: ErrorOutcome) -> None:
+        """Retry a call that was aborted or met an overloaded shard. Otherwise fail it."""
+        abort = parse_abort(outcome)
+        if outcome.error == "Overloaded":
+            # Servers do not store this error as a result, so the same IDs can be used again.
+            call.last_failure, call.retry_after = outcome.text, SESSION_FULL_RETRY_SECONDS
+        elif abort is None:
+            call.refuse(outcome)
+            return
+        else:
+            # The abort is stored in the session, so no attempt with these IDs can have an effect any more.
+            call.retry_after, call.maybe_executed = None, False
+            call.clear_ids()
+        if abort is None:
+            self._router.retry_later(call)
+            return
+        if abort.kind is AbortKind.COORDINATOR_FULL:
+            abort = abort._replace(text=f"{abort.text} (the shard of {quote(call.key)})")
+        self._router.on_aborted(call, abort, self.request_time.seconds)
 
     def _on_expired(self, call: Call) -> None:
         """Handle a lost session: the call continues in a new one, unless an earlier attempt may have been executed."""

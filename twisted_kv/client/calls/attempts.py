@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from math import inf
 from operator import attrgetter
 from typing import Any, Final
 
@@ -20,6 +19,7 @@ from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable, ValueTooLarge, by_name
 from twisted_kv.scheduling.backoff import CONFLICT
+from twisted_kv.scheduling.budget import CROSS_GROUP_WRITES, CallBudget, request_seconds
 from twisted_kv.state_machine.commands import ErrorOutcome, PageAt, RangePage, ReadAt
 from twisted_kv.state_machine.commit_commands import TURN_SECONDS_MAX
 from twisted_kv.state_machine.key_ranges import merge_ranges, rest_after
@@ -36,11 +36,6 @@ FURTHER_TURNS_MAX: Final = 32
 """So many reads of an attempt take a turn on keys that the last attempt has not read."""
 REREADS_MAX: Final = 100
 """After so many reads of what it has read before, an attempt is validated: it may be in an endless loop."""
-MARGIN_SECONDS_MIN: Final = 0.05
-MARGIN_SECONDS_MAX: Final = 1.0
-"""After a conflict the call ends three commits early: a commit that meets the deadline has an unknown outcome."""
-SPARE_SHARE: Final = 1 / 8
-"""Under overload, a call stops waiting for a turn with this share of its timeout left (at most MARGIN_SECONDS_MAX)."""
 
 _TIMED_OUT: Final = (
     "the timeout of the transaction has passed; nothing was written. The time of its function counts too"
@@ -178,19 +173,38 @@ class Attempts:
         self._router = clerk._router
         self._clock = clock = clerk._router.clock
         self._began = clock.seconds()
-        self._deadline = deadline
+        self._budget = CallBudget(deadline, deadline - self._began)
         self._function = function
         self._give_up = give_up
         self._conflicts = self._lost_turns = 0
-        self._margin = self._work_seconds = self._waited = 0.0
+        self._work_seconds = 0.0
+        # Whether the call has met other callers, and whether it has waited for them for as long as it can.
+        self._is_contended = self._is_late = False
         self._contended: Sequence[str] = ()
         self.present = Attempt(self._began)
 
-    def timeout(self) -> float:
-        """Return the timeout for the next request; raise the error of the call if no time is left."""
-        if (left := self._deadline - self._clock.seconds()) <= self._margin:
-            raise self._give_up(max(1, self._conflicts), self._contended) if self._margin else Unavailable(_TIMED_OUT)
-        return left
+    def timeout(self, writes: int = 1) -> float:
+        """Return the timeout for the next request, or raise the call's error if there is no time for it.
+
+        A call that has met other callers also needs time for this many writes, so that its outcome is known.
+        """
+        now = self._clock.seconds()
+        if self._is_contended and (self._is_late or now >= self._latest_start(writes)):
+            raise self._give_up(max(1, self._conflicts), self._contended)
+        if now >= self._budget.deadline:
+            raise Unavailable(_TIMED_OUT)
+        return self._budget.deadline - now
+
+    def _latest_start(self, writes: int) -> float:
+        return self._budget.latest_start(writes * self._write_seconds())
+
+    def _write_seconds(self) -> float:
+        return self._router.write_seconds(self._contended[0]) if self._contended else 0.0
+
+    def _count_writes(self, attempt: Attempt) -> int:
+        """Return how many writes the commit of an attempt takes."""
+        gids = {self._router.gid_of(key) for key in (*attempt.entries, *attempt.written) if not check_key(key)}
+        return CROSS_GROUP_WRITES if len(gids) > 1 else 1
 
     # ── reads ──────────────────────────────────────────────────────────────────────────────────────
 
@@ -301,9 +315,10 @@ class Attempts:
             if not hot:
                 return
             # Its commit may need keys that a waiting lock of another transaction would keep, so locks do not wait.
-            attempt.turn = attempt.turn or self._new_turn(max(hot.values()), delays_locks=False)
+            self._work_seconds = max(self._work_seconds, *hot.values())
             attempt.hot_keys += hot
             self._contended = attempt.hot_keys
+            attempt.turn = attempt.turn or self._new_turn(delays_locks=False)
             wanted = Wanted(read=hot, written=hot)
         elif attempt.turn is None or attempt.turn.is_refused:
             return
@@ -312,35 +327,28 @@ class Attempts:
             attempt, attempt.turn, wanted._replace(read=[key for key in wanted.read if not check_key(key)])
         )
 
-    def _new_turn(self, work_seconds: float, delays_locks: bool) -> Turn:
-        seconds = turn_seconds(work_seconds, self._lost_turns, self._commit_seconds())
+    def _new_turn(self, delays_locks: bool) -> Turn:
+        seconds = turn_seconds(self._work_seconds, self._lost_turns, CROSS_GROUP_WRITES * self._write_seconds())
         return self._router.new_turn(seconds, delays_locks, self._began)
 
-    def _commit_seconds(self) -> float:
-        return min(self._router.hot_keys.commit_seconds, (self._deadline - self._began) / 4)
-
-    def _spare_seconds(self, turn: Turn) -> float:
-        """Return how long before its deadline the call stops waiting for a turn.
-
-        The oldest call gets the next turn. Under overload, no turn would be of use if it waited until its deadline.
-        """
-        share = min(MARGIN_SECONDS_MAX, SPARE_SHARE * (self._deadline - self._began)) if turn.is_overloaded else 0.0
-        return max(self._margin, share, 2.5 * self._commit_seconds(), MARGIN_SECONDS_MIN)
+    def _wait_until(self, turn: Turn) -> float:
+        """Return when to stop waiting for a turn. It must then still arrive, and the attempt must read and commit."""
+        seconds = (2 + CROSS_GROUP_WRITES) * self._write_seconds()
+        if turn.is_overloaded:
+            return self._budget.give_up_at(seconds + self._work_seconds)
+        return self._budget.latest_start(seconds)
 
     async def _take(self, attempt: Attempt, turn: Turn, wanted: Wanted) -> None:
         began = self._clock.seconds()
-        await turn.take(wanted, self._deadline - MARGIN_SECONDS_MIN / 2, lambda: self._spare_seconds(turn))
+        deadline = began + request_seconds(self._budget.deadline, began)
+        await turn.take(wanted, deadline, lambda: self._wait_until(turn))
         waited = self._clock.seconds() - began  # that is not the time of the function
-        self._waited += waited
+        self._is_contended |= turn.has_waited or turn.is_late
         if turn.is_late:
-            self._margin = inf
+            self._is_late = True
             self._router.hot_keys.add(
                 self._function, [key for key in self._contended if key in wanted.written], self._work_seconds
             )
-        elif turn.has_waited:
-            # A commit can be slow under overload, whose signs are a long wait and a long queue.
-            spare = min(self._spare_seconds(turn), SPARE_SHARE * self._waited) if turn.delays_many else 0.0
-            self._margin = max(self._margin * 2 / 3, spare / 3, 1.5 * self._commit_seconds(), MARGIN_SECONDS_MIN)
         attempt.began += waited
         attempt.validated_at += waited
 
@@ -359,23 +367,23 @@ class Attempts:
                 is_valid = False
             elif commits and attempt.steps:
                 number = 0 if turn is None else turn.number
-                is_valid = await self._router.commit(attempt.conditions(), attempt.steps, number, self.timeout())
+                timeout = self.timeout(self._count_writes(attempt) if self._is_contended else 1)
+                is_valid = await self._router.commit(attempt.conditions(), attempt.steps, number, timeout)
                 if turn is not None:
                     turn.end(attempt.entries)
-                    self._router.hot_keys.note_commit(self._clock.seconds() - ended)
             else:
                 is_valid = await self._validate(attempt)
         finally:
             if turn is not None:
                 turn.end()
-        if attempt.hot_keys and turn is not None and turn.has_waited:
+        if attempt.hot_keys and turn is not None and turn.has_waited and not turn.is_late:
             self._router.hot_keys.add(self._function, attempt.hot_keys, ended - attempt.began)
         if not is_valid:
             if turn is not None and self._conflicts > 0:
                 self._lost_turns += 1
             self._conflicts += 1
             self._contended = self._contended or attempt.suspects()
-            self._margin = min(max(3 * (self._clock.seconds() - ended), MARGIN_SECONDS_MIN), MARGIN_SECONDS_MAX)
+            self._is_contended = True
             self.present = await self._snapshot_after(attempt) or await self._turn_after(attempt)
         return is_valid
 
@@ -397,12 +405,13 @@ class Attempts:
         """Return an attempt that has a turn on the keys of the last one, and their entries."""
         self.timeout()
         attempt = Attempt(self._clock.seconds())
-        turn = attempt.turn = self._new_turn(self._work_seconds, delays_locks=True)
+        turn = attempt.turn = self._new_turn(delays_locks=True)
         try:
             await self._take(attempt, turn, last.wanted(self._router.aborts.find_coordinator_key(last.written)))
             if turn.is_refused:
+                self.timeout()
                 pause = CONFLICT.delay(self._conflicts, None)
-                await self._router.pause_up_to(min(pause, self.timeout() - self._margin))
+                await self._router.pause_up_to(min(pause, self._latest_start(1) - self._clock.seconds()))
             attempt.fetched = await self._read_entries([*last.entries])
         except BaseException:
             turn.end()

@@ -198,7 +198,7 @@ class TransactionWrites:
         if any(isinstance(step, Enqueue) for step in attempt.steps):
             keys = id_keys(attempt.steps)
             used = await attempts.read(attempt, keys) if keys else ()
-            jobs = await attempts._clerk._prepare_jobs(attempt.steps, attempts._deadline)
+            jobs = await attempts._clerk._prepare_jobs(attempt.steps, attempts._budget.deadline)
             attempt.steps = [*chain(*jobs.expand(attempt.steps, used))]
         if self._fences and not attempt.steps:  # without writes, there may be no commit to check the fences
             await attempts.read(attempt, [fence.key for fence in self._fences])

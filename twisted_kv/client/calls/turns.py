@@ -11,8 +11,8 @@ keys than before, or if its data exceed the limits of one transaction.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Collection, Container, Hashable, Iterable
+from math import inf
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -23,7 +23,6 @@ from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Closed, KVError
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.commit_commands import (
-    OVERLOADED_TURN,
     TURN_KEYS_MAX,
     TURN_RANGES_MAX,
     TURNS,
@@ -60,7 +59,6 @@ class Turn:
         is_refused: whether a group has given no turn, for example because its leader is too old for that.
         is_late: whether it was refused because others had the turn for as long as it could wait.
         is_overloaded: False if the leader's last report showed that few others are waiting.
-        delays_many: whether many others were still waiting when a group granted it.
     """
 
     def __init__(self, router: KeyRouter, clock: IReactorTime, request: TakeTurn, began: float) -> None:
@@ -70,13 +68,17 @@ class Turn:
         self._began = began
         self._taken: dict[LeaderClient, list[str]] = {}
         self.number = request.number
-        self.has_waited = self.is_refused = self.is_late = self.delays_many = False
+        self.has_waited = self.is_refused = self.is_late = False
         self.is_overloaded = True
 
-    async def take(self, wanted: Wanted, deadline: float, margin: Callable[[], float] = lambda: 0.0) -> None:
-        """Wait for the turn on further keys, at most until ``margin()`` seconds before the deadline.
+    async def take(self, wanted: Wanted, deadline: float, until: Callable[[], float] = lambda: inf) -> None:
+        """Wait for the turn on more keys.
 
         The groups are asked in the order in which transactions lock them, so that the two cannot wait for each other.
+
+        Args:
+            deadline: when the requests time out.
+            until: returns when to stop waiting, which can depend on ``is_overloaded``.
         """
         shards = await self._router.count_shards(deadline)
         parts: dict[LeaderClient, tuple[list[Any], ...]] = {}
@@ -94,7 +96,7 @@ class Turn:
                 read_ranges=tuple(read_ranges[:TURN_RANGES_MAX]),
                 written_ranges=tuple(written_ranges[:TURN_RANGES_MAX]),
             )
-            if not self.is_late and await self._ask(leader, request, deadline, margin):
+            if not self.is_late and await self._ask(leader, request, deadline, until):
                 self._taken.setdefault(leader, []).extend(read + written)
             else:
                 self.is_refused = True
@@ -106,9 +108,9 @@ class Turn:
             if not any(key in committed for key in keys):
                 leader.send(KV_WAIT, self._encode(TakeTurn(self.number), 0.0))
 
-    async def _ask(self, leader: LeaderClient, request: TakeTurn, deadline: float, margin: Callable[[], float]) -> bool:
+    async def _ask(self, leader: LeaderClient, request: TakeTurn, deadline: float, until: Callable[[], float]) -> bool:
         while (now := self._clock.seconds()) < deadline:
-            body = self._encode(replace(request, age=now - self._began), max(0.0, deadline - margin() - now))
+            body = self._encode(replace(request, age=now - self._began), max(0.0, min(until(), deadline) - now))
             try:
                 answer, _ = await leader.call(KV_WAIT, body, deadline, False)
             except Closed:
@@ -118,11 +120,9 @@ class Turn:
             outcome = answer.outcomes[0] if type(answer) is Outcomes and answer.outcomes else Done()
             self.has_waited |= outcome != Done(False) and outcome != Done()
             if type(outcome) is Done:
-                if outcome == OVERLOADED_TURN:
-                    self.is_overloaded = self.delays_many = True
                 return outcome.value is not None
             self.is_overloaded = contention_in(outcome) is not None
-            if self._clock.seconds() >= deadline - margin():
+            if self._clock.seconds() >= min(until(), deadline):
                 self.is_late = True
                 break
         return False
@@ -141,16 +141,6 @@ class HotKeys:
         self._clock = clock
         # (function, key) → until when it is hot, and how long the function took. The oldest come first.
         self._known: dict[tuple[Hashable, str], tuple[float, float]] = {}
-        self._commits: deque[float] = deque(maxlen=3)
-
-    @property
-    def commit_seconds(self) -> float:
-        """The shortest duration of the last few commits that had a turn; 0 if there was none."""
-        return min(self._commits, default=0.0)
-
-    def note_commit(self, seconds: float) -> None:
-        """Record the duration of a commit that had a turn."""
-        self._commits.append(seconds)
 
     def add(self, function: Hashable, keys: Iterable[str], work_seconds: float) -> None:
         """Remember keys for HOT_SECONDS from now."""

@@ -43,6 +43,7 @@ from twisted_kv.consensus.types import NOBODY
 from twisted_kv.errors import KVError, Reason, by_name, reason_in
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, Random
 from twisted_kv.scheduling.backoff import busy_leader
+from twisted_kv.scheduling.budget import request_seconds
 from twisted_kv.scheduling.tasks import CancelledUnsent, RunningTasks, Timer
 from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
@@ -68,11 +69,6 @@ from twisted_kv.transport.protocol import (
     cluster_of,
 )
 
-DEADLINE_MARGIN_SECONDS: Final = 0.01
-"""No attempt starts this close to a deadline.
-
-A batch ends this much earlier, because its answer decides its calls' errors.
-"""
 ADDED_ENDPOINTS_MAX: Final = 16
 """Beyond this number, added servers that are no longer listed are forgotten, oldest first.
 
@@ -228,7 +224,7 @@ class LeaderClient:
         return request.addBoth(self._on_result, attempt)
 
     def _resume(self, has_route: bool, verb: str, body: bytes, deadline: float, overtime_seconds: float) -> Any:
-        if has_route and self._clock.seconds() + DEADLINE_MARGIN_SECONDS < deadline:
+        if has_route and request_seconds(deadline, self._clock.seconds()) > 0:
             return self.attempt(verb, body, deadline - self._clock.seconds(), overtime_seconds)
         return NotReached("this client is closed" if self._closed else failure_text(self.monitor.failure))
 
@@ -281,7 +277,7 @@ class LeaderClient:
 
     def can_retry(self, deadline: float) -> bool:
         """Return whether there is time for another attempt."""
-        return not self.is_retired and self._clock.seconds() + self.retry_delay() + DEADLINE_MARGIN_SECONDS < deadline
+        return not self.is_retired and request_seconds(deadline, self._clock.seconds()) > self.retry_delay()
 
     def last_error(self, answer: Any, maybe_executed: bool) -> KVError:
         """Return the error for a request that is not retried after this answer."""

@@ -1,0 +1,67 @@
+"""Why a coordinator has aborted or rejected a transaction, and the error texts that carry the reason.
+
+The texts are stored in sessions, and Clerks of every version parse them, so they must never change.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from twisted_kv.state_machine.commit_commands import ABORTED
+from twisted_kv.state_machine.outcomes import ErrorOutcome
+
+REDIRECT: Final = "retry it in the shard of the hot key "
+KEY_IS_LOCKED: Final = "other transactions have locked "
+QUEUE_IS_FULL: Final = "too many transactions are waiting for "
+"""A key follows each of these three."""
+TOO_MANY_OPEN: Final = " transactions of this shard wait for other groups"
+
+
+class AbortKind(Enum):
+    """The reasons that a Clerk treats differently."""
+
+    REDIRECT = auto()  # another shard should coordinate the transaction
+    QUEUE_FULL = auto()  # too many transactions wait for one of its keys
+    LOCKED = auto()  # it has waited for a lock for as long as it could
+    COORDINATOR_FULL = auto()  # it was not begun, because its coordinator shard has too many open transactions
+    NO_VOTE = auto()  # a group has not voted in time for this attempt
+
+
+class Abort(NamedTuple):
+    """A parsed reason.
+
+    Attributes:
+        text: the message for the user.
+        key: the hot key of a redirect; otherwise "".
+    """
+
+    kind: AbortKind
+    text: str
+    key: str = ""
+
+
+def parse_abort(outcome: ErrorOutcome) -> Abort | None:
+    """Return why a transaction should be retried, or None if the outcome is any other error.
+
+    >>> parse_abort(ErrorOutcome(ABORTED, REDIRECT + "sold")).key
+    'sold'
+    >>> parse_abort(ErrorOutcome(ABORTED, f"group 2 did not lock the keys in time: {KEY_IS_LOCKED}'a'")).kind.name
+    'NO_VOTE'
+    >>> parse_abort(ErrorOutcome("BadRequest", QUEUE_IS_FULL))
+    """
+    text = outcome.text
+    if outcome.error == "Overloaded" and text.endswith(TOO_MANY_OPEN):
+        return Abort(AbortKind.COORDINATOR_FULL, text)
+    if outcome.error != ABORTED:
+        return None
+    if text.startswith(REDIRECT):
+        return Abort(AbortKind.REDIRECT, text, text.removeprefix(REDIRECT))
+    if text.startswith(QUEUE_IS_FULL):
+        return Abort(AbortKind.QUEUE_FULL, text)
+    return Abort(AbortKind.LOCKED if text.startswith(KEY_IS_LOCKED) else AbortKind.NO_VOTE, text)
+
+
+def is_redirect(outcome: ErrorOutcome) -> bool:
+    """Return whether an outcome only sends a transaction to another coordinator."""
+    return (abort := parse_abort(outcome)) is not None and abort.kind is AbortKind.REDIRECT
