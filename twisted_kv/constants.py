@@ -91,9 +91,6 @@ LEADER_CHANGE_POLL_SECONDS: Final = 45.0
 # longer than a transaction keeps its locks, so the request does not lose its place in the queue.
 LOCK_POLL_SECONDS: Final = 1.5
 
-# A long request waits for at most this part of its time. If it began later, it could time out with an unknown outcome.
-WAITING_SHARE: Final = 2 / 3
-
 # Long poll of those who watch keys.
 WATCH_POLL_SECONDS: Final = 60.0
 # Changes of watched shards that a server keeps. Kubernetes expects five minutes.

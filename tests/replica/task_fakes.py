@@ -1,6 +1,7 @@
 """A group's background tasks, run with a fake leader, a fake client and a fake state."""
 
 from functools import partial
+from unittest.mock import Mock
 
 import msgspec
 from twisted.internet.defer import Deferred, fail, succeed
@@ -8,10 +9,9 @@ from twisted.internet.task import Clock
 
 from tests.replica.fake_parts import some_parts
 from tests.replica.handler_fakes import WorksAtOnce
-from tests.support.handler_context import context_of
 from twisted_kv.consensus.types import Role, SoftState
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses
-from twisted_kv.replica.handlers.lock_ages import LockAges
+from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.group_tasks import GroupTasks
 from twisted_kv.replica.tasks.reconciler import Reconciler
@@ -120,15 +120,14 @@ class Env:
         self.asked_at = {}
         self.counts = Stats()
         self.machine = FakeMachine(self)
-        self.ages = LockAges(self.machine.cross_shard)
-        self.pauses = BackupPauses(context_of(lambda: self.replica, self.clock), self.machine, self.ages)
+        self.pauses = BackupPauses(LongPolls(self.clock))
         self.use(FakeLeader())
 
     def use(self, replica):
         """Run the tasks at this replica."""
         self.replica = replica
         parts = some_parts(clock=self.clock, stats=self.counts, ask_controllers=partial(self.client, ["c"]))
-        others = (self.client, self.asked_at, None, self.refusals.append, None, self.pauses, self.ages, None, None)
+        others = (self.client, self.asked_at, None, self.refusals.append, self.pauses, Mock(oldest_lock=lambda: None))
         self.group = group = GroupTasks(parts, replica, self.machine, *others)
         group._claim._is_confirmed = True
         group._reporter._next_report = float("inf")  # a FakeLeader has no committed entry to report

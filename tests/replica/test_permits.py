@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers import long_work
 from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.replica.handlers.long_work import PIECES_MAX, LongWork, WaitBudget
+from twisted_kv.replica.handlers.long_work import PIECES_MAX, Lane, LongWork, WaitBudget, lane_keys
 from twisted_kv.scheduling.callers import Caller
 from twisted_kv.state_machine.group.extents import piece_keys
 
@@ -22,10 +22,12 @@ class Leader:
         self.polls = LongPolls(self.clock)
         self.work = LongWork(self.polls, lambda: self.leads)
 
-    def ask(self, caller, name, seconds=100.0, deadline=inf, keys=inf, blocks_locks=False):
+    def ask(self, caller, name, seconds=100.0, deadline=inf, keys=None, blocks_locks=False):
         self.clock.advance(0.001)
         budget = WaitBudget(self.clock.seconds() + seconds, deadline, blocks_locks)
-        asking = ensureDeferred(self.work.begin(caller, name, keys, budget))
+        asking = ensureDeferred(
+            self.work.begin(caller, name, Lane.KEYS if keys else Lane.VALUES, keys or lane_keys(), budget)
+        )
         return asking.addBoth(lambda result: self.results.update({name: getattr(result, "type", result)}))
 
     def order(self):

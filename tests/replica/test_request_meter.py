@@ -25,6 +25,7 @@ from twisted_kv.replica.slow_requests import KEPT_MAX, KEPT_PER_SECOND, SLOW_SEC
 from twisted_kv.replica.stats import Stats
 from twisted_kv.replica.tasks.coordinator import Voted
 from twisted_kv.replica.waiting_calls import IDLE_SECONDS, WAITING_MAX
+from twisted_kv.state_machine.abort_reasons import REDIRECT
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import (
     LOCKED,
@@ -49,7 +50,6 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
     DECISION_READS,
-    REDIRECT,
     TURNS,
     WAIT_REQUESTS,
     ReadDecisions,

@@ -2,8 +2,11 @@
 
 from contextlib import contextmanager
 from itertools import count
+from unittest.mock import patch
 
 from twisted_kv import Increment
+from twisted_kv.replica import assembly
+from twisted_kv.replica.contention_settings import CONTENTION
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
 
@@ -56,6 +59,9 @@ class Bank:
 
 
 @contextmanager
-def opened_bank(members=1):
-    with SimulatedCluster(groups=3, members=members, controllers=1, shards=SHARDS) as cluster:
+def opened_bank(members=1, settings=CONTENTION):
+    with (
+        patch.object(assembly, "CONTENTION", settings),
+        SimulatedCluster(groups=3, members=members, controllers=1, shards=SHARDS) as cluster,
+    ):
         yield Bank(cluster)

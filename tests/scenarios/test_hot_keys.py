@@ -1,6 +1,5 @@
 """Cross-group transactions share one hot key at full speed, and degrade gracefully where they must be serial."""
 
-from contextlib import nullcontext
 from itertools import count
 
 import pytest
@@ -11,9 +10,9 @@ from twisted_kv import Enqueue, Increment, Is, Put
 from twisted_kv.client.batching import write_batcher
 from twisted_kv.client.calls import router
 from twisted_kv.client.calls.turns import Wanted
-from twisted_kv.errors import BadRequest, Conflict, KVError
+from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.replica import running_member
-from twisted_kv.replica.tasks import contention
+from twisted_kv.replica.contention_settings import ContentionSettings, CoordinatorSettings
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN, ReadDecisions
 from twisted_kv.state_machine.group import cross_shard_transactions
@@ -23,8 +22,13 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def bank():
-    with opened_bank() as opened:
+def settings():
+    return ContentionSettings()
+
+
+@pytest.fixture
+def bank(settings):
+    with opened_bank(settings=settings) as opened:
         opened.cluster.pass_time(1)  # until the groups have raised their feature level
         yield opened
 
@@ -112,11 +116,15 @@ def test_opposite_transfers_do_not_deadlock(bank):
     assert len(done) > 15 and not errors and not count_aborts(bank)
 
 
-@pytest.mark.parametrize("kind", ["two counters", "full queue", "read and write"])
-def test_excess_callers_get_a_definite_error_with_the_key_and_cost_no_throughput(bank, monkeypatch, kind):
-    if kind == "full queue":
-        monkeypatch.setattr(contention, "QUEUED_MAX", 20)
-
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [
+        pytest.param("transfer", ContentionSettings(), id="two counters"),
+        pytest.param("transfer", ContentionSettings(coordinator=CoordinatorSettings(queued_max=20)), id="full queue"),
+        pytest.param("read and write", ContentionSettings(), id="read and write"),
+    ],
+)
+def test_excess_callers_get_a_definite_error_with_the_key_and_cost_no_throughput(bank, kind):
     def call(number):
         async def add(tx):
             tx.put(bank.bob, str(int(await tx.get(bank.bob)) + 1))
@@ -293,18 +301,8 @@ def test_an_older_client_learns_of_the_abort_before_its_timeout(bank, monkeypatc
     assert raised.value.definite
 
 
-@pytest.mark.parametrize(
-    ("turns_ahead", "rivals", "arrive", "leave", "succeeds"),
-    [
-        pytest.param(1, 0, 0.1, 9, True, id="short wait"),
-        pytest.param(4, OVERLOAD_MIN, 0.1, 9, True, id="short wait, many rivals"),
-        pytest.param(19, OVERLOAD_MIN - 1, 0.1, 9, True, id="few rivals"),
-        pytest.param(19, OVERLOAD_MIN, 0.1, 7.55, True, id="the rivals have left"),
-        pytest.param(19, OVERLOAD_MIN, 0.1, 9, False, id="many rivals"),
-        pytest.param(19, OVERLOAD_MIN, 7.56, 9, False, id="the rivals have just arrived"),
-    ],
-)
-def test_a_function_can_use_its_whole_timeout_except_under_overload(bank, turns_ahead, rivals, arrive, leave, succeeds):
+@pytest.mark.parametrize(("turns_ahead", "contenders"), [(1, 0), (4, OVERLOAD_MIN), (19, OVERLOAD_MIN)])
+def test_a_function_that_has_its_turn_can_use_its_whole_timeout(bank, turns_ahead, contenders):
     pauses = [lambda: bank.clerk.increment(bank.ann), lambda: bank.cluster.sleep(0)]
     pauses.append(lambda: bank.cluster.sleep(began + 9.8 - bank.cluster.now))
 
@@ -312,16 +310,15 @@ def test_a_function_can_use_its_whole_timeout_except_under_overload(bank, turns_
         tx.put(bank.ann, await tx.get(bank.ann))
         await pauses.pop(0)()
 
-    def take_turns(count, since, until):
+    def take_turns(count, since):
         for _ in range(count):
             turn = bank.clerk.router.new_turn(0.4, True, since)
-            bank.cluster.start(turn.take(Wanted(written=[bank.ann]), began + 10, lambda: 10 - until))
+            bank.cluster.start(turn.take(Wanted(written=[bank.ann]), began + 10, lambda: began + 9))
 
     bank.cluster.run(bank.clerk.transaction(copy))
     began = bank.cluster.now
-    take_turns(turns_ahead, 0.0, 9)
-    bank.cluster.sleep(arrive).addCallback(lambda _: take_turns(rivals, bank.cluster.now, leave))
+    take_turns(turns_ahead, 0.0)
+    bank.cluster.sleep(0.1).addCallback(lambda _: take_turns(contenders, bank.cluster.now))
     bank.cluster.pass_time(0.01)
-    with nullcontext() if succeeds else pytest.raises(Conflict):
-        bank.cluster.run(bank.clerk.transaction(copy, timeout=10.0))
+    bank.cluster.run(bank.clerk.transaction(copy, timeout=10.0))
     assert not pauses

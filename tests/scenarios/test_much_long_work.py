@@ -205,7 +205,7 @@ def test_a_large_value_leaves_the_keys_lane_when_its_shard_is_released(store, mo
     other, clerk, other_clerk = other_tags(store)[0], store.cluster.clerk(), store.cluster.clerk()
     store.run(clerk.put(TAG, ""))
     store.run(other_clerk.put(other, ""))
-    full_lanes, blocked = long_work._full_lanes, ["values"]
+    full_lanes, blocked = long_work._full_lanes, [long_work.Lane.VALUES]
     monkeypatch.setattr(long_work, "_full_lanes", lambda permitted: full_lanes(permitted) + blocked)
     put = clerk.put(TAG, "x" * 700_000)
     store.cluster.pass_time(0.1)

@@ -16,9 +16,8 @@ from twisted_kv.client.batching import batcher, pending_calls
 from twisted_kv.client.calls import attempts, key_scans
 from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable
-from twisted_kv.replica.handlers import turns
+from twisted_kv.replica.contention_settings import ContentionSettings, CoordinatorSettings, QueueSettings
 from twisted_kv.replica.log import proposals
-from twisted_kv.replica.tasks import coordinator
 from twisted_kv.simulation.checkers.behaviour_during_faults import waiting_calls
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, WaitRequest
 from twisted_kv.state_machine.key_shards import shard_of
@@ -27,8 +26,13 @@ from twisted_kv.transport.protocol import SHARD_FINISH, SHARD_LOCK
 
 
 @pytest.fixture
-def bank():
-    with opened_bank() as opened:
+def settings():
+    return ContentionSettings()
+
+
+@pytest.fixture
+def bank(settings):
+    with opened_bank(settings=settings) as opened:
         yield opened
         for running in opened.background:
             running.cancel()
@@ -92,8 +96,10 @@ def test_callers_that_insist_on_a_key_of_a_dead_home_keep_no_other_key_from_othe
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dead", [100, 102])
-def test_transactions_that_wait_for_a_dead_group_leave_room_in_their_home(bank, monkeypatch, dead):
-    monkeypatch.setattr(coordinator, "SUSPECT_WAITERS_MAX", 2)
+@pytest.mark.parametrize(
+    "settings", [ContentionSettings(coordinator=CoordinatorSettings(suspect_waiters_max=2))], ids=["two"]
+)
+def test_transactions_that_wait_for_a_dead_group_leave_room_in_their_home(bank, dead):
     bank.cluster.kill(*bank.cluster.groups[dead])
     keep_calling(bank, lambda: bank.transfer(bank.bob, bank.key_in(dead), timeout=60.0), callers=10)
     bank.cluster.pass_time(5.0)
@@ -300,9 +306,9 @@ def test_updates_of_one_key_take_turns(bank):
     assert len(runs) < 40
 
 
-def test_without_turns_the_attempts_pause_at_random(bank, monkeypatch):
+@pytest.mark.parametrize("settings", [ContentionSettings(QueueSettings(turns_max=0))], ids=["no turns"])
+def test_without_turns_the_attempts_pause_at_random(bank):
     """So it is with servers of an earlier release."""
-    monkeypatch.setattr(turns, "TURNS_MAX", 0)
     bank.cluster.run(gatherResults([bank.clerk.update(bank.ann, lambda old: str(int(old) + 1)) for _ in range(6)]))
     assert bank.balances()[0] == 16
 

@@ -29,13 +29,15 @@ from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import Entry, HardState, Restored, TransferLeadership
 from twisted_kv.errors import Unavailable
 from twisted_kv.placement import rules
+from twisted_kv.replica import assembly
+from twisted_kv.replica.contention_settings import ContentionSettings, CoordinatorSettings
 from twisted_kv.replica.handlers import long_work
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.log import checkpoints
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.peer_messages import PeerMessenger
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.tasks import coordinator, stale_copies
+from twisted_kv.replica.tasks import stale_copies
 from twisted_kv.replica.tasks.reconciler import NotReady
 from twisted_kv.replica.tasks.shard_pulls import ShardPulls
 from twisted_kv.simulation.checkers import checkers
@@ -452,8 +454,8 @@ def read_keys_one_by_one(monkeypatch):
 
 def lock_keys_for_a_group_that_is_down(monkeypatch):
     """A coordinator forgets that a group is down, and keeps its other locks for long while it waits for that group."""
-    monkeypatch.setattr(coordinator, "SUSPECT_SECONDS", 0.0)
-    monkeypatch.setattr(coordinator, "OTHER_VOTES_SECONDS", 2.0)
+    settings = CoordinatorSettings(suspect_seconds=0.0, other_votes_seconds=2.0)
+    monkeypatch.setattr(assembly, "CONTENTION", ContentionSettings(coordinator=settings))
     return first_violations("outages")
 
 

@@ -31,7 +31,7 @@ from tests.support.process_harness import (
 )
 from tests.support.programs import ROOT
 from twisted_kv import Append, OutcomeUnknown, Unavailable
-from twisted_kv.replica.tasks import coordinator
+from twisted_kv.replica.contention_settings import CONTENTION
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.move_commands import OTHER_FORMAT
@@ -243,7 +243,7 @@ async def test_transactions_begin_when_all_their_groups_are_upgraded(tmp_path, m
             with suppress(Unavailable, OutcomeUnknown):
                 await clerk.transact(then=[Append(key, "!") for key in keys], timeout=1.0)
                 pytest.fail("a group of level 0 has taken part")
-            await harness.sleep(coordinator.FIRST_VOTE_SECONDS)
+            await harness.sleep(CONTENTION.coordinator.first_vote_seconds)
             assert (await run_command(harness, "backup", f"backup {gid}"))["keys"] == len(keys)
             for server in harness.cluster.groups[gid]:
                 await harness.kill(server, signum=signal.SIGTERM)

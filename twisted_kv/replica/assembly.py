@@ -13,7 +13,8 @@ from twisted.python.failure import Failure
 from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, LeaderCall
-from twisted_kv.replica.handlers.backup_pauses import BackupPauses
+from twisted_kv.replica.contention_settings import CONTENTION
+from twisted_kv.replica.handlers.backup_pauses import BackupPauses, PauseHandlers
 from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
@@ -22,19 +23,23 @@ from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.handlers.load_handlers import LoadHandlers
 from twisted_kv.replica.handlers.lock_ages import LockAges
+from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.move_commits import commit_move
 from twisted_kv.replica.handlers.reservations import Reservations
 from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
-from twisted_kv.replica.handlers.turns import Turns
+from twisted_kv.replica.handlers.turns import TurnHandlers
+from twisted_kv.replica.handlers.wait_handlers import WaitHandlers
 from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member, Service
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.request_meter import RequestMeter
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
-from twisted_kv.replica.tasks.group_tasks import GroupTasks
+from twisted_kv.replica.tasks.coordinator import Coordinator
+from twisted_kv.replica.tasks.group_tasks import GroupTasks, fetch_newest_configuration
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.replica.tasks.reconciler import Tasks
+from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import InitCluster
@@ -101,12 +106,33 @@ def assemble_group(
 
     def make_service(context: HandlerContext) -> Service:
         asked_at: dict[int, float] = {}
-        ages = LockAges(machine.cross_shard)
-        pauses = BackupPauses(context, machine, ages)
-        turns = Turns(pauses.queue, ages, context.long_polls, context.is_leader)
+        ages = LockAges(machine.cross_shard, CONTENTION.queue)
+        pauses = BackupPauses(context.long_polls)
+        queue = LockQueue(
+            machine.cross_shard, ages, context.long_polls, context.is_leader, pauses.is_paused, CONTENTION.queue
+        )
+        pause_handlers = PauseHandlers(context, machine, pauses, queue, ages)
         reads = FollowerReads(context, parts.peers, parts.network)
-        keys = GroupHandlers(context, machine, asked_at, reads, turns, parts.memory.group_bytes, commit)
-        transactions = TransactionHandlers(context, machine, keys, pauses.queue, ages, turns)
+        keys = GroupHandlers(context, machine, asked_at, reads, queue, parts.memory.group_bytes, commit)
+        transactions = TransactionHandlers(context, machine, keys, queue, ages)
+        ask = make_leader_call(extra_seconds=parts.extra_seconds)
+        fetch_newest = partial(fetch_newest_configuration, ask_controllers, parts.gid, machine)
+        coordinator = Coordinator(
+            parts.gid,
+            machine,
+            StepSender(
+                parts.gid, machine, transactions.take_steps, ask, fetch_newest, parts.clock, parts.extra_seconds
+            ),
+            ages,
+            keys.long_work,
+            Reservations(queue, keys),
+            context.is_leader,
+            parts.clock,
+            meter.on_voted,
+            CONTENTION.coordinator,
+        )
+        turns = TurnHandlers(context, machine, queue, ages)
+        waits = WaitHandlers(context, machine, keys, queue, turns, coordinator.subscribe)
         hashes = HashHandlers(context, machine)
         watches = WatchHandlers(context, machine, history_limits)
         load = LoadHandlers(context, machine, parts.memory)
@@ -114,28 +140,12 @@ def assemble_group(
             context, parts, machine, hashes, compare_seconds, lambda failure: member.on_failed(failure)
         )
         handlers: dict[str, Handler] = {}
-        for each in (keys, reads, transactions, watches, load, pauses, hashes, check):
+        for each in (keys, reads, transactions, waits, watches, load, pause_handlers, hashes, check):
             handlers |= each.handlers
 
         def make_tasks(replica: Replica) -> GroupTasks:
-            tasks = GroupTasks(
-                parts,
-                replica,
-                machine,
-                ask=make_leader_call(extra_seconds=parts.extra_seconds),
-                asked_at=asked_at,
-                consistency_check=check,
-                on_failed=stop,
-                take_steps=transactions.take_steps,
-                pauses=pauses,
-                ages=ages,
-                long_work=keys.long_work,
-                reservations=Reservations(pauses.queue, turns, keys),
-            )
-            transactions.subscribe = tasks.coordinator.subscribe
-            context.long_polls.observe(tasks.coordinator.poke)
-            tasks.coordinator.on_voted = meter.on_voted
-            return tasks
+            context.long_polls.observe(coordinator.poke)
+            return GroupTasks(parts, replica, machine, ask, asked_at, check, stop, pauses, coordinator)
 
         return Service(handlers, make_tasks)
 

@@ -33,6 +33,7 @@ from twisted_kv.replica.slow_requests import SHARDS_SHOWN_MAX, SLOW_SECONDS, Cau
 from twisted_kv.replica.stats import REQUEST_SECONDS, Stats
 from twisted_kv.replica.tasks.coordinator import Voted
 from twisted_kv.replica.waiting_calls import REDIRECTED, WaitingCalls, first_cause
+from twisted_kv.state_machine.abort_reasons import is_redirect
 from twisted_kv.state_machine.commands import (
     LOCKED,
     Done,
@@ -44,7 +45,7 @@ from twisted_kv.state_machine.commands import (
     Undecided,
     WrongGroup,
 )
-from twisted_kv.state_machine.commit_commands import ABORTED, REDIRECT
+from twisted_kv.state_machine.commit_commands import ABORTED
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.footprints import Access, Footprint
@@ -232,7 +233,7 @@ class RequestMeter:
 def _error_of(outcome: Any) -> str | None:
     """Return the name of the error in an outcome or answer. Servers choose it from a fixed set."""
     match outcome:
-        case ErrorOutcome() if outcome.error == ABORTED and outcome.text.startswith(REDIRECT):
+        case ErrorOutcome() if is_redirect(outcome):
             return REDIRECTED
         case ErrorOutcome() | ErrorAnswer():
             return outcome.error

@@ -45,7 +45,7 @@ class Caller:
         self.reads, self.writes = Share(), Share()
         self.read_bytes = 0
         self.permitted_at = inf
-        self.long_calls: dict[Hashable, tuple[float, float]] = {}
+        self.long_calls: dict[Hashable, tuple[float, int]] = {}
 
     def call(self, handler: Callable[[bytes], T], body: bytes) -> T:
         """Call a handler for this caller."""

@@ -21,16 +21,11 @@ TURN_RANGES_MAX: Final = 100
 TURN_SECONDS_MAX: Final = 5.0
 ABORTED: Final = "Aborted"
 """The error of the refusal that is stored for an aborted transaction. The Clerk repeats it with a new number."""
-REDIRECT: Final = "retry it in the shard of the hot key "
-KEY_IS_LOCKED: Final = "other transactions have locked "
-QUEUE_IS_FULL: Final = "too many transactions are waiting for "
-"""Clerks look for these three in the text of that refusal. A key follows each of them."""
 OVERLOAD_MIN: Final = 8
 """With this many contenders, a transaction stops waiting well before its deadline. Otherwise an overloaded key would
 always go to one that has no time left to commit."""
 OVERLOADED_TURN: Final = Done("crowded")
 """A turn was granted after a wait, and OVERLOAD_MIN others still wait. Clients before 0.4 treat it as Done(True)."""
-TOO_MANY_OPEN: Final = " transactions of this shard wait for other groups"
 CONTENDED: Final = "Contended"
 SMALL_BYTES_MAX: Final = 256 * KIB
 """A larger transaction is neither concluded nor redirected."""

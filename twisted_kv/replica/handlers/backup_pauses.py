@@ -17,6 +17,7 @@ from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue
+from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.state_machine.commands import Done, Read
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import ADM_PAUSE, PAUSE_REQUESTS, PauseRequest
@@ -28,48 +29,67 @@ DRAIN_SECONDS: Final = 3.0
 CHECK_SECONDS: Final = 0.1
 
 
-class BackupPauses(Handlers):
+class BackupPauses:
     """The pauses of one member of a group.
 
     Attributes:
-        queue: of the requests that wait for locks. It admits no lock during a pause.
+        copying_count: the number of shard chunks that are being copied.
     """
 
-    def __init__(self, context: HandlerContext, machine: GroupMachine, ages: LockAges) -> None:
+    def __init__(self, long_polls: LongPolls) -> None:
+        self._long_polls = long_polls
+        self._ends: dict[int, float] = {}
+        self.copying_count = 0
+
+    def is_paused(self) -> bool:
+        """Return whether no lock may be taken, and no shard may be copied."""
+        if self._ends:
+            now = self._long_polls.clock.seconds()
+            self._ends = {number: end for number, end in self._ends.items() if now < end}
+        return bool(self._ends)
+
+    def begin(self, number: int) -> None:
+        """Begin the pause of one backup."""
+        self._ends[number] = self._long_polls.clock.seconds() + PAUSE_SECONDS
+
+    def end(self, number: int) -> None:
+        """End the pause of one backup, if it has one."""
+        self._ends.pop(number, None)
+        self._long_polls.check()
+
+    @contextmanager
+    def copying(self) -> Iterator[None]:
+        """Make a new pause wait for a chunk that is being copied, which may be the last one of its shard."""
+        self.copying_count += 1
+        try:
+            yield
+        finally:
+            self.copying_count -= 1
+            if self._ends:
+                self._long_polls.check()
+
+
+class PauseHandlers(Handlers):
+    """Answers ADM_PAUSE for one member of a group."""
+
+    def __init__(
+        self, context: HandlerContext, machine: GroupMachine, pauses: BackupPauses, queue: LockQueue, ages: LockAges
+    ) -> None:
         super().__init__(context)
         self._machine = machine
+        self._pauses = pauses
+        self._queue = queue
         self._ages = ages
-        self.queue = LockQueue(machine.cross_shard, ages, context.long_polls, context.is_leader, self.is_paused)
-        self._ends: dict[int, float] = {}
-        self._copying = 0
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
         """Verb → request handler."""
         return {ADM_PAUSE: self._handler(ADM_PAUSE, self._checked(PAUSE_REQUESTS, self.pause))}
 
-    def is_paused(self) -> bool:
-        """Return whether no lock may be taken, and no shard be copied."""
-        if self._ends:
-            now = self._clock.seconds()
-            self._ends = {number: end for number, end in self._ends.items() if now < end}
-        return bool(self._ends)
-
-    @contextmanager
-    def copying(self) -> Iterator[None]:
-        """Let a new pause wait for a chunk that is being copied, which may be the last one of its shard."""
-        self._copying += 1
-        try:
-            yield
-        finally:
-            self._copying -= 1
-            if self._ends:
-                self._long_polls.check()
-
     def pause(self, request: PauseRequest) -> Deferred[Any]:
         """Handle ADM_PAUSE. A member that no longer leads ends its pause too."""
         if request.ends:
-            self._end(request.number)
+            self._pauses.end(request.number)
         if refused := self._refer_to_leader():
             return refused
         return self._counts(self._term()) if request.ends else ensureDeferred(self._begin(request.number))
@@ -77,28 +97,30 @@ class BackupPauses(Handlers):
     async def _begin(self, number: int) -> Any:
         if self._ages.has_silent_coordinator():  # that lock will stay, so a pause would only stop other transactions
             return Done(False)
-        term, self._ends[number] = self._term(), self._clock.seconds() + PAUSE_SECONDS
+        term = self._term()
+        self._pauses.begin(number)
         # The log of a new leader can contain locks that it has not applied yet.
         confirmed = await self._read(Read(()), unchanged)
         if confirmed == ():
             for _ in range(round(DRAIN_SECONDS / CHECK_SECONDS)):
-                await self._long_polls.wait_until(lambda: self._is_drained() and not self._copying, CHECK_SECONDS)
+                await self._long_polls.wait_until(
+                    lambda: self._is_drained() and not self._pauses.copying_count, CHECK_SECONDS
+                )
                 if self._ages.has_silent_coordinator():
                     break
             if self._is_drained():
                 return await self._counts(term)
-        self._end(number)
+        self._pauses.end(number)
         return confirmed or Done(False)
 
-    def _end(self, number: int) -> None:
-        self._ends.pop(number, None)
-        self._long_polls.check()
-
     def _is_drained(self) -> bool:
-        return not self.queue.is_locking() and not self._machine.cross_shard.has_locks
+        return not self._queue.is_locking() and not self._machine.cross_shard.has_locks
 
     def _counts(self, term: int) -> Deferred[Any]:
-        """Answer with the counts. They are comparable only within a term: a follower can skip entries by a snapshot."""
+        """Answer with the numbers of locks taken and shards received.
+
+        They are comparable only within a term, because a follower can skip entries by installing a snapshot.
+        """
         return self._answer(Done((term, self._machine.cross_shard.locked, self._machine.arrivals)))
 
     def _term(self) -> int:

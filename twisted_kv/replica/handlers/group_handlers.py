@@ -21,10 +21,10 @@ from twisted_kv.replica.handlers.base import (
 )
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.group_writes import CHECKED_AT_ONCE_BYTES, GroupWrites, IGroupMachine, with_locked
-from twisted_kv.replica.handlers.long_work import NeedsPermit, WaitBudget
+from twisted_kv.replica.handlers.lock_queue import LockQueue
+from twisted_kv.replica.handlers.long_work import Lane, NeedsPermit, WaitBudget
 from twisted_kv.replica.handlers.move_commits import Commit
 from twisted_kv.replica.handlers.older_groups import OlderGroups
-from twisted_kv.replica.handlers.turns import Turns
 from twisted_kv.replica.log.fair_queue import WAIT_SECONDS, FairQueue
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import run_in_slices
@@ -104,7 +104,7 @@ class GroupHandlers(GroupWrites):
         asked_at: gid of a group that gets shards of this one → when it last asked for one.
             The background task of the hand-over adds and removes the keys.
         follower_reads: answers pages of scans while this member follows; None: only the leader does.
-        turns: delay the writes of others; None: there are none.
+        queue: the lock queue, or None if no call waits for keys.
         capacity: returns the size of the data that the group can hold; 0: any.
         commit: commits a move at the controllers; None: there are none.
     """
@@ -115,11 +115,11 @@ class GroupHandlers(GroupWrites):
         machine: IGroupMachine,
         asked_at: dict[int, float],
         follower_reads: FollowerReads | None = None,
-        turns: Turns | None = None,
+        queue: LockQueue | None = None,
         capacity: Callable[[], int] = lambda: 0,
         commit: Commit | None = None,
     ) -> None:
-        super().__init__(context, machine, turns)
+        super().__init__(context, machine, queue)
         self._follower_reads = follower_reads
         self._capacity = capacity
         self._commit = commit
@@ -234,7 +234,7 @@ class GroupHandlers(GroupWrites):
                     return await read(False)
             except NeedsPermit as needed:
                 (keys,) = needed.args
-            if not self._is_leader() or not await self.long_work.begin(caller, name, keys, budget):
+            if not self._is_leader() or not await self.long_work.begin(caller, name, Lane.KEYS, keys, budget):
                 return await (self._refer_to_leader() or self._answer(LOCKED))
             try:
                 return await read(True)

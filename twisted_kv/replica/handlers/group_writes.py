@@ -1,19 +1,21 @@
 """Handles the writes of clients to a group.
 
-A write is checked and then appended to the log as the bytes that came. Permissions of users are checked when it is
-applied (state_machine/users), so that all members decide alike. A long write first waits for a permit (long_work).
+A write is validated and then appended to the log unchanged. Permissions are checked when it is applied
+(state_machine/users), so that all members decide alike. ``write_plan`` classifies each operation, and
+``GroupWrites._execute`` carries out the plan: get a permit (long_work), wait for the keys (lock_queue), and log it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import compress, takewhile
+from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred, ensureDeferred, fail
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.task import deferLater
 
 from twisted_kv.constants import KIB, VALUE_BYTES_CEILING, WIRE_PART_BYTES
@@ -22,11 +24,12 @@ from twisted_kv.replica.handlers.base import (
     HandlerContext,
     Handlers,
 )
+from twisted_kv.replica.handlers.conflicts import CallKind, QueuedCall, access_at_level, shards_used
 from twisted_kv.replica.handlers.deletion_counts import DeletedKeys, Deletion, may_delete_many
 from twisted_kv.replica.handlers.deletion_log import DeletionLog
-from twisted_kv.replica.handlers.lock_queue import QueuedCall
-from twisted_kv.replica.handlers.long_work import LARGE_VALUE, LongWork, NeedsPermit, WaitBudget, lane_keys
-from twisted_kv.replica.handlers.turns import Turns
+from twisted_kv.replica.handlers.lock_queue import LockQueue
+from twisted_kv.replica.handlers.long_work import Lane, LongWork, WaitBudget
+from twisted_kv.replica.handlers.write_plan import SHORT, WritePlan, WriteSize, fit_together, plan_write
 from twisted_kv.replica.log import proposals
 from twisted_kv.replica.log.fair_queue import WAIT_SECONDS
 from twisted_kv.replica.log.pending import ReadAbandoned
@@ -50,7 +53,7 @@ from twisted_kv.state_machine.commit_commands import TransactionId
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner, shard_of
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
-from twisted_kv.state_machine.group.extents import Extent, count_many_steps, extent_of, extent_of_jobs, is_long
+from twisted_kv.state_machine.group.extents import Extent, count_many_steps, extent_of, extent_of_jobs
 from twisted_kv.state_machine.group.group_state import Controllers
 from twisted_kv.state_machine.group.used_shards import keys_of, used_shards
 from twisted_kv.state_machine.key_shards import shards_of
@@ -81,8 +84,6 @@ class CheckedWrite(NamedTuple):
         extents: index of an operation → its extent, unless it changes just one key.
         deletions: index of an operation that may delete many keys → its decoded value, or the key count of its lease.
         has_delete: whether the batch may contain the deletion of a single key.
-        end_permit: given if the batch is one long operation that has a permit (long_work).
-        is_large_value: whether that permit is for its bytes only.
     """
 
     command: Write
@@ -91,8 +92,10 @@ class CheckedWrite(NamedTuple):
     caller: Caller | None
     deletions: dict[int, Deletion]
     has_delete: bool
-    end_permit: Callable[[], None] | None = None
-    is_large_value: bool = False
+
+    def keys_of(self, index: int) -> int:
+        """Return the number of keys that an operation visits, as far as they have been counted."""
+        return self.extents[index].keys if index in self.extents else 0
 
     def part(self, is_kept: Iterable[bool]) -> CheckedWrite:
         """Return a batch with some of the operations, and without extents or deletions."""
@@ -100,9 +103,6 @@ class CheckedWrite(NamedTuple):
         is_whole = len(command.operations) == len(self.command.operations)
         body = self.body if is_whole else GROUP_COMMANDS.encode(command)
         return CheckedWrite(command, body, {}, self.caller, {}, self.has_delete)
-
-
-Proceed = Callable[[CheckedWrite], "Deferred[Any]"]
 
 
 class IGroupMachine(Protocol):
@@ -151,30 +151,29 @@ class GroupWrites(Handlers):
     """The writes of one member of a group. GroupHandlers adds the other requests.
 
     Args:
-        turns: delay the writes of others; None: there are none.
+        queue: the lock queue, or None if no call waits for keys.
 
     Attributes:
         long_work: gives permits to the long requests of clients.
     """
 
-    def __init__(self, context: HandlerContext, machine: IGroupMachine, turns: Turns | None) -> None:
+    def __init__(self, context: HandlerContext, machine: IGroupMachine, queue: LockQueue | None) -> None:
         super().__init__(context)
         self._machine = machine
-        self._turns = turns
+        self._queue = queue
         self._deletion_log = DeletionLog(context)
         self.long_work = LongWork(self._long_polls, self._is_leader)
 
     def write(self, body: bytes) -> Deferred[Any]:
         """Handle KV_WRITE: the body becomes the log command."""
         command = decode_write(body)
-        return self.admit_write(command, body, self.submit_write)
+        return self.admit_write(command, body)
 
-    def admit_write(
-        self, command: Write, body: bytes, proceed: Proceed, budget: WaitBudget | None = None
-    ) -> Deferred[Any]:
-        """Refuse a batch of writes that must not be logged; otherwise proceed.
+    def admit_write(self, command: Write, body: bytes, poll: WaitBudget | None = None) -> Deferred[Any]:
+        """Validate and execute a batch of writes. Operations that must wait get LOCKED, and return in a long poll.
 
-        The short operations of a batch go first. The long ones get LOCKED meanwhile, and come again in a long poll.
+        Args:
+            poll: the limits of that long poll, or None in a first attempt.
         """
         if foreign := self._wrong_cluster(command.cluster):
             return foreign
@@ -192,117 +191,146 @@ class GroupWrites(Handlers):
                 is_composite = is_composite or operation.verb in _COMPOSITE_VERBS
                 has_delete = has_delete or operation.verb == DELETE
         write = CheckedWrite(command, body, {}, CALLER.get(), {}, has_delete)
-        if not is_composite and len(body) <= proposals.LARGE_BYTES:
-            return proceed(write)
-        sizes = [self._size_if_long(operation, write.caller) for operation in command.operations]
-        if any(sizes):
-            done = ensureDeferred(self._write_short(write, sizes, proceed))
-        else:
-            done = self._check_steps(write, proceed)
-        return done.addErrback(self._on_failed_write, write, proceed, budget)
+        if poll is None and not is_composite and len(body) <= proposals.LARGE_BYTES:
+            return self._log_short(write)
+        # A large request waits in its first attempt too, since its client would have to send it again.
+        budget = poll or WaitBudget(self._clock.seconds() + (WAIT_SECONDS if len(body) > WIRE_PART_BYTES else 0.0))
+        return ensureDeferred(self._execute(write, budget))
 
-    def _size_if_long(self, operation: Operation, caller: Caller | None) -> float:
-        """Return the size of an operation in keys if it needs a permit, and 0 if it does not or its ranges decide that.
+    async def _execute(self, batch: CheckedWrite, budget: WaitBudget) -> Any:
+        """Execute the short operations of a batch, or if none of them can run, its oldest long operation."""
+        sizes = [self._size_of(operation, batch.caller) for operation in batch.command.operations]
+        is_short = [plan is SHORT for plan in map(self._plan, batch.command.operations, sizes)]
+        if any(is_short):
+            write = batch if all(is_short) else batch.part(is_short)
+            if (invalid := await self._check(write)) is not None:
+                return await self.refuse(invalid)
+            with ExitStack() as stack:
+                calls, admission = self._enter_queue(write, budget, stack)
+                await admission
+                await self.prepare(write.extents.values())
+                answer = await (self._refer_to_leader() or self._log_short(write, calls))
+            # An answer that is too long ends early, so a missing outcome may belong to an executed operation.
+            if type(answer) is not Outcomes or answer.outcomes.count(LOCKED) < len(write.command.operations):
+                return answer if write is batch else _answer_with_locked(answer, is_short)
+            for position, index in enumerate(compress(range(len(sizes)), is_short)):
+                sizes[index] = sizes[index]._replace(keys=write.keys_of(position))
+        if (chosen := self._choose_long(batch, sizes)) is None:
+            return self._outcomes((LOCKED,) * len(sizes))
+        is_chosen = [index == chosen for index in range(len(sizes))]
+        try:
+            with ExitStack() as stack:
+                answer = await self._execute_long(batch.part(is_chosen), sizes[chosen], budget, stack)
+        except Overloaded as error:
+            return ErrorAnswer(self._node, "Overloaded", error.text)
+        return _answer_with_locked(answer, is_chosen)
 
-        Two-phase commit takes several times the work of one entry, so fewer keys make it long.
-        """
+    def _size_of(self, operation: Operation, caller: Caller | None) -> WriteSize:
+        """Measure an operation without decoding it. Its client sends a long one again and again while it waits."""
         if caller is not None and caller.long_calls and (known := caller.long_calls.get(self._id_of(operation))):
-            return known[1]  # its client sends it again and again while it waits
+            return WriteSize(size_of(operation.value or ""), known[1])
         steps = count_many_steps(operation.value) if operation.verb in TRANSACTION_VERBS else 0
-        is_large = size_of(operation.value or "") > proposals.LARGE_BYTES
-        if is_long(steps) or (steps and self._is_cross_group(operation)):
-            return max(steps, lane_keys()) if is_large else steps
-        return LARGE_VALUE if is_large else 0
+        return WriteSize(size_of(operation.value or ""), steps)
 
-    def _is_cross_group(self, operation: Operation) -> bool:
-        """Return whether an operation may involve other groups."""
-        return operation.verb == TRANSACT_CROSS_SHARD and len(self._machine.serving) < self._limits()[1]
+    def _plan(self, operation: Operation, size: WriteSize) -> WritePlan:
+        machine = self._machine
+        is_cross_group = operation.verb == TRANSACT_CROSS_SHARD and len(machine.serving) < self._limits()[1]
+        return plan_write(size, is_cross_group, bool(machine.held) and self._id_of(operation)[0] in machine.held)
 
     def _id_of(self, operation: Operation) -> TransactionId:
         return shard_of(operation.key, self._limits()[1] or 1), operation.session, operation.sequence
 
-    def _check_steps(self, write: CheckedWrite, proceed: Proceed) -> Deferred[Any]:
-        def after_check(refused: ErrorOutcome | None) -> Deferred[Any]:
-            return proceed(write) if refused is None else self.refuse(refused)
+    def _choose_long(self, batch: CheckedWrite, sizes: Sequence[WriteSize]) -> int | None:
+        """Return the index of the long operation that has waited longest, or None if there is none.
 
-        if len(write.body) <= CHECKED_AT_ONCE_BYTES:
-            return after_check(finish(self._check_composite(write)))
-        return ensureDeferred(run_in_slices(self._check_composite(write), self._clock)).addCallback(after_check)
-
-    async def _write_short(self, write: CheckedWrite, sizes: Sequence[float], proceed: Proceed) -> Any:
-        """Execute the short operations of a batch. Raises NeedsPermit if there are none, or all of them must wait."""
-        is_short = [not size for size in sizes]
-        if any(is_short):
-            answer = await self._check_steps(write.part(is_short), proceed)
-            # An answer that is too long ends early, so a missing outcome may be that of an executed operation.
-            if type(answer) is not Outcomes or answer.outcomes.count(LOCKED) < sum(is_short):
-                return _answer_with_locked(answer, is_short)
-        raise self._needs_permit(write, {index: size for index, size in enumerate(sizes) if size})
-
-    def _needs_permit(self, write: CheckedWrite, sizes: dict[int, float]) -> NeedsPermit:
-        """Return the error for the long operation of a batch that has waited longest, given their sizes by index.
-
-        Only that one waits in this attempt. But the others have arrived too, and go before calls that come later. An
-        operation that has had a permit and met a lock arrives anew, so it does not hold up the others.
+        Only that one waits in this attempt, but the others keep their positions ahead of later calls. An operation that
+        has had a permit and then met a lock arrives anew, so that it does not delay the others.
         """
-        operations, note = write.command.operations, partial(self.long_work.note_arrival, write.caller)
-        _, first = min([(note(self._id_of(operations[index]), size), index) for index, size in sizes.items()])
-        return NeedsPermit(sizes[first], operations[first])
+        arrivals = [
+            (self.long_work.note_arrival(batch.caller, self._id_of(operation), plan.keys), index)
+            for index, operation in enumerate(batch.command.operations)
+            if (plan := self._plan(operation, sizes[index])) is not SHORT
+        ]
+        return min(arrivals)[1] if arrivals else None
 
-    def _on_failed_write(self, failure: Any, write: CheckedWrite, proceed: Proceed, budget: WaitBudget | None) -> Any:
-        failure.trap(NeedsPermit)
-        keys, chosen = failure.value.args
-        is_chosen = [operation is chosen for operation in write.command.operations]
-        # A large request waits in its first attempt too, since its client would have to send it again.
-        seconds = WAIT_SECONDS if len(write.body) > WIRE_PART_BYTES else 0.0
-        writing = self._write_long(
-            write.part(is_chosen), keys, proceed, budget or WaitBudget(self._clock.seconds() + seconds)
-        )
-        return ensureDeferred(writing).addCallback(_answer_with_locked, is_chosen)
+    async def _execute_long(self, write: CheckedWrite, size: WriteSize, budget: WaitBudget, stack: ExitStack) -> Any:
+        """Execute one long operation. Raises Overloaded if it gets no permit in time.
 
-    def write_again(self, write: CheckedWrite, proceed: Proceed, budget: WaitBudget) -> Deferred[Any]:
-        """Execute a long operation that has given up its permit, when it has a new one."""
-        counted = sum([extent.keys for extent in write.extents.values()])
-        keys = self._size_if_long(write.command.operations[0], None) or counted
-        if keys == LARGE_VALUE and is_long(counted):
-            keys = float(lane_keys())
-        return ensureDeferred(self._write_long(write, keys, proceed, budget))
-
-    async def _write_long(self, write: CheckedWrite, keys: float, proceed: Proceed, budget: WaitBudget) -> Any:
-        """Execute one long operation when it has a permit. A transaction keeps that until it is decided.
-
-        A repeated operation that has begun needs no permit, since only its result is returned. A large value waits
-        in the lane of keys if it turns out to have many, or while such work holds its shard.
+        Its plan can change while it waits, and when its keys are counted. It then needs a permit for the new plan.
         """
-        (operation,), cross_shard = write.command.operations, self._machine.cross_shard
-        if (misrouted := self._machine.wrong_group_outcomes(write.command)) is not None:
+        (operation,), machine, long_work = write.command.operations, self._machine, self.long_work
+        if (misrouted := machine.wrong_group_outcomes(write.command)) is not None:
             return self._outcomes(misrouted)
-        id_ = self._id_of(operation)
-        if cross_shard.has_begun(id_, write.command.caller):
-            return await self._check_steps(write._replace(end_permit=lambda: None, is_large_value=False), proceed)
-        if self._turns is not None and self._turns.reserved and _turn_of(operation) in self._turns.reserved:
+        id_, plan, calls = self._id_of(operation), self._plan(operation, size), None
+        since = long_work.note_arrival(write.caller, id_, plan.keys)
+        if self._queue is not None and self._queue.turns.heads and _turn_of(operation) in self._queue.turns.heads:
             budget = budget._replace(blocks_locks=True)
-        since = self.long_work.note_arrival(write.caller, id_, keys)
-        if keys == LARGE_VALUE and id_[0] in self._machine.held:
-            keys = float(lane_keys())  # for this attempt only: the hold may end long before the lane is free
-        try:
-            if not await self.long_work.begin(write.caller, id_, keys, budget, self._is_cross_group(operation)):
-                return await (self._refer_to_leader() or self._answer(self._outcomes((LOCKED,))))
-        except Overloaded as error:
-            return ErrorAnswer(self._node, "Overloaded", error.text)
-        end_permit = partial(self.long_work.end, id_)
-        try:
-            permitted = write._replace(end_permit=end_permit, is_large_value=keys == LARGE_VALUE)
-            if not (permitted.is_large_value and id_[0] in self._machine.held):
-                with suppress(NeedsPermit):
-                    return await self._check_steps(permitted, proceed)
-                keys = float(lane_keys())
-            end_permit()
-        finally:
-            is_decided = lambda: not self._is_leader() or not cross_shard.are_open([id_])  # noqa: E731
-            self._long_polls.wait_until(is_decided, PERMIT_SECONDS_MAX).addCallback(lambda _: end_permit())
-        self.long_work.note_arrival(write.caller, id_, keys, since)
-        return await self._write_long(write, keys, proceed, budget)
+        while True:
+            # A repeated transaction that has begun needs no permit, since only its result is returned.
+            if plan.lane is not None and not machine.cross_shard.has_begun(id_, write.command.caller):
+                long_work.note_arrival(write.caller, id_, plan.keys, since)
+                if not await long_work.begin(write.caller, id_, plan.lane, plan.weight, budget):
+                    return await (self._refer_to_leader() or self._answer(self._outcomes((LOCKED,))))
+                stack.callback(self._end_permit_when_decided, id_)
+            if calls is None:
+                if (invalid := await self._check(write)) is not None:
+                    return await self.refuse(invalid)
+                calls, admission = self._enter_queue(write, budget, stack)
+                keeps_permit = self._may_keep_permit(plan, calls)
+                if not keeps_permit:
+                    long_work.end(id_)
+                await admission
+                if not keeps_permit:
+                    plan, since = self._plan(operation, size), inf
+                    budget = budget._replace(blocks_locks=calls[0].is_admitted)
+                    continue
+            await self.prepare(write.extents.values())
+            size = size._replace(keys=write.keys_of(0))
+            permitted, plan = plan, self._plan(operation, size)
+            if permitted.lane is Lane.KEYS or plan.lane is not Lane.KEYS:
+                return await (self._refer_to_leader() or self._log_long(write, plan, permitted.lane, calls))
+            long_work.end(id_)
+            budget = budget._replace(blocks_locks=budget.blocks_locks or bool(calls and calls[0].is_admitted))
+
+    def _may_keep_permit(self, plan: WritePlan, calls: Sequence[QueuedCall]) -> bool:
+        """Return whether a long write keeps its permit while it waits for its keys.
+
+        It does so only if it has many keys and waits for a transaction that makes progress. Otherwise the next write
+        would begin and wait for the same keys, so that more would begin than end.
+        """
+        if not calls or self._queue is None:
+            return True
+        self._queue.admit()
+        return calls[0].is_admitted or (plan.keys > 0 and not self._queue.is_stuck(calls[0]))
+
+    def _end_permit_when_decided(self, id_: TransactionId) -> None:
+        """End the permit of a write that has been answered. An open transaction keeps it until its decision."""
+
+        def is_decided() -> bool:
+            return not self._is_leader() or not self._machine.cross_shard.are_open([id_])
+
+        self._long_polls.wait_until(is_decided, PERMIT_SECONDS_MAX).addCallback(lambda _: self.long_work.end(id_))
+
+    def _enter_queue(
+        self, write: CheckedWrite, budget: WaitBudget, stack: ExitStack
+    ) -> tuple[Sequence[QueuedCall], Deferred[Any]]:
+        """Queue the operations of a long poll until the stack closes. Return their calls, and the end of their wait."""
+        if budget.seconds_left is None or self._queue is None:
+            return (), succeed(None)
+        calls = [self._call_of(operation) for operation in write.command.operations]
+        request = self._queue.enter(calls, budget.until - self._clock.seconds(), budget.seconds_left)
+        stack.callback(self._queue.leave, request)
+        return calls, request
+
+    def _call_of(self, operation: Operation) -> QueuedCall:
+        access = access_at_level(access_of_write(operation), self._machine.level)
+        shards = shards_used(access.used, len(self._machine.configuration.shards), operation.key)
+        return QueuedCall(CallKind.WRITE, access, shards, turn=_turn_of(operation))
+
+    async def _check(self, write: CheckedWrite) -> ErrorOutcome | None:
+        if len(write.body) <= CHECKED_AT_ONCE_BYTES:
+            return finish(self._check_composite(write))
+        return await run_in_slices(self._check_composite(write), self._clock)
 
     def _check_composite(self, write: CheckedWrite) -> Work[ErrorOutcome | None]:
         """Check the steps of transactions, and fill in the extents and deletions."""
@@ -340,97 +368,93 @@ class GroupWrites(Handlers):
             return self._reject_level()
         return self._reject(refused.text, refused.error)
 
-    def submit_write(self, write: CheckedWrite, calls: Sequence[QueuedCall] = ()) -> Deferred[Any]:
-        """Order the keys of the ranges of a batch, and log it. ``calls``: its operations in the queue for locks."""
-        if write.extents and any(extent.ranges for extent in write.extents.values()):
-            prepared = ensureDeferred(self.prepare(write.extents.values()))
-            done = prepared.addCallback(lambda _: self._refer_to_leader() or self._log_write(write, calls))
-        else:
-            done = self._log_write(write, calls)
-        if write.has_delete or write.deletions:
-            done.addCallback(self._count_deletions, write, self._clock.seconds())
-        return done
+    def _log_short(self, write: CheckedWrite, calls: Sequence[QueuedCall] = ()) -> Deferred[Any]:
+        """Log the operations that can run now and are short together. The others get LOCKED.
 
-    def _count_deletions(self, answer: Any, write: CheckedWrite, requested_at: float) -> Any:
-        if type(answer) is Outcomes:
-            shards, cross_shard = self._limits()[1] or 1, self._machine.cross_shard
-            self._deletion_log.count(write.command, write.deletions, answer.outcomes, requested_at, shards, cross_shard)
-        return answer
-
-    def _log_write(self, write: CheckedWrite, calls: Sequence[QueuedCall]) -> Deferred[Any]:
-        """Log the operations that can be executed now. The others get LOCKED, and come again in a long poll."""
-        command, body, extents, caller, _, _, end_permit, _ = write
-        misrouted = self._machine.wrong_group_outcomes(command)
-        if misrouted is not None:
+        Args:
+            calls: the operations in the lock queue, if they have waited there.
+        """
+        machine, queue = self._machine, self._queue
+        if (misrouted := machine.wrong_group_outcomes(write.command)) is not None:
             return self._answer(self._outcomes(misrouted))
-        turns, keys = self._turns, sum([extent.keys for extent in extents.values()]) if extents else 0
-        if turns is not None and turns.reserved:
-            calls = calls or [turns.mark(call_of_write(operation)) for operation in command.operations]
-        elif not self._machine.held and end_permit is None and not (keys and is_long(keys)):
-            return self._submit(body, self._outcomes, None, caller, keys)
-        if end_permit is not None and not (calls and calls[0].is_behind_turn):
-            return self._log_long(write, keys, partial(self._merge_outcomes, write, calls, [0]))
-        passing, keys, long_sizes = self._find_passing(write, calls)
-        if not passing and long_sizes:
-            return fail(self._needs_permit(write, long_sizes))
-        answer = partial(self._merge_outcomes, write, calls, passing)
-        if not passing:
+        has_turns = queue is not None and bool(queue.turns.heads)
+        if not (write.extents or has_turns or machine.held):
+            done = self._submit(write.body, self._outcomes, None, write.caller)
+            return self._count_deletions(done, write) if write.has_delete else done
+        operations, shards = write.command.operations, len(machine.configuration.shards)
+        counts: list[int | None] = [write.keys_of(index) for index in range(len(operations))]
+        if has_turns or machine.held or not all(is_logged := fit_together(counts)):
+            calls = calls or ([self._call_of_turn(operation) for operation in operations] if has_turns else ())
+            has_admitted = any(call.is_admitted for call in calls)
+            for index, operation in enumerate(operations):
+                is_waiting = bool(calls) and self._must_wait(calls[index], has_admitted)
+                if is_waiting or (machine.held and not machine.held.isdisjoint(shards_of(keys_of(operation), shards))):
+                    counts[index] = None
+            is_logged = fit_together(counts)
+        answer = partial(self._merge_outcomes, calls, is_logged)
+        if not any(is_logged):
             return self._answer(answer(()))
-        if len(passing) < len(command.operations):
-            operations = tuple([command.operations[index] for index in passing])
-            command = Write(operations, command.caller, command.cluster)
-            if (misrouted := self._machine.wrong_group_outcomes(command)) is not None:
-                return self._answer(answer(misrouted))
-            body = GROUP_COMMANDS.encode(command)
-        return self._submit(body, answer, None, caller, keys)
+        logged = write if all(is_logged) else write.part(is_logged)
+        if logged is not write and (misrouted := machine.wrong_group_outcomes(logged.command)) is not None:
+            return self._answer(answer(misrouted))
+        keys = sum([count or 0 for count in compress(counts, is_logged)])
+        return self._count_deletions(self._submit(logged.body, answer, None, write.caller, keys), write)
 
-    def _find_passing(
-        self, write: CheckedWrite, calls: Sequence[QueuedCall]
-    ) -> tuple[list[int], int, dict[int, float]]:
-        """Return the indexes of the operations that need not wait and are short together, the number of their keys, and
-        the sizes of the long ones by their indexes."""
-        held, shards = self._machine.held, len(self._machine.configuration.shards)
-        passing: list[int] = []
-        long_sizes: dict[int, float] = {}
-        total, has_admitted = 0, any(call.is_admitted for call in calls)
-        for index, operation in enumerate(write.command.operations):
-            keys = write.extents[index].keys if index in write.extents else 0
-            if calls and (calls[index].is_behind_turn or (has_admitted and not calls[index].is_admitted)):
-                continue
-            if is_long(keys):
-                long_sizes[index] = keys
-            elif not is_long(total + keys) and (not held or held.isdisjoint(shards_of(keys_of(operation), shards))):
-                passing.append(index)
-                total += keys
-        return passing, total, long_sizes
+    def _call_of_turn(self, operation: Operation) -> QueuedCall:
+        """Return a call that is compared with the turns, but does not enter the queue."""
+        return QueuedCall(CallKind.WRITE, access_of_write(operation), turn=_turn_of(operation))
 
-    def _log_long(self, write: CheckedWrite, keys: int, answer: Callable[[Any], Any]) -> Deferred[Any]:
-        """Log the operation that has a permit. If it has many keys, it holds its shard, or is only begun if it has
-        several (long_parts)."""
-        (operation,), body, hold, held = write.command.operations, write.body, None, self._machine.held
-        if write.is_large_value:
-            if is_long(keys):
-                return fail(NeedsPermit(keys, operation))
-            if held and self._machine.uses_held(write.command):
-                return self._answer(answer((LOCKED,)))  # it waits without its permit
+    def _must_wait(self, call: QueuedCall, has_admitted: bool = False) -> bool:
+        """Return whether a call is behind a turn, or was left in the lock queue while others of its batch were not."""
+        if call.is_admitted or self._queue is None:
+            return False
+        return self._queue.is_behind_turn(call) or has_admitted
+
+    def _log_long(
+        self, write: CheckedWrite, plan: WritePlan, lane: Lane | None, calls: Sequence[QueuedCall]
+    ) -> Deferred[Any]:
+        """Log an operation that has a permit in this lane.
+
+        Work on many keys holds its shard. If it has several shards, it is only begun here (long_parts).
+        """
+        (operation,), body, hold, machine = write.command.operations, write.body, None, self._machine
+        if (misrouted := machine.wrong_group_outcomes(write.command)) is not None:
+            return self._answer(self._outcomes(misrouted))
+        if not calls and self._queue is not None and self._queue.turns.heads:
+            calls = [self._call_of_turn(operation)]
+        is_value, keys = lane is not Lane.KEYS, write.keys_of(0)
+        if (calls and self._must_wait(calls[0])) or (is_value and machine.held and machine.uses_held(write.command)):
+            return self._answer(self._outcomes((LOCKED,)))
         # The keys of a range are not counted while its shard is held, so their number alone does not decide.
-        elif is_long(keys) or (write.extents and held):
+        if plan.runs_in_slices or (not is_value and write.extents and machine.held):
             if operation.verb != TRANSACT_CROSS_SHARD:
-                hold = Hold(frozenset(used_shards(write.command, len(self._machine.configuration.shards))))
-            elif self._machine.level >= PIECES_LEVEL and (held or not self.long_work.is_hurried(keys)):
+                hold = Hold(frozenset(used_shards(write.command, len(machine.configuration.shards))))
+            elif machine.level >= PIECES_LEVEL and (machine.held or not self.long_work.is_hurried(keys)):
                 body, keys = GROUP_COMMANDS.encode(Begin((operation,), write.command.caller, write.command.cluster)), 0
-        return self._refuse_if_overloaded(len(body)) or self._submit(body, answer, hold, BEGUN_WORK, keys)
+        answer = partial(self._merge_outcomes, calls, [True])
+        done = self._refuse_if_overloaded(len(body)) or self._submit(body, answer, hold, BEGUN_WORK, keys)
+        return self._count_deletions(done, write)
 
     def _merge_outcomes(
-        self, write: CheckedWrite, calls: Sequence[QueuedCall], passing: Sequence[int], executed: Sequence[Outcome]
+        self, calls: Sequence[QueuedCall], is_logged: Sequence[bool], executed: Sequence[Outcome]
     ) -> Outcomes:
-        """Answer LOCKED for the operations that were left out, and end the turns of the commits."""
-        outcomes: list[Outcome] = [LOCKED] * len(write.command.operations)
-        for index, outcome in zip(passing, executed, strict=True):
-            outcomes[index] = outcome
-            if calls and self._turns is not None and isinstance(outcome, Done | ErrorOutcome):
-                self._turns.end(calls[index].turn)
-        return self._outcomes(tuple(outcomes))
+        """End the turns of the commits, and answer LOCKED for the operations that were left out."""
+        for call, outcome in zip(compress(calls, is_logged), executed, strict=False):
+            if call.turn and self._queue is not None and isinstance(outcome, Done | ErrorOutcome):
+                self._queue.end_turn(call.turn)
+        return self._outcomes(tuple(executed) if all(is_logged) else with_locked(executed, is_logged))
+
+    def _count_deletions(self, done: Deferred[Any], write: CheckedWrite) -> Deferred[Any]:
+        """Record the deletions of a batch when it has been answered. Returns ``done``."""
+
+        def count(answer: Any, requested_at: float) -> Any:
+            if type(answer) is Outcomes:
+                shards, cross_shard = self._limits()[1] or 1, self._machine.cross_shard
+                outcomes = answer.outcomes
+                self._deletion_log.count(write.command, write.deletions, outcomes, requested_at, shards, cross_shard)
+            return answer
+
+        return done.addCallback(count, self._clock.seconds()) if write.has_delete or write.deletions else done
 
     def _limits(self) -> tuple[int, int]:
         """Return the limit of a value, and the number of shards; 0: the group has no configuration yet."""
@@ -468,11 +492,6 @@ def with_locked(outcomes: Iterable[Outcome], is_executed: Iterable[bool]) -> tup
     left = iter(outcomes)
     merged: list[Any] = [next(left, None) if each else LOCKED for each in is_executed]
     return tuple(takewhile(lambda outcome: outcome is not None, merged))
-
-
-def call_of_write(operation: Operation) -> QueuedCall:
-    """Return the call of a valid operation, without its shards."""
-    return QueuedCall(access_of_write(operation), turn=_turn_of(operation))
 
 
 def _turn_of(operation: Operation) -> int:

@@ -7,15 +7,11 @@ leader therefore asks the coordinator shard about it, and does not let calls tha
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
 
+from twisted_kv.replica.contention_settings import QueueSettings
 from twisted_kv.state_machine.commit_commands import AskHome
 from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet
-
-OLD_SECONDS = 0.5
-SILENT_SECONDS: Final = 1.0
-"""A coordinator shard is silent if it has not answered about a lock for this long."""
 
 
 @dataclass(slots=True)
@@ -41,7 +37,8 @@ class LockAges:
         seen: the known locks, oldest first.
     """
 
-    def __init__(self, cross_shard: CrossShardTransactions) -> None:
+    def __init__(self, cross_shard: CrossShardTransactions, settings: QueueSettings) -> None:
+        self._settings = settings
         self._cross_shard = cross_shard
         self._old = AccessSet()
         self.seen: dict[AskHome, SeenLock] = {}
@@ -62,8 +59,8 @@ class LockAges:
                 self._old.remove(access)
         for lock in present:
             seen = self.seen.setdefault(lock, SeenLock(now, now))
-            seen.is_coordinator_silent = now - seen.answered_at >= SILENT_SECONDS
-            if seen.access is None and now - seen.since >= OLD_SECONDS:
+            seen.is_coordinator_silent = now - seen.answered_at >= self._settings.silent_seconds
+            if seen.access is None and now - seen.since >= self._settings.old_lock_seconds:
                 seen.access = self._cross_shard.access_of(lock)
                 self._old.add(seen.access)
         return [(lock, seen) for lock, seen in self.seen.items() if seen.access is not None]

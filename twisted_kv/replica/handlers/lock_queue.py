@@ -1,113 +1,58 @@
-"""The leader's queue of requests that wait for the locks of transactions. It is in memory only.
+"""The leader's one queue of calls that wait for keys. It is in memory only (docs/internals/overload.md).
 
-Locks and other calls alternate. When a key becomes free, all reads and writes that wait for it go first. Then the lock
-that has waited longest goes, before the reads and writes that have come since. A request that waits for an old lock
-delays nobody, since it may wait for as long as a group is down.
+The table in ``conflicts`` says which calls wait for which. Shared and exclusive calls alternate. When a key becomes
+free, all reads and writes that wait for it go first. Then the lock or turn that has waited longest goes, before the
+reads and writes that have arrived since. A call that waits for an old lock delays no other call, because it may wait
+for as long as a group is down.
 
-A reservation (replica/handlers/reservations) waits in line with the locks. When it is admitted, the other reservations
-of its keys join it, and locks wait until all are released.
+A reservation waits in line with the locks. When it is admitted, the other reservations of its keys join it.
 
-The queue is needed for fairness and for backups; the state machine checks the locks itself.
+The queue provides fairness, and lets a backup pause locks. Correctness does not depend on it: the state machine checks
+the locks itself, and every commit checks what its function has read.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
-from itertools import islice
-from typing import Any, Final, Protocol
+from collections.abc import Callable, Iterable, Sequence
+from itertools import count, islice
+from math import inf
+from typing import Any
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 
+from twisted_kv.constants import LOCK_POLL_SECONDS
+from twisted_kv.replica.contention_settings import QueueSettings
+from twisted_kv.replica.handlers.conflicts import COPIED_NAMES_MAX, EXCLUSIVE, CallKind, CallSet, QueuedCall
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_poll import POLLS_MAX, LongPolls
+from twisted_kv.replica.handlers.turn_index import QueuedTurn, TurnIndex
+from twisted_kv.scheduling.budget import turn_wait_seconds
+from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.tasks import Timer
-from twisted_kv.state_machine.commit_commands import TransactionId, contended
+from twisted_kv.state_machine.commit_commands import contended
 from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet
 from twisted_kv.state_machine.outcomes import LOCKED, Outcome
 
-AGE_SECONDS_MAX: Final = 0.5
-"""A transaction gets credit for up to this much time that it has waited at its coordinator shard. Without that credit,
-a coordinator shard with many callers would get the key no more often than a coordinator shard with one."""
-_COPIED_NAMES_MAX: Final = 100
-_NO_KEYS: Final = Footprint()
+Request = Deferred[Any]
+_Line = list[tuple[Request, QueuedCall]]
 
 
-class ITurn(Protocol):
-    """The turn of an attempt (replica/handlers/turns)."""
-
-    has_ended: bool
-
-
-@dataclass(slots=True)
-class QueuedCall:
-    """One call of a request.
-
-    Attributes:
-        locks_for: the transaction for which it takes a lock; None: it takes none.
-        is_turn: whether it begins a turn, for which it waits like a lock.
-        is_reservation: whether it reserves its keys.
-        blind: the ``blind_writes`` of a lock or a reservation.
-        turn: the number of the attempt to which it belongs; 0: none.
-        has_turn: whether that attempt has a turn. It then passes the waiting calls, which may wait for this turn.
-        age: how long its transaction has waited at its coordinator shard.
-        since: its position in the queue, which is its arrival minus its age.
-        behind: the turns of others for which it waits.
-        is_next: whether it is a lock or a turn that has reached the head of the queue. Reads and writes that come later
-            wait for it, unless it cannot begin for another reason, such as the pause of a backup.
-        is_admitted: whether it is executed now.
-    """
-
-    access: Access
-    shards: Collection[int] = ()
-    locks_for: TransactionId | None = None
-    is_turn: bool = False
-    is_reservation: bool = False
-    blind: Footprint = _NO_KEYS
-    turn: int = 0
-    has_turn: bool = False
-    age: float = 0.0
-    since: float = 0.0
-    behind: Sequence[ITurn] = ()
-    is_next: bool = False
-    is_admitted: bool = False
-    own_set: AccessSet | None = None
-
-    @property
-    def is_behind_turn(self) -> bool:
-        return any(not turn.has_ended for turn in self.behind)
-
-    @property
-    def is_quick(self) -> bool:
-        """Whether it leaves nothing for which other reads and writes must wait."""
-        return self.locks_for is None and not self.is_turn
-
-
-class _Calls:
-    """The accesses of some calls. Those of a large call are not copied, since this is built after each log entry."""
-
-    def __init__(self, *others: AccessSet) -> None:
-        self._sets = [AccessSet(), *others]
-
-    def add(self, call: QueuedCall) -> None:
-        if len(call.access.used.names) <= _COPIED_NAMES_MAX:
-            self._sets[0].add(call.access)
-        else:
-            call.own_set = call.own_set or AccessSet(call.access)
-            self._sets.append(call.own_set)
-
-    def excludes(self, call: QueuedCall) -> bool:
-        return any(each.excludes(call.access) for each in self._sets)
+def limit_poll(seconds: float) -> float:
+    """Return how long a request may wait in the queue, given the time that it has asked for."""
+    return min(seconds, LOCK_POLL_SECONDS) if seconds > 0 else 0.0
 
 
 class LockQueue:
-    """The requests that wait, and those that were admitted and are not answered yet.
+    """The requests that wait, and the admitted requests that have not left yet.
 
     Args:
-        is_paused: returns whether no further transaction may take locks.
+        is_paused: returns whether transactions may take no new locks.
+
+    Attributes:
+        turns: the waiting and the admitted turns.
     """
 
     def __init__(
@@ -117,38 +62,137 @@ class LockQueue:
         long_polls: LongPolls,
         is_leader: Callable[[], bool],
         is_paused: Callable[[], bool],
+        settings: QueueSettings,
     ) -> None:
+        self.settings = settings
         self._cross_shard = cross_shard
         self._ages = ages
         self._long_polls = long_polls
+        self._clock = long_polls.clock
         self._is_leader = is_leader
-        self._requests: dict[Deferred[Any], Sequence[QueuedCall]] = {}
-        # Those for locks or turns.
-        self._lasting: dict[Deferred[Any], None] = {}
-        # Those that wait; without a timer while they are checked for the first time.
-        self._timers: dict[Deferred[Any], IDelayedCall | None] = {}
         self._is_paused = is_paused
-        self._next_pass = Timer(long_polls.clock)
-        self._ready: OrderedDict[Deferred[Any], None] = OrderedDict()
+        # The requests that a pass examines, and the subset that wants locks or turns.
+        self._requests: dict[Request, Sequence[QueuedCall]] = {}
+        self._exclusive: dict[Request, None] = {}
+        # The requests that wait. One that cannot wait has no timer, and is examined once.
+        self._timers: dict[Request, IDelayedCall | None] = {}
+        self._next_pass = Timer(self._clock)
+        self._ready: OrderedDict[Request, None] = OrderedDict()
         self._is_starting = False
         self._reserved = AccessSet()
         self._reserved_blind = FootprintSet()
         self._reservations = 0
+        self.turns = TurnIndex()
+        self._serials = count()
+        self._waiting_turns: dict[Request, QueuedTurn] = {}
+        self._request_of: dict[QueuedTurn, Request] = {}
+        self._turn_ends: Deadlines[QueuedTurn] = Deadlines(self._clock, lambda turn: self._end_turns([turn]))
         long_polls.observe(self.admit)
+
+    # ── requests ───────────────────────────────────────────────────────────────────────────────────
+
+    def enter(self, calls: Sequence[QueuedCall], seconds: float, seconds_left: float = inf) -> Request:
+        """Queue a request. Return a Deferred that fires when one of its calls is admitted, or after ``seconds``.
+
+        Its other calls then leave the queue. The admitted ones stay until ``leave``, so that no lock overtakes them.
+
+        Args:
+            seconds_left: the time until its first call times out. Turns that would delay it too long are shortened.
+        """
+        request: Request = Deferred()
+        now, self._timers[request] = self._clock.seconds(), None
+        if calls and isinstance(turn := calls[0], QueuedTurn):
+            turn.rank = now - turn.age, next(self._serials)
+            self._waiting_turns[request], self._request_of[turn] = turn, request
+            self._line_up_turns(self.turns.add(turn))
+        else:
+            for call in calls:  # a call that overtook a turn with its credit would keep that turn waiting
+                credit = 0.0 if self.turns.keys.excludes(call.access) else min(call.age, self.settings.age_seconds_max)
+                call.since = now - credit
+            self._line_up(request, calls)
+        if seconds > 0 and len(self._requests) <= POLLS_MAX and not self._long_polls.is_closed:
+            self._timers[request] = self._clock.callLater(seconds, self._start, request)
+            self._shorten_turns(calls, now + seconds, seconds_left)
+            self._admit_soon()
+        else:
+            self.admit()
+            self._start(request)
+        return request
+
+    def leave(self, request: Request) -> None:
+        """Remove a request that has been answered or canceled. An admitted turn stays until it ends."""
+        self._stop_waiting(request)
+        self._requests.pop(request, None)
+        self._exclusive.pop(request, None)
+        self._admit_soon()
+
+    def run(
+        self, calls: Sequence[QueuedCall], seconds: float, execute: Callable[[], Any], seconds_left: float = inf
+    ) -> Deferred[Any]:
+        """Call ``execute`` between ``enter`` and ``leave``, and return a Deferred of its result."""
+
+        def leave(result: Any) -> Any:
+            self.leave(request)
+            return result
+
+        request = self.enter(calls, seconds, seconds_left)
+        return request.addCallback(lambda _: execute()).addBoth(leave)
+
+    def explain(self, call: QueuedCall) -> Outcome:
+        """Return the outcome of a call that was not admitted, which names the most contended of its first keys."""
+        others = [other for other in self._exclusive_calls() if other is not call]
+        contenders: dict[str, int] = {}
+        for key in [each for each in islice(call.access.used.names, COPIED_NAMES_MAX) if isinstance(each, str)]:
+            alone = Footprint((key,))
+            access = Access.exclusive(alone) if key in call.access.written.names else Access(alone)
+            writers = [each for each in others if key in each.access.written.names]
+            if writers or self._reserved.excludes(access) or self._cross_shard.is_locked(access, call.shards):
+                blind_count = self._reserved_blind.count(key) + sum([key in each.blind.names for each in writers])
+                contenders[key] = 1 + blind_count
+        hottest = max(contenders, key=contenders.__getitem__, default=None)
+        return LOCKED if hottest is None else contended(hottest, contenders[hottest])
 
     def is_locking(self) -> bool:
         """Return whether a lock is on its way into the log, or a part is reserved."""
-        return self._reservations > 0 or any(call.is_admitted and call.locks_for for call in self._lasting_calls())
+        return self._reservations > 0 or any(call.is_admitted and call.locks_for for call in self._exclusive_calls())
+
+    def is_stuck(self, call: QueuedCall) -> bool:
+        """Return whether a call probably waits for a group that is down."""
+        return self._ages.has_silent_coordinator() and self._ages.is_behind_old_lock(call.access)
+
+    def _exclusive_calls(self) -> list[QueuedCall]:
+        return [call for request in self._exclusive for call in self._requests[request]]
+
+    def _line_up(self, request: Request, calls: Sequence[QueuedCall]) -> None:
+        self._requests[request] = calls
+        if calls and calls[0].kind in EXCLUSIVE:
+            self._exclusive[request] = None
+
+    def _start(self, request: Request) -> None:
+        if request in self._timers:
+            self._stop_waiting(request)
+            self._requests[request] = [call for call in self._requests.get(request, ()) if call.is_admitted]
+            request.callback(None)
+
+    def _stop_waiting(self, request: Request) -> None:
+        timer = self._timers.pop(request, None)
+        if timer is not None and timer.active():
+            timer.cancel()
+        if (turn := self._waiting_turns.pop(request, None)) is not None:
+            del self._request_of[turn]
+            if not turn.is_admitted:
+                self._line_up_turns(self.turns.remove(turn))
+
+    # ── reservations ───────────────────────────────────────────────────────────────────────────────
 
     def admit_at_once(self, call: QueuedCall) -> bool:
         """Admit a reservation if nothing conflicts with it. This costs much less than ``run``."""
-        own = AccessSet(call.access)
-        is_wanted = any(own.excludes(other.access) for other in self._lasting_calls())
-        call.is_admitted = not is_wanted and self._is_free(call, _Calls())
+        is_wanted = any(call.keys.excludes(other.access) for other in self._exclusive_calls())
+        call.is_admitted = not is_wanted and self._is_free(call, CallSet())
         return call.is_admitted
 
     def reserve(self, call: QueuedCall) -> None:
-        """Keep locks away from the keys of an admitted call."""
+        """Keep locks and turns away from the keys of an admitted reservation."""
         self._reserved.add(call.access)
         self._reserved_blind.add(call.blind)
         self._reservations += 1
@@ -160,53 +204,73 @@ class LockQueue:
         self._reservations -= 1
         self._admit_soon()
 
-    def explain(self, call: QueuedCall) -> Outcome:
-        """Return the outcome of a call that was not admitted, with the most contended of its first keys."""
-        others = [other for other in self._lasting_calls() if other is not call]
-        contenders: dict[str, int] = {}
-        for key in [each for each in islice(call.access.used.names, _COPIED_NAMES_MAX) if isinstance(each, str)]:
-            alone = Footprint((key,))
-            access = Access.exclusive(alone) if key in call.access.written.names else Access(alone)
-            writers = [each for each in others if key in each.access.written.names]
-            if writers or self._reserved.excludes(access) or self._cross_shard.is_locked(access, call.shards):
-                contenders[key] = (
-                    1 + self._reserved_blind.count(key) + sum([key in each.blind.names for each in writers])
-                )
-        hottest = max(contenders, key=contenders.__getitem__, default=None)
-        return LOCKED if hottest is None else contended(hottest, contenders[hottest])
+    # ── turns ──────────────────────────────────────────────────────────────────────────────────────
 
-    def _lasting_calls(self) -> list[QueuedCall]:
-        return [call for request in self._lasting for call in self._requests[request]]
+    def is_behind_turn(self, call: QueuedCall) -> bool:
+        """Return whether a write that is about to be logged must wait for a turn instead."""
+        now, turns = self._clock.seconds(), [*self.turns.delaying(call)]
+        for turn in turns:
+            if turn.met_at is None:
+                turn.met_at = now
+            elif now - turn.met_at > self.settings.unpolled_seconds:
+                self._end_turn_by(turn, now)
+        return bool(turns)
 
-    def run(self, calls: Sequence[QueuedCall], seconds: float, execute: Callable[[], Deferred[Any]]) -> Deferred[Any]:
-        """Execute a request when one of its calls is admitted, or after ``seconds``; fire with its result.
+    def begin_turn(self, turn: QueuedTurn) -> None:
+        """Start counting the length of an admitted turn, unless it has already ended."""
+        if turn in self._turn_ends.waiting:
+            self._turn_ends.add(turn, min(turn.ends_by, self._clock.seconds() + turn.seconds))
 
-        Its other calls then leave the queue. The admitted ones stay until the result, so that no lock overtakes them.
-        """
-        request: Deferred[Any] = Deferred()
-        request.addCallback(lambda _: execute()).addBoth(self._leave, request)
-        self._requests[request], self._timers[request] = calls, None
-        now = self._long_polls.clock.seconds()
-        for call in calls:
-            # A call that overtook the turn for which it waits would block that turn.
-            call.since = now if call.behind else now - min(call.age, AGE_SECONDS_MAX)
-        if calls and not calls[0].is_quick:
-            self._lasting[request] = None
-        if seconds > 0 and len(self._timers) <= POLLS_MAX and not self._long_polls.is_closed:
-            self._timers[request] = self._long_polls.clock.callLater(seconds, self._start, request)
-            self._admit_soon()
-        else:
+    def end_turn(self, number: int) -> None:
+        """End the admitted turns of an attempt."""
+        if number in self.turns.heads:
+            self._end_turns(self.turns.heads[number])
             self.admit()
-            self._start(request)
-        return request
+
+    def _end_turns(self, turns: Iterable[QueuedTurn]) -> None:
+        for turn in [each for each in turns if each.is_admitted]:
+            self._turn_ends.drop(turn)
+            self._line_up_turns(self.turns.remove(turn))
+        if not self.turns:
+            self._turn_ends.stop()
+        self._admit_soon()
+
+    def _end_turn_by(self, turn: QueuedTurn, time: float) -> None:
+        turn.ends_by = min(turn.ends_by, time)
+        self._turn_ends.add(turn, min(time, self._turn_ends.waiting.get(turn, time)))
+
+    def _line_up_turns(self, heads: Iterable[QueuedTurn]) -> None:
+        for turn in heads:
+            turn.since = self._clock.seconds()
+            self._line_up(self._request_of[turn], [turn])
+
+    def _shorten_turns(self, calls: Sequence[QueuedCall], until: float, seconds_left: float) -> None:
+        """Shorten the turns that would make waiting calls time out.
+
+        A waiting turn shortens only much longer ones. Otherwise slow functions would interrupt each other forever.
+        """
+        for call in calls if self.turns.heads else ():
+            for turn in self.turns.delaying(call):
+                if not isinstance(call, QueuedTurn):
+                    turn.met_at = inf
+                elif turn.seconds <= 2 * call.seconds:
+                    continue
+                if (ends_by := turn.admitted_at + turn_wait_seconds(seconds_left)) <= until:
+                    self._end_turn_by(turn, ends_by)
+
+    # ── admission ──────────────────────────────────────────────────────────────────────────────────
 
     def admit(self) -> None:
-        """Execute the requests whose turn it is."""
-        self._next_pass.stop()
-        if not self._timers:
+        """Start the requests that need not wait any longer. On a member that does not lead, that is all of them."""
+        if not self._timers and not self.turns.heads:
+            self._next_pass.stop()
             return
-        is_leading = self._is_leader() and not self._long_polls.is_closed
-        self._ready.update(dict.fromkeys(self._find_ready() if is_leading else self._timers))
+        if self._is_leader() and not self._long_polls.is_closed:
+            self._ready.update(dict.fromkeys(self._find_ready() if self._timers else ()))
+        else:
+            self._end_turns(self.turns.all_heads())
+            self._ready.update(dict.fromkeys(self._timers))
+        self._next_pass.stop()
         if self._is_starting:  # each request may call this method, which would nest as deeply as the queue is long
             return
         self._is_starting = True
@@ -217,89 +281,95 @@ class LockQueue:
             self._is_starting = False
 
     def _admit_soon(self) -> None:
-        """Each pass examines the whole queue, so all changes in one iteration of the reactor share one."""
+        """Schedule a pass. Each examines the whole queue, so all changes in one reactor iteration share one."""
         if self._timers and not self._next_pass.is_running and not self._long_polls.is_closed:
             self._next_pass.start(0, self.admit)
 
-    def _find_ready(self) -> list[Deferred[Any]]:
+    def _find_ready(self) -> list[Request]:
         """Admit the calls that can begin now, and return their requests.
 
-        Reads and writes go first, unless they conflict with a lock that is next. Then a lock is admitted if it
-        conflicts neither with them nor with a call that has waited longer.
+        Shared calls go first, unless they would delay an exclusive call that is next. Then an exclusive call is
+        admitted if it neither conflicts with them nor would delay a call that has waited longer.
         """
-        calls = [(request, call) for request, some in self._requests.items() for call in some]
-        calls.sort(key=lambda each: (not each[1].is_next, each[1].since))
-        locking, quick, waiting = _Calls(), _Calls(self._reserved), _Calls()
-        for _, call in calls:
-            if call.is_next and call.is_admitted:
+        line = [(request, call) for request, some in self._requests.items() for call in some]
+        line.sort(key=lambda each: (not each[1].is_next, each[1].since))
+        locking, shared, waiting = CallSet(), CallSet(), CallSet()
+        for _, call in line:
+            if call.is_admitted and call.kind is CallKind.LOCK:
                 locking.add(call)
-        ready = self._admit_quick(calls, locking)
-        for _, call in calls:
-            if call.is_quick and call.is_admitted:
-                quick.add(call)
-        for request, call in calls:
+        ready = self._admit_shared(line, locking)
+        shared.add_keys(CallKind.RESERVATION, self._reserved)
+        for _, call in line:
+            if call.is_admitted and call.kind not in EXCLUSIVE:
+                shared.add(call)
+        for request, call in line:
             if call.is_admitted:
                 continue
-            if not call.is_quick and self._may_begin(call, locking, waiting):
+            if call.kind in EXCLUSIVE and self._may_begin(call, locking, waiting):
                 call.is_next = True
-                if not quick.excludes(call):
-                    call.is_admitted = True
+                if not shared.delays(call):
+                    self._admit_exclusive(call, locking)
                     ready[request] = None
-            if call is not calls[-1][1] and (call.is_admitted or not self._ages.is_behind_old_lock(call.access)):
-                (locking if call.is_admitted else waiting).add(call)
+                    continue
+            if call is not line[-1][1] and self._keeps_position(call):
+                waiting.add(call)
         return [*ready]
 
-    def _admit_quick(self, calls: list[tuple[Deferred[Any], QueuedCall]], locking: _Calls) -> dict[Deferred[Any], None]:
+    def _keeps_position(self, call: QueuedCall) -> bool:
+        """Return whether later calls wait for a waiting call. Behind a hot turn, it could cause a deadlock."""
+        if self.turns.heads and any(turn.kind is CallKind.HOT_TURN for turn in self.turns.delaying(call)):
+            return False
+        return not self._ages.is_behind_old_lock(call.access)
+
+    def _admit_shared(self, line: _Line, locking: CallSet) -> dict[Request, None]:
         """Admit the reads, writes and reservations that can begin now, and return their requests."""
-        ready: dict[Deferred[Any], None] = {}
-        following, older, reserving, nobody = _Calls(), _Calls(), _Calls(), _Calls()
-        has_reservations = any(call.is_reservation for _, call in calls)
-        for request, call in calls:
+        ready: dict[Request, None] = {}
+        next_calls, older, nobody, reserving = CallSet(), CallSet(), CallSet(), AccessSet()
+        has_reservations = any(call.kind is CallKind.RESERVATION for _, call in line)
+        for request, call in line:
             if call.is_admitted:
                 continue
-            if not call.is_quick:
+            if call.kind in EXCLUSIVE:
                 if (call.is_next or has_reservations) and self._may_begin(call, locking, nobody):
-                    (following if call.is_next else older).add(call)
+                    (next_calls if call.is_next else older).add(call)
                 continue
-            if call.is_reservation and not call.has_turn and older.excludes(call) and not reserving.excludes(call):
+            is_reservation = call.kind is CallKind.RESERVATION
+            if is_reservation and not call.turn and older.is_delayed_by(call) and not reserving.excludes(call.access):
                 continue
-            if not following.excludes(call) and self._is_free(call, locking):
-                call.is_admitted = True
-                ready[request] = None
-                if call.is_reservation:
-                    reserving.add(call)
+            if not next_calls.is_delayed_by(call) and self._is_free(call, locking):
+                call.is_admitted, ready[request] = True, None
+                if is_reservation:
+                    reserving.add(call.access)
         return ready
 
-    def _may_begin(self, call: QueuedCall, locking: _Calls, waiting: _Calls) -> bool:
+    def _admit_exclusive(self, call: QueuedCall, locking: CallSet) -> None:
+        call.is_admitted = True
+        if isinstance(call, QueuedTurn):
+            call.admitted_at = self._clock.seconds()
+            self._turn_ends.add(call, call.admitted_at + LOCK_POLL_SECONDS + call.seconds)  # until ``begin_turn``
+        else:
+            locking.add(call)
+
+    def _may_begin(self, call: QueuedCall, locking: CallSet, waiting: CallSet) -> bool:
+        """Return whether an exclusive call can begin as soon as the running shared calls have ended."""
         if call.locks_for is not None:
             if not self._cross_shard.needs_lock(call.locks_for, call.shards):
-                # It is answered without a log entry. But its vote cannot read a held shard.
+                # It is answered without a log entry, but its vote cannot read a held shard.
                 return self._cross_shard.shard_table.held.isdisjoint(call.shards)
             if self._cross_shard.has_lock(call.locks_for, call.shards):
-                return self._is_free(call, locking)  # the waiting calls may wait for the locks that it has
+                return self._is_free(call, locking)  # the waiting calls may be waiting for the locks that it has
             if self._is_paused():
                 return False
-        return (call.has_turn or call.is_next or not waiting.excludes(call)) and self._is_free(call, locking)
+        # Likewise, an attempt that has a turn passes the waiting calls.
+        has_turn = call.turn != 0
+        if isinstance(call, QueuedTurn):
+            has_turn = any(each.is_admitted for each in self.turns.heads[call.turn])
+        return (has_turn or call.is_next or not waiting.is_delayed_by(call)) and self._is_free(call, locking)
 
-    def _is_free(self, call: QueuedCall, locking: _Calls) -> bool:
-        if call.is_behind_turn or locking.excludes(call) or (call.is_reservation and self._is_paused()):
+    def _is_free(self, call: QueuedCall, locking: CallSet) -> bool:
+        """Return whether no lock or turn is in a call's way."""
+        if locking.delays(call) or (call.kind is CallKind.RESERVATION and self._is_paused()):
+            return False
+        if self.turns.heads and call.kind is not CallKind.READ and any(self.turns.delaying(call)):
             return False
         return not self._cross_shard.is_locked(call.access, call.shards, call.locks_for)
-
-    def _start(self, request: Deferred[Any]) -> None:
-        if request not in self._timers:
-            return
-        timer = self._timers.pop(request)
-        if timer is not None and timer.active():
-            timer.cancel()
-        self._requests[request] = [call for call in self._requests[request] if call.is_admitted]
-        request.callback(None)
-
-    def _leave(self, result: Any, request: Deferred[Any]) -> Any:
-        del self._requests[request]
-        self._lasting.pop(request, None)
-        timer = self._timers.pop(request, None)
-        if timer is not None:  # the request was cancelled
-            timer.cancel()
-        self._admit_soon()
-        return result

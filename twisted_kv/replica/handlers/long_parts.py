@@ -21,8 +21,8 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
 from twisted_kv.constants import MIB
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
+from twisted_kv.replica.handlers.conflicts import QueuedCall
 from twisted_kv.replica.handlers.group_handlers import NOTHING, GroupHandlers
-from twisted_kv.replica.handlers.lock_queue import QueuedCall
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.scheduling.callers import BEGUN_WORK
@@ -73,11 +73,6 @@ class CheckedPart:
         self.shards: dict[str, int] = {}
         self.left: dict[int, tuple[Transaction, Extent]] = {}
         self.votes = ShardVotes(level)
-
-    def new_call(self, age: float) -> QueuedCall:
-        """Return a call that has not been in the lock queue yet."""
-        call = self.call
-        return QueuedCall(call.access, call.shards, self.step.id, blind=call.blind, turn=call.turn, age=age)
 
 
 class LongParts(Handlers):

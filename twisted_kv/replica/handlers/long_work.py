@@ -18,56 +18,61 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
+from enum import IntEnum, auto
 from math import inf
 from typing import Final, NamedTuple
 
 from twisted.internet.task import deferLater
 
-from twisted_kv.constants import WAITING_SHARE
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.scheduling.budget import CallBudget
 from twisted_kv.scheduling.callers import Caller
 from twisted_kv.state_machine.group.extents import piece_keys
 
 PIECES_MAX: Final = 10
 """A lane gives no permit while the requests that have one are as large as this many pieces."""
-LARGE_VALUE: Final = inf
-"""The size in keys of a request that is long only because of its bytes. It fills its lane alone."""
 REMEMBERED_MAX: Final = 4096
-"""Of the calls of one caller. A call that its client has given up is remembered until it is the oldest of so many."""
-_LANES: Final = ("keys", "values", "cross-group values")
+"""The leader remembers this many waiting calls of one caller, including calls that the client has given up."""
+
+
+class Lane(IntEnum):
+    """A kind of long work. Requests compete only within their lane."""
+
+    KEYS = auto()
+    VALUES = auto()
+    CROSS_GROUP_VALUES = auto()
 
 
 class NeedsPermit(Exception):
-    """A request has turned out to be long, and has done nothing. Its handler repeats it with a permit.
-
-    The arguments are the number of its keys, and the operation if it is a write.
-    """
+    """A read has turned out to be long, and has done nothing. The argument is the number of its keys."""
 
 
 class WaitBudget(NamedTuple):
-    """For how long a request can wait.
+    """How long a request can wait.
 
     Attributes:
         until: the time at which the client expects an answer to this attempt.
         deadline: the time at which its call times out.
         blocks_locks: whether transactions wait for it in the lock queue. They may have permits, so it waits only for
             other requests of this kind.
+        seconds_left: for a long poll, the time from its arrival until its first call times out. Otherwise None.
     """
 
     until: float = 0.0
     deadline: float = inf
     blocks_locks: bool = False
+    seconds_left: float | None = None
 
 
 @dataclass(slots=True, eq=False)
 class _LongRequest:
     caller: Caller
     name: Hashable
-    keys: float
+    weight: int
     since: float
     blocks_locks: bool
-    lane: str
+    lane: Lane
 
 
 class LongWork:
@@ -80,30 +85,32 @@ class LongWork:
         self._permitted: list[_LongRequest] = []
         self._waiting: dict[_LongRequest, None] = {}
 
-    def note_arrival(self, caller: Caller | None, name: Hashable, keys: float, since: float = inf) -> float:
-        """Remember that a call needs a permit, and return since when it does. ``since``: an earlier arrival."""
+    def note_arrival(self, caller: Caller | None, name: Hashable, keys: int = 0, since: float = inf) -> float:
+        """Remember that a call needs a permit, and return since when it does.
+
+        Args:
+            keys: the number of its keys, so that later attempts need not count them again.
+            since: the time of an earlier arrival.
+        """
         calls = (caller or self._own).long_calls
         since, _ = calls.setdefault(name, (min(since, self._long_polls.clock.seconds()), keys))
         if len(calls) > REMEMBERED_MAX:
             del calls[next(iter(calls))]
         return since
 
-    async def begin(
-        self, caller: Caller | None, name: Hashable, keys: float, budget: WaitBudget, is_cross_group: bool = False
-    ) -> bool:
+    async def begin(self, caller: Caller | None, name: Hashable, lane: Lane, weight: int, budget: WaitBudget) -> bool:
         """Wait for a permit, and return whether the request has got one. It must then call ``end``.
 
         Args:
-            name: of the call, and the same in all its attempts.
-            is_cross_group: whether it is a transaction that may involve other groups.
+            name: identifies the call, and is the same in all its attempts.
+            weight: its share of the lane, in keys.
         Raises:
             Overloaded: the call has too little time left.
         """
         clock, caller = self._long_polls.clock, caller or self._own
-        lane = "keys" if keys != LARGE_VALUE else "cross-group values" if is_cross_group else "values"
-        request = _LongRequest(caller, name, keys, self.note_arrival(caller, name, keys), budget.blocks_locks, lane)
+        request = _LongRequest(caller, name, weight, self.note_arrival(caller, name), budget.blocks_locks, lane)
         caller.permitted_at = min(caller.permitted_at, clock.seconds())
-        latest = request.since + WAITING_SHARE * (budget.deadline - request.since)
+        latest = CallBudget(budget.deadline, budget.deadline - request.since).admission_deadline()
         self._waiting[request] = None
         self._give_permits()
         try:
@@ -137,7 +144,7 @@ class LongWork:
 
         In pieces it takes twice the work. That is too much while others wait, unless it is very long.
         """
-        return keys < lane_keys() and any(each.lane == "keys" for each in self._waiting)
+        return keys < lane_keys() and any(each.lane is Lane.KEYS for each in self._waiting)
 
     def _give_permits(self) -> None:
         while ready := self._find_ready():
@@ -159,5 +166,5 @@ def lane_keys() -> int:
     return PIECES_MAX * piece_keys()
 
 
-def _full_lanes(permitted: list[_LongRequest]) -> list[str]:
-    return [lane for lane in _LANES if sum([each.keys for each in permitted if each.lane == lane]) >= lane_keys()]
+def _full_lanes(permitted: list[_LongRequest]) -> list[Lane]:
+    return [lane for lane in Lane if sum([each.weight for each in permitted if each.lane == lane]) >= lane_keys()]

@@ -12,9 +12,9 @@ from collections.abc import Collection
 
 from twisted.internet.defer import Deferred, succeed
 
+from twisted_kv.replica.handlers.conflicts import CallKind, QueuedCall
 from twisted_kv.replica.handlers.group_writes import GroupWrites
-from twisted_kv.replica.handlers.lock_queue import LockQueue, QueuedCall
-from twisted_kv.replica.handlers.turns import LOCK_SECONDS_LEFT, Turns
+from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.state_machine.commit_commands import TransactionId
 from twisted_kv.state_machine.group.extents import extent_of
 from twisted_kv.state_machine.keys.footprints import access_of, blind_writes
@@ -29,9 +29,8 @@ class Reservations:
         keys: orders and counts the keys of ranges.
     """
 
-    def __init__(self, queue: LockQueue, turns: Turns, keys: GroupWrites) -> None:
+    def __init__(self, queue: LockQueue, keys: GroupWrites) -> None:
         self._queue = queue
-        self._turns = turns
         self._keys = keys
         self._calls: dict[TransactionId, QueuedCall] = {}
 
@@ -46,8 +45,7 @@ class Reservations:
     ) -> Deferred[Outcome]:
         """Reserve a part within ``seconds``. Fires with Done, or with the outcome for a locked key."""
         access = access_of(part.when + part.then + part.otherwise)
-        call = QueuedCall(access, shards, is_reservation=True, blind=blind_writes(part), turn=turn, age=age)
-        self._turns.mark(call)
+        call = QueuedCall(CallKind.RESERVATION, access, shards, blind=blind_writes(part), turn=turn, age=age)
 
         def answer() -> Deferred[Outcome]:
             if not call.is_admitted:
@@ -58,10 +56,10 @@ class Reservations:
 
         if self._queue.admit_at_once(call) or not seconds:
             return answer()
-        return self._turns.hold([call], seconds, LOCK_SECONDS_LEFT, answer)
+        return self._queue.run([call], seconds, answer, self._queue.settings.lock_seconds_left)
 
     def release(self, id_: TransactionId) -> None:
         """End the reservation of a transaction, if it has one, and its turn."""
         if (call := self._calls.pop(id_, None)) is not None:
             self._queue.release(call)
-            self._turns.end(call.turn)
+            self._queue.end_turn(call.turn)

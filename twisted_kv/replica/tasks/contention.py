@@ -12,21 +12,18 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
+from twisted_kv.replica.contention_settings import CoordinatorSettings
 from twisted_kv.replica.tasks.key_queues import KeyQueues
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.replica.tasks.voting import Voting
+from twisted_kv.scheduling.budget import CallBudget, can_be_served
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.tasks import ROUNDING_SECONDS
-from twisted_kv.state_machine.commit_commands import KEY_IS_LOCKED, OVERLOAD_MIN, QUEUE_IS_FULL, REDIRECT, TransactionId
-from twisted_kv.state_machine.group.cross_shard_transactions import OPEN_MAX
+from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED, QUEUE_IS_FULL, REDIRECT
+from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN, TransactionId
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, blind_writes
 from twisted_kv.state_machine.quoting import quote
-
-QUEUED_MAX = OPEN_MAX // 2
-"""This many transactions wait for one key. Further ones are aborted, to free their coordinator shards."""
-HOT_FACTOR = 3
-"""A transaction is redirected to a key that this many times more transactions want than any of its keys here."""
 
 
 class Contention:
@@ -45,7 +42,9 @@ class Contention:
         clock: IReactorTime,
         votings: Mapping[TransactionId, Voting],
         give_up: Callable[[Voting, str], None],
+        settings: CoordinatorSettings,
     ) -> None:
+        self._settings = settings
         self._gid = gid
         self._machine = machine
         self._sender = sender
@@ -54,7 +53,7 @@ class Contention:
         self._give_up = give_up
         self._written, self._blind = FootprintSet(), FootprintSet()
         self._deadlines: Deadlines[Voting] = Deadlines(clock, self._on_deadline)
-        self.queues = KeyQueues(clock.seconds)
+        self.queues = KeyQueues(clock.seconds, settings.active_max)
 
     def stop(self) -> None:
         """Stop watching deadlines."""
@@ -86,7 +85,7 @@ class Contention:
         await deferLater(self._clock, 0)  # the transactions that began in the same entry count too
         # Most contenders with conditions on one key are bound to fail, and should not do so one at a time.
         contenders = self._blind if voting.hints.turn else self._written
-        return self._own_heat(voting, contenders) >= HOT_FACTOR * max(1, self._blind.count(wanted or ""))
+        return self._own_heat(voting, contenders) >= self._settings.hot_factor * max(1, self._blind.count(wanted or ""))
 
     def resolve(self, voting: Voting, key: str, contenders: int) -> str | Deferred[None] | None:
         """Redirect a transaction to a key that others want too, or queue it for that key.
@@ -98,7 +97,7 @@ class Contention:
         if self._sender.gid_of(voting.shards[key]) == self._gid:
             return None
         heat = max(contenders, self._blind.count(key))
-        if follows and voting.concludes and heat >= HOT_FACTOR * self._own_heat(voting, self._written):
+        if follows and voting.concludes and heat >= self._settings.hot_factor * self._own_heat(voting, self._written):
             return REDIRECT + key
         if key == self.queues.key_of(voting.id):
             return None
@@ -106,41 +105,56 @@ class Contention:
         # The transactions in the queue may be waiting for its turn.
         if key not in voting.written or voting.hints.turn or not voting.queues_left:
             return None
-        if follows is not None and self.queues.length(key) >= QUEUED_MAX:
+        if follows is not None and self.queues.length(key) >= self._settings.queued_max:
             return QUEUE_IS_FULL + quote(key)
         voting.queues_left -= 1
         at_front = self.queues.join(voting.id, key)
         return None if at_front.called or voting.votes else at_front
 
+    def release(self, voting: Voting) -> None:
+        """Remove a transaction that has ended from its queue."""
+        key = self.queues.key_of(voting.id)
+        self.queues.leave(voting.id, was_served=key is not None and voting.shards[key] in voting.votes)
+
     def watch_deadline(self, voting: Voting) -> None:
-        """Give up on a waiting transaction while its client can still learn of that."""
+        """Arrange to abort a waiting transaction while its client can still learn of that."""
         if voting.deadline < inf:
-            self._deadlines.add(voting, voting.deadline - voting.margin)
+            # After it has reached the front of its queue, it still shares the key with the other active transactions.
+            key = self.queues.key_of(voting.id)
+            seconds_each = 0.0 if key is None else self.queues.seconds_each(key) or 0.0
+            budget = CallBudget(voting.deadline, voting.deadline - voting.began)
+            self._deadlines.add(
+                voting, budget.give_up_at(voting.extra_seconds + self._settings.active_max * seconds_each)
+            )
 
     def _on_deadline(self, voting: Voting) -> None:
         now, key = self._clock.seconds(), voting.locked_key
-        writers = max([voting.contenders, *map(self._written.count, voting.shards)])
-        share = 0.0 if writers <= OVERLOAD_MIN else 1.0 if voting.is_queued else 0.5
-        if now + ROUNDING_SECONDS < (latest := voting.deadline - share * voting.margin):
-            self._deadlines.add(voting, latest)
+        if now + ROUNDING_SECONDS < voting.deadline and not self._is_overloaded(voting):
+            self._deadlines.add(voting, voting.deadline)
         elif self._has_time(voting, voting.deadline - now):
             self._deadlines.add(voting, (now + voting.deadline) / 2)
         else:
             cause = QUEUE_IS_FULL if voting.is_queued else KEY_IS_LOCKED
             self._give_up(voting, "" if key is None else cause + quote(key))
 
+    def _is_overloaded(self, voting: Voting) -> bool:
+        """Return whether a transaction waits with many others. One at the front of its queue no longer does."""
+        if not voting.is_queued and self.queues.key_of(voting.id) is not None:
+            return False
+        return max([voting.contenders, *map(self._written.count, voting.shards)]) > OVERLOAD_MIN
+
     def _has_time(self, voting: Voting, seconds_left: float) -> bool:
         """Return whether a transaction can still finish and respond, at the recent rate of its queue.
 
-        The estimate includes later transactions that have much more time left. A burst has none of those, so it can use
-        its whole timeout. Under constant overload, the key goes to transactions that are far from their deadline.
+        The estimate includes later transactions that have much more time left. A burst has none, so it can use its
+        whole timeout. Under constant overload, the key goes to transactions that are far from their deadline.
         """
-        if (key := self.queues.key_of(voting.id)) is None:
+        if (key := self.queues.key_of(voting.id)) is None or (seconds_each := self.queues.seconds_each(key)) is None:
             return False
         members, much_later = self.queues.members(key), voting.deadline + seconds_left
         ahead = members.index(voting.id)
         younger = sum([self._votings[id_].deadline > much_later for id_ in members[ahead:]])
-        return (ahead + younger + 2) * self.queues.seconds_each(key) < seconds_left
+        return can_be_served(ahead + younger, seconds_each, seconds_left)
 
     def _own_heat(self, voting: Voting, writes: FootprintSet) -> int:
         """Return how many open transactions write the most popular key that a transaction has in this group."""

@@ -22,6 +22,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.constants import ENTRY_BYTES_MAX, VALUE_BYTES_CEILING
+from twisted_kv.replica.contention_settings import CoordinatorSettings
 from twisted_kv.replica.handlers.lock_ages import LockAges, SeenLock
 from twisted_kv.replica.handlers.long_work import LongWork
 from twisted_kv.replica.handlers.reservations import Reservations
@@ -29,12 +30,13 @@ from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.replica.tasks.contention import Contention
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.replica.tasks.voting import WAITS_FOR_LOCK, Voting
+from twisted_kv.scheduling.budget import lock_wait_seconds, old_clerk_seconds
 from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.scheduling.waiting import gather
+from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Outcome, Undecided, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
-    KEY_IS_LOCKED,
     SMALL_BYTES_MAX,
     VOTES,
     AskHome,
@@ -51,7 +53,6 @@ from twisted_kv.state_machine.commit_commands import (
     contention_in,
 )
 from twisted_kv.state_machine.feature_level import CONCLUDE_LEVEL
-from twisted_kv.state_machine.group.cross_shard_transactions import LEVEL_3_OPEN_MAX
 from twisted_kv.state_machine.group.extents import piece_keys
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.group.votes import decision
@@ -64,22 +65,6 @@ from twisted_kv.state_machine.transactions import (
 )
 
 _log: Final = Logger("twisted_kv.replica.coordinator.Coordinator")
-CHECK_SECONDS: Final = 0.1
-RETRY_SECONDS: Final = 0.05
-FIRST_VOTE_SECONDS = 2.0
-"""A transaction is aborted if no group has voted after this time, or reported that it has locked further keys."""
-OTHER_VOTES_SECONDS = 1.0
-"""It is also aborted so long after each vote: a group may be down, and a move can cause a deadlock."""
-VOTE_SECONDS: Final = 0.2
-"""A part stops waiting for a lock so long before the abort. Otherwise a long queue would give each lock to a
-transaction that is aborted before its vote arrives."""
-SUSPECT_SECONDS = 30.0
-"""For so long after a group has not voted in time, a transaction probes it before it locks any other group."""
-PROBE_SECONDS: Final = 0.1
-SUSPECT_WAITERS_MAX = LEVEL_3_OPEN_MAX // 2
-"""So many transactions wait for suspected groups. Further ones are aborted, to free their coordinator shards."""
-OLD_CLIENT_SECONDS: Final = 0.1
-"""The assumed time for an abort to reach a client older than 0.4. Newer clients allow for their own latency."""
 SUBSCRIBERS_MAX: Final = 4
 """A client has one request for each result, but late copies of its earlier ones can follow that."""
 
@@ -106,7 +91,7 @@ class Voted(NamedTuple):
 class Coordinator:
     """The two-phase commits of one member of a group.
 
-    Attributes:
+    Args:
         on_voted: called for each transaction when this leader has its decision.
     """
 
@@ -120,7 +105,10 @@ class Coordinator:
         reservations: Reservations,
         is_leader: Callable[[], bool],
         clock: IReactorTime,
+        on_voted: Callable[[Voted], None],
+        settings: CoordinatorSettings,
     ) -> None:
+        self._settings = settings
         self._gid = gid
         self._machine = machine
         self._cross_shard = machine.cross_shard
@@ -134,9 +122,9 @@ class Coordinator:
         self._suspected_until: dict[int, float] = {}
         self._suspect_waiters = 0
         self._reservations = reservations
-        self._contention = Contention(gid, machine, sender, clock, self._votings, self._give_up)
-        self.on_voted: Callable[[Voted], None] = lambda _: None
-        self._checks = Periodic(clock, CHECK_SECONDS, self._check)
+        self._contention = Contention(gid, machine, sender, clock, self._votings, self._give_up, settings)
+        self._on_voted = on_voted
+        self._checks = Periodic(clock, self._settings.check_seconds, self._check)
 
     def start(self) -> None:
         """Check regularly, and after each ``poke``."""
@@ -165,7 +153,7 @@ class Coordinator:
         known = [self._votings[id_] for id_ in query.ids if id_ in self._votings]
         own = [voting for voting in known if voting.row.caller == query.caller]
         given = dict(zip(query.ids, query.seconds, strict=False))
-        seconds_left -= min(OLD_CLIENT_SECONDS, seconds_left / 2)
+        seconds_left = old_clerk_seconds(seconds_left)
         for voting in own:
             voting.on_end = [*voting.on_end[-SUBSCRIBERS_MAX + 1 :], on_end]
             if (seconds := given.get(voting.id, seconds_left)) > 0:
@@ -201,7 +189,7 @@ class Coordinator:
         for id_, voting in [*self._votings.items()]:
             if now >= (voting.advanced_at + voting.abort_at) / 2:
                 self._long_work.end(id_)  # other long work need not wait for a transaction that is stuck
-            elif now >= voting.advanced_at + FIRST_VOTE_SECONDS:
+            elif now >= voting.advanced_at + self._settings.first_vote_seconds:
                 self._run(self._end_permit_if_silent, id_, voting)
             if not self._is_open(id_):
                 self._release(voting)
@@ -242,14 +230,16 @@ class Coordinator:
     async def _collect_votes(self, id_: TransactionId, row: Begun) -> None:
         """Lock the parts, and log the decision. Groups are locked in ascending order, which prevents deadlocks."""
         voting = self._votings[id_] = await run_in_slices(self._begin_voting(id_, row), self._clock)
-        voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
+        voting.advance(self._clock.seconds(), self._settings.first_vote_seconds)
         all_shards = sorted({*voting.shards.values()})
         self._contention.add(voting)
         try:
             while self._is_open(id_):
                 left = [shard for shard in all_shards if shard not in voting.votes and shard not in voting.reserved]
                 groups = self._groups_of(left)
-                if not groups and voting.reserved:
+                if voting.abort_text:
+                    await self._abort(voting, voting.abort_text)
+                elif not groups and voting.reserved:
                     await self._conclude(voting)
                 elif not groups:
                     await self._decide(await run_in_slices(self._decision(voting), self._clock))
@@ -260,7 +250,7 @@ class Coordinator:
             gid = max(voting.waited, key=voting.waited.__getitem__, default=self._gid)
             if voting.locked_key is not None:
                 gid = self._sender.gid_of(voting.shards[voting.locked_key])
-            self.on_voted(Voted(id_, row.caller, self._clock.seconds() - voting.began, abs(gid), voting.locked_key))
+            self._on_voted(Voted(id_, row.caller, self._clock.seconds() - voting.began, abs(gid), voting.locked_key))
         finally:
             del self._votings[id_]
             self._contention.remove(voting)
@@ -281,7 +271,7 @@ class Coordinator:
     def _release(self, voting: Voting) -> None:
         """Let others pass a transaction that has ended here, and respond to its client."""
         self._end_reservation(voting)
-        self._contention.queues.leave(voting.id)
+        self._contention.release(voting)
         while voting.on_end:
             voting.on_end.pop()()
 
@@ -304,10 +294,10 @@ class Coordinator:
         elif voting.locked_key is None and (key := self._contention.queues.longest(voting.written)) is not None:
             await self._on_contention(voting, key, 0)
             return
-        is_slow = voting.is_slow_in_order(len(gids))
+        is_slow = voting.is_slow_in_order(len(gids), self._settings.in_order_seconds_max)
         asked = unprobed or (gids if is_slow else gids[:1])
         voting.waits_for = {gid: voting.waits_for.get(gid, _SILENT) for gid in asked}
-        is_overloaded = bool(suspected) and self._suspect_waiters >= SUSPECT_WAITERS_MAX
+        is_overloaded = bool(suspected) and self._suspect_waiters >= self._settings.suspect_waiters_max
         if (unprobed and voting.holds_keys) or (is_overloaded and not self._sender.silent.isdisjoint(asked)):
             await self._abort(voting)
             return
@@ -335,17 +325,17 @@ class Coordinator:
             if outcome.value is not None:  # an older server has locked the part
                 await self._count_vote(voting, outcome.value, is_slow=False)
         if not voting.waits_for:
-            voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
+            voting.advance(self._clock.seconds(), self._settings.first_vote_seconds)
         elif is_overloaded:
             await self._time_out(voting.id, voting)
         else:
-            await deferLater(self._clock, PROBE_SECONDS + voting.extra_seconds / 10)
+            await deferLater(self._clock, self._settings.probe_seconds + voting.extra_seconds / 10)
 
     async def _lock(self, voting: Voting, gid: int, shards: tuple[int, ...], is_slow: bool) -> None:
         """Ask one group for its vote, once. Only a part that has met a lock waits in the queue of that group."""
         began, is_queued = self._clock.seconds(), voting.waits_for[gid] == WAITS_FOR_LOCK
-        seconds = voting.abort_at - VOTE_SECONDS - began if is_queued else 0.0
-        if is_queued and seconds < RETRY_SECONDS:
+        seconds = lock_wait_seconds(voting.abort_at, began) if is_queued else 0.0
+        if is_queued and seconds < self._settings.retry_seconds:
             await self._time_out(voting.id, voting)
             return
         if is_queued:
@@ -360,7 +350,7 @@ class Coordinator:
         if type(outcome) is Done and outcome.value is None:
             voting.reserved = shards
             voting.waits_for.pop(gid, None)
-            voting.advance(self._clock.seconds(), (1 + is_slow) * OTHER_VOTES_SECONDS)
+            voting.advance(self._clock.seconds(), (1 + is_slow) * self._settings.other_votes_seconds)
             return
         if type(outcome) is Done:
             if not is_queued:
@@ -369,14 +359,14 @@ class Coordinator:
             await self._count_vote(voting, outcome.value, is_slow)
             return
         if type(outcome) is Undecided:  # the group has locked some more keys (replica/handlers/long_parts)
-            voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
+            voting.advance(self._clock.seconds(), self._settings.first_vote_seconds)
             return
         reason = voting.waits_for[gid] = _reason(outcome)
         if (contention := contention_in(outcome)) and self._is_open(voting.id):
             await self._on_contention(voting, *contention)
         # A part does not wait in a queue that is full.
-        if reason != WAITS_FOR_LOCK or (is_queued and self._clock.seconds() < began + RETRY_SECONDS):
-            await deferLater(self._clock, RETRY_SECONDS)
+        if reason != WAITS_FOR_LOCK or (is_queued and self._clock.seconds() < began + self._settings.retry_seconds):
+            await deferLater(self._clock, self._settings.retry_seconds)
 
     async def _on_contention(self, voting: Voting, key: str, contenders: int) -> None:
         voting.locked_key, voting.contenders = key, contenders
@@ -395,17 +385,21 @@ class Coordinator:
         await at_front
         voting.is_queued = False
         await deferLater(self._clock, 0)  # it may leave the queue at once, and the next one too
-        voting.advance(self._clock.seconds(), FIRST_VOTE_SECONDS)
+        voting.advance(self._clock.seconds(), self._settings.first_vote_seconds)
         voting.waited[gid] = voting.waited.get(gid, 0.0) + self._clock.seconds() - began
 
     def _give_up(self, voting: Voting, text: str) -> None:
-        if voting.waits_for and self._is_open(voting.id):
+        """Abort a transaction that has no time left. A queued one must not reach the front while that is logged."""
+        if voting.is_queued:
+            voting.abort_text = text
+            self._contention.queues.leave(voting.id)
+        elif voting.waits_for and self._is_open(voting.id):
             self._run(self._abort, voting, text)
 
     async def _count_vote(self, voting: Voting, encoded: bytes, is_slow: bool) -> None:
         """``is_slow``: the transaction locks out of order, so in a deadlock it must outlast the other one."""
         vote, id_ = VOTES.decode(encoded), voting.id
-        voting.advance(self._clock.seconds(), (1 + is_slow) * OTHER_VOTES_SECONDS)
+        voting.advance(self._clock.seconds(), (1 + is_slow) * self._settings.other_votes_seconds)
         voting.votes.update({shard: vote for shard, _ in vote.tokens})
         voting.vote_bytes += len(encoded)
         if not self._is_open(id_):
@@ -430,7 +424,9 @@ class Coordinator:
     async def _time_out(self, _: TransactionId, voting: Voting) -> None:
         """Abort a transaction because of the groups for which it waits, and suspect these."""
         if voting.waits_for:  # else all have voted
-            self._suspected_until.update(dict.fromkeys(voting.waits_for, self._clock.seconds() + SUSPECT_SECONDS))
+            self._suspected_until.update(
+                dict.fromkeys(voting.waits_for, self._clock.seconds() + self._settings.suspect_seconds)
+            )
             await self._abort(voting)
 
     async def _abort(self, voting: Voting, text: str = "") -> None:
@@ -453,7 +449,7 @@ class Coordinator:
 
     async def _decide(self, step: Decide) -> None:
         if type(await self._sender.send(self._gid, step)) is not Done:
-            await deferLater(self._clock, RETRY_SECONDS)
+            await deferLater(self._clock, self._settings.retry_seconds)
 
     async def _finish(self, id_: TransactionId, row: Decided) -> None:
         """Have the locks of a decided transaction finished, then delete its row."""
@@ -463,7 +459,7 @@ class Coordinator:
             sent = [(some, self._sender.send(gid, FinishPart(id_, some, row.branch))) for gid, some in groups.items()]
             left = [token for some, outcome in sent if type(await outcome) is not Done for token in some]
             if left:
-                await deferLater(self._clock, RETRY_SECONDS)
+                await deferLater(self._clock, self._settings.retry_seconds)
         if not left:
             await self._sender.send(self._gid, Forget(id_))
 
@@ -500,7 +496,7 @@ class Coordinator:
             weight = max(size, ENTRY_BYTES_MAX * voting.reserved_keys // piece_keys())
             outcome = await self._sender.send(self._gid, step, weight=weight)
             if type(outcome) is ErrorOutcome:
-                await deferLater(self._clock, RETRY_SECONDS)
+                await deferLater(self._clock, self._settings.retry_seconds)
             if type(outcome) is not WrongGroup:
                 return
         voting.concludes = False

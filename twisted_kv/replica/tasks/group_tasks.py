@@ -7,7 +7,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -17,11 +16,8 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses
 from twisted_kv.replica.handlers.group_reports import NO_CONFIGURATION
-from twisted_kv.replica.handlers.lock_ages import LockAges
-from twisted_kv.replica.handlers.long_work import LongWork
-from twisted_kv.replica.handlers.reservations import Reservations
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.member_parts import AskControllers, MemberParts
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.coordinator import Coordinator
@@ -32,7 +28,6 @@ from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, REPEATED_ERRORS, 
 from twisted_kv.replica.tasks.reporter import Reporter
 from twisted_kv.replica.tasks.session_eviction import SessionEviction
 from twisted_kv.replica.tasks.shard_pulls import ShardPulls
-from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.scheduling.tasks import ROUNDING_SECONDS
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -43,7 +38,6 @@ from twisted_kv.state_machine.commands import (
     ErrorOutcome,
     Read,
 )
-from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import (
     CONFIGURATION_QUERIES,
@@ -79,10 +73,7 @@ class GroupTasks(Tasks):
         ask: sends a request to the leader among the given endpoints.
         asked_at: when each destination group last asked for a shard, by gid. The request handlers update it.
         on_failed: called if the server must stop, because the group was recovered without it.
-        take_steps: executes two-phase commit steps in this group.
         pauses: the backup pauses, during which no shard is copied.
-
-    Attributes:
         coordinator: the transaction coordinator. It runs separately from the other tasks, whose concurrency is limited.
     """
 
@@ -95,11 +86,8 @@ class GroupTasks(Tasks):
         asked_at: dict[int, float],
         consistency_check: ConsistencyCheck,
         on_failed: Callable[[StartRefused], None],
-        take_steps: Callable[[CommitSteps], Deferred[Any]],
         pauses: BackupPauses,
-        ages: LockAges,
-        long_work: LongWork,
-        reservations: Reservations,
+        coordinator: Coordinator,
     ) -> None:
         gid, clock, ask_controllers = parts.gid, parts.clock, parts.ask_controllers
         assert ask_controllers is not None
@@ -122,10 +110,7 @@ class GroupTasks(Tasks):
         fetch_newest = partial(self._configuration, -1, gid)
         self._reporter = Reporter(gid, replica, ask_controllers, fetch_newest, clock, lambda: machine.configuration.num)
         self._loss_reporter = LossReporter(gid, replica, machine, ask_controllers, clock)
-        sender = StepSender(gid, machine, take_steps, ask, self._newest_configuration, clock, parts.extra_seconds)
-        self.coordinator = Coordinator(
-            gid, machine, sender, ages, long_work, reservations, lambda: replica.is_leader, clock
-        )
+        self._coordinator = coordinator
         self._controllers_answered_at = 0.0
         self._is_contradicted = False
         self._has_whole_users = False
@@ -147,7 +132,7 @@ class GroupTasks(Tasks):
         self._session_eviction.start()
         self._reporter.start()
         self._loss_reporter.start()
-        self.coordinator.start()
+        self._coordinator.start()
         self._consistency_check.start(self._replica, frozenset(self._replica.members.incarnations))
 
     def stop(self) -> None:
@@ -155,7 +140,7 @@ class GroupTasks(Tasks):
         self._session_eviction.stop()
         self._reporter.stop()
         self._loss_reporter.stop()
-        self.coordinator.stop()
+        self._coordinator.stop()
         self._consistency_check.stop()
 
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
@@ -180,7 +165,7 @@ class GroupTasks(Tasks):
             silent_seconds = self._clock.seconds() - max(role_since, self._controllers_answered_at)
             found["cut_off"] = silent_seconds > CUT_OFF_SECONDS
             found |= {"gone": self._pulls.recovered.gone, "contradicted": self._is_contradicted}
-            found["oldest_lock"] = self.coordinator.oldest_lock()
+            found["oldest_lock"] = self._coordinator.oldest_lock()
         return {name: value for name, value in found.items() if value} | self._memory_watch.status()
 
     async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
@@ -316,9 +301,7 @@ class GroupTasks(Tasks):
         return await self._query(CTL_QUERY, QueryConfiguration(num, gid, cluster=self._machine.cluster), ASK_SECONDS)
 
     async def _query(self, verb: str, query: QueryConfiguration, seconds: float) -> ConfigurationAnswer:
-        answer = await self._ask_controllers(verb, CONFIGURATION_QUERIES.encode(query), seconds)
-        if not isinstance(answer, ConfigurationAnswer):
-            raise NotReady
+        answer = await _query_controllers(self._ask_controllers, verb, query, seconds)
         self._controllers_answered_at = self._clock.seconds()
         return answer
 
@@ -353,3 +336,18 @@ class GroupTasks(Tasks):
 
     def _handed_to(self, gid: int) -> list[HandOver]:
         return [each for each in self._machine.tasks() if isinstance(each, HandOver) and each.destination.gid == gid]
+
+
+async def fetch_newest_configuration(ask_controllers: AskControllers, gid: int, machine: GroupMachine) -> Configuration:
+    """Return the controllers' newest configuration, as this group may see it."""
+    query = QueryConfiguration(-1, gid, cluster=machine.cluster)
+    return (await _query_controllers(ask_controllers, CTL_QUERY, query, ASK_SECONDS)).configuration
+
+
+async def _query_controllers(
+    ask_controllers: AskControllers, verb: str, query: QueryConfiguration, seconds: float
+) -> ConfigurationAnswer:
+    answer = await ask_controllers(verb, CONFIGURATION_QUERIES.encode(query), seconds)
+    if not isinstance(answer, ConfigurationAnswer):
+        raise NotReady
+    return answer

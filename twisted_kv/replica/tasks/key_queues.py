@@ -9,23 +9,23 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import islice
-from math import inf
-from typing import Final
 
 from twisted.internet.defer import Deferred
 
 from twisted_kv.state_machine.commit_commands import TransactionId
 
-ACTIVE_MAX: Final = 4
-"""This many transactions at the front of a queue proceed."""
-
 
 class KeyQueues:
-    """The queues of one leader. A transaction is in at most one of them."""
+    """The queues of one leader. A transaction is in at most one of them.
 
-    def __init__(self, seconds: Callable[[], float]) -> None:
+    Args:
+        active_max: how many transactions at the front of a queue proceed.
+    """
+
+    def __init__(self, seconds: Callable[[], float], active_max: int) -> None:
+        self._active_max = active_max
         self._seconds = seconds
-        # Key → when the last few transactions have left the front of its queue.
+        # Key → when the last few transactions have finished with it.
         self._departures: dict[str, deque[float]] = {}
         self._queues: dict[str, dict[TransactionId, Deferred[None]]] = {}
         self._keys: dict[TransactionId, str] = {}
@@ -44,10 +44,10 @@ class KeyQueues:
         """Return the transactions in the queue of a key, from its front."""
         return [*self._queues.get(key, ())]
 
-    def seconds_each(self, key: str) -> float:
-        """Return how long a transaction in the queue of a key has taken recently; infinity if that is unknown."""
+    def seconds_each(self, key: str) -> float | None:
+        """Return the recent interval between transactions that have got a key, or None if it is unknown."""
         times = self._departures.get(key, deque())
-        return (self._seconds() - times[0]) / (len(times) - 1) if len(times) > ACTIVE_MAX else inf
+        return (self._seconds() - times[0]) / (len(times) - 1) if len(times) > self._active_max else None
 
     def key_of(self, id_: TransactionId) -> str | None:
         """Return the key in whose queue a transaction is."""
@@ -57,21 +57,21 @@ class KeyQueues:
         """Append a transaction that is in no queue. Fires when it may proceed, or has left."""
         queue = self._queues.setdefault(key, {})
         queue[id_], self._keys[id_] = Deferred(), key
-        if len(queue) <= ACTIVE_MAX:
+        if len(queue) <= self._active_max:
             queue[id_].callback(None)
         return queue[id_]
 
-    def leave(self, id_: TransactionId) -> None:
-        """Remove a transaction from its queue, if it is in one."""
+    def leave(self, id_: TransactionId, was_served: bool = False) -> None:
+        """Remove a transaction from its queue, if it is in one. Only one that has had the key counts for the rate."""
         if (key := self._keys.pop(id_, None)) is None:
             return
         queue = self._queues[key]
-        proceeding = [queue.pop(id_), *islice(queue.values(), ACTIVE_MAX)]
+        proceeding = [queue.pop(id_), *islice(queue.values(), self._active_max)]
         if not queue:
             del self._queues[key]
             self._departures.pop(key, None)
-        elif proceeding[0].called:
-            self._departures.setdefault(key, deque(maxlen=2 * ACTIVE_MAX)).append(self._seconds())
+        elif was_served:
+            self._departures.setdefault(key, deque(maxlen=2 * self._active_max)).append(self._seconds())
         for each in proceeding:
             if not each.called:
                 each.callback(None)

@@ -7,15 +7,12 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
-from twisted_kv.state_machine.commit_commands import KEY_IS_LOCKED, Begun, LockPart, Tokens, TransactionId, Vote
+from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED
+from twisted_kv.state_machine.commit_commands import Begun, LockPart, Tokens, TransactionId, Vote
 from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.slices import PASS_WORK, Work
 from twisted_kv.state_machine.transactions import Hints, Transaction, encode_in_turn
 
-IN_ORDER_SECONDS_MAX = 1.5
-"""If it would take longer to ask the remaining groups one after the other, all are asked at once."""
-MARGIN_SECONDS_MAX: Final = 1.0
-MARGIN_SHARE: Final = 1 / 4
 WAITS_FOR_LOCK: Final = KEY_IS_LOCKED + "them"
 """The reason in ``Voting.waits_for`` if a group has not voted because of a lock."""
 
@@ -39,6 +36,7 @@ class Voting:
         locked_key: the last key for which it had to wait.
         contenders: how many transactions have ``blind_writes`` to that key, according to its group.
         is_queued: whether it waits in the queue of that key.
+        abort_text: the reason for its abort if it has given up in that queue; otherwise "".
         queues_left: how many more times it may wait in a queue. Otherwise it could alternate between two keys.
         probed: the groups whose probe has succeeded.
         vote_seconds: how long each vote has taken that did not wait in a queue.
@@ -68,6 +66,7 @@ class Voting:
     locked_key: str | None = None
     contenders: int = 0
     is_queued: bool = False
+    abort_text: str = ""
     queues_left: int = 2
     probed: set[int] = field(default_factory=set)
     vote_seconds: list[float] = field(default_factory=list)
@@ -87,11 +86,6 @@ class Voting:
     @property
     def has_met_lock(self) -> bool:
         return self.locked_key is not None or WAITS_FOR_LOCK in self.waits_for.values()
-
-    @property
-    def margin(self) -> float:
-        """The transaction stops waiting for an overloaded key when it has this many seconds left."""
-        return min(MARGIN_SECONDS_MAX + self.extra_seconds, MARGIN_SHARE * (self.deadline - self.began))
 
     def advance(self, now: float, seconds: float) -> None:
         """Note some progress, and allow so much time for the next."""
@@ -117,7 +111,7 @@ class Voting:
         """Return the step that locks one of ``parts``."""
         return self._steps[shards]
 
-    def is_slow_in_order(self, groups_left: int) -> bool:
+    def is_slow_in_order(self, groups_left: int, seconds_max: float) -> bool:
         """Return whether the remaining groups should be asked at once. One slow vote may be an accident."""
         seconds = sorted(self.vote_seconds)
-        return len(seconds) > 2 and groups_left > 1 and groups_left * seconds[1] > IN_ORDER_SECONDS_MAX
+        return len(seconds) > 2 and groups_left > 1 and groups_left * seconds[1] > seconds_max

@@ -13,6 +13,7 @@ from twisted_kv.simulation.checkers.checkers import LogPosition
 from twisted_kv.simulation.checkers.independent_rules import is_refused_as_full, may_execute
 from twisted_kv.simulation.world.disk import method_name
 from twisted_kv.simulation.world.world import World
+from twisted_kv.state_machine.abort_reasons import REDIRECT
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptUsers,
@@ -27,7 +28,6 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
-    REDIRECT,
     CommitStep,
     CommitSteps,
     Conclude,

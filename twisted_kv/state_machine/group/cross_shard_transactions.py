@@ -17,11 +17,10 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from twisted_kv.constants import KIB, MIB
+from twisted_kv.state_machine.abort_reasons import TOO_MANY_OPEN, is_redirect
 from twisted_kv.state_machine.commands import LOCKED, UNDECIDED, Done, ErrorOutcome, Operation, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
-    REDIRECT,
-    TOO_MANY_OPEN,
     VOTES,
     AskHome,
     Begun,
@@ -267,7 +266,7 @@ class CrossShardTransactions:
             left = yield from self._finish_served(step.id, step.tokens, step.branch)
         coordinator.keys.coordinated.set(step.id, Decided(left, step.branch) if left else None)
         self.changed.append(step.id)
-        if step.refusal is not None and step.refusal.error == ABORTED and not step.refusal.text.startswith(REDIRECT):
+        if step.refusal is not None and step.refusal.error == ABORTED and not is_redirect(step.refusal):
             self.aborted += 1
         return Done(True)
 

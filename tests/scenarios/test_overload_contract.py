@@ -1,0 +1,120 @@
+"""The overload contract (docs/internals/overload.md), over a grid of latencies, timeouts and caller counts."""
+
+from collections import Counter
+from dataclasses import dataclass, field
+from functools import lru_cache
+from itertools import count, product
+
+import pytest
+from twisted.internet.defer import gatherResults
+
+from tests.scenarios.bank_cluster import opened_bank
+from twisted_kv import Increment
+from twisted_kv.errors import KVError
+
+CLERKS = 4
+PEAK_CALLERS = (1, 4, 8)
+"""One of these keeps a key busy without overloading it."""
+
+
+def transfer(bank, clerk, number, timeout):
+    """Two hot keys in different groups, so the transactions wait in a coordinator's queue."""
+    return clerk.transact((), [Increment(bank.ann, -1), Increment(bank.bob)], timeout=timeout)
+
+
+def update(bank, clerk, number, timeout):
+    """A function on one hot key, so the calls wait for turns."""
+    return clerk.update(bank.bob, lambda value: str(int(value) + 1), timeout=timeout)
+
+
+def order(bank, clerk, number, timeout):
+    """A function that also writes to another group, so each turn ends with a two-phase commit."""
+
+    async def add(tx):
+        tx.put(bank.bob, str(int(await tx.get(bank.bob)) + 1))
+        tx.put(bank.key_in(100, f"order{number}-"), "")
+
+    return clerk.transaction(add, timeout=timeout)
+
+
+@dataclass
+class Run:
+    """What the callers have seen.
+
+    Attributes:
+        successes: the number of each Clerk → its successful calls after the first timeout period.
+        bystanders: the name of each other kind of call → its durations, or infinity for a failure.
+    """
+
+    successes: Counter = field(default_factory=Counter)
+    errors: list = field(default_factory=list)
+    longest: float = 0.0
+    bystanders: dict = field(default_factory=dict)
+    unaccounted: int = 0
+
+
+@lru_cache(maxsize=1 + len(PEAK_CALLERS))
+def run_callers(workload, latency, timeout, callers):
+    """Run callers in a closed loop, each of which adds 1 to ``bob``, beside a few other calls."""
+    run, numbers, added = Run(), count(), count()
+    with opened_bank() as bank:
+        cluster = bank.cluster
+        clerks, other = [cluster.clerk() for _ in range(CLERKS)], cluster.clerk()
+        cluster.pass_time(1)  # until the groups have raised their feature level
+        cluster.run(gatherResults([each.put_many(dict.fromkeys(bank.accounts, "0")) for each in (*clerks, other)]))
+        cluster.network(delay=(latency, 1.1 * latency))
+        warm, end = cluster.now + 1.5 * timeout, cluster.now + 4.5 * timeout
+
+        async def repeat(index):
+            await cluster.sleep(timeout * index / callers)
+            while (began := cluster.now) < end:
+                try:
+                    await workload(bank, clerks[index % CLERKS], next(numbers), timeout)
+                except KVError as error:
+                    run.errors.append(error)
+                    await cluster.sleep(getattr(error, "retry_after", 0))
+                else:
+                    next(added)
+                    run.successes[index % CLERKS] += warm <= cluster.now < end
+                run.longest = max(run.longest, cluster.now - began)
+
+        async def watch(name, call):
+            for _ in range(3):
+                await cluster.sleep(max(warm - cluster.now, timeout / 2))
+                began = cluster.now
+                has_failed = await call().addCallbacks(lambda _: False, lambda _: True)
+                run.bystanders.setdefault(name, []).append(float("inf") if has_failed else cluster.now - began)
+
+        others = {
+            "read": lambda: other.get(bank.bob, timeout=timeout),
+            "write": lambda: other.increment(bank.bob, 0, timeout=timeout),
+            "other key": lambda: other.put(bank.key_in(101, "quiet"), "", timeout=timeout),
+        }
+        loops = [*map(repeat, range(callers)), *[watch(*each) for each in others.items()]]
+        cluster.run(gatherResults([cluster.start(each) for each in loops]), 10 * timeout)
+        run.unaccounted = bank.balances()[1] - next(added)
+    return run
+
+
+def grid():
+    """Yield the cases. A timeout is at least 20 round trips, or there would be no time to wait for anything."""
+    shapes = [(0.002, 0.5), (0.025, 1.0), (0.1, 4.0), (0.1, 10.0)]
+    for workload, (latency, timeout), callers in product((transfer, update, order), shapes, (30, 1000)):
+        is_sample = (latency, timeout, callers) == (0.025, 1.0, 30)
+        name = f"{workload.__name__}-{1000 * latency:g}ms-{timeout:g}s-{callers}"
+        marks = pytest.mark.slow if is_sample else pytest.mark.long
+        yield pytest.param(workload, latency, timeout, callers, id=name, marks=marks)
+
+
+@pytest.mark.parametrize(("workload", "latency", "timeout", "callers"), [*grid()])
+def test_an_overloaded_key_keeps_the_contract(workload, latency, timeout, callers):
+    peak = max(run_callers(workload, latency, timeout, few).successes.total() for few in PEAK_CALLERS)
+    run = run_callers(workload, latency, timeout, callers)
+
+    assert [str(error) for error in run.errors if not error.definite] == [], "errors are definite"
+    assert run.unaccounted == 0, "a failed call has no effect"
+    assert run.longest <= timeout + 1e-6, "a call ends within its timeout"
+    assert run.successes.total() >= 0.8 * peak > 0, "excess callers cost little throughput"
+    assert min(run.successes[number] for number in range(CLERKS)) > 0, "no Clerk starves"
+    assert max(run.bystanders["read"] + run.bystanders["write"]) < timeout, "plain calls on the key do not starve"
+    assert max(run.bystanders["other key"]) < 5 * latency + 0.05, "other keys are not delayed"

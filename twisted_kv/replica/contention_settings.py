@@ -1,0 +1,95 @@
+"""The settings with which a leader schedules calls that want the same keys (docs/internals/overload.md).
+
+They affect only speed and fairness. The margins before a call's deadline are in scheduling/budget.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from twisted_kv.constants import LOCK_POLL_SECONDS
+from twisted_kv.replica.handlers.long_poll import POLLS_MAX
+from twisted_kv.scheduling.budget import lock_wait_seconds, turn_wait_seconds
+from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN
+from twisted_kv.state_machine.group.cross_shard_transactions import LEVEL_3_OPEN_MAX, OPEN_MAX
+
+
+@dataclass(frozen=True)
+class QueueSettings:
+    """The settings of the lock queue (replica/handlers/lock_queue).
+
+    Attributes:
+        age_seconds_max: a transaction gets credit for up to this much time that it has waited at its coordinator.
+            Otherwise a coordinator with many callers would get a key no more often than a coordinator with one.
+        lock_seconds_left: the assumed remaining time of a lock or reservation, whose client's timeout is not known.
+        unpolled_seconds: how long a turn delays a write whose client is too old to wait in the queue.
+        turns_max: the limit of waiting and admitted turns. Further requests get no turn.
+        old_lock_seconds: the age at which a lock is old (replica/handlers/lock_ages).
+        silent_seconds: a coordinator is unresponsive if it has not answered about a lock for this long.
+    """
+
+    age_seconds_max: float = 0.5
+    lock_seconds_left: float = 2.0
+    unpolled_seconds: float = 0.25
+    turns_max: int = POLLS_MAX
+    old_lock_seconds: float = 0.5
+    silent_seconds: float = 1.0
+
+    def __post_init__(self) -> None:
+        assert self.old_lock_seconds < self.silent_seconds, "a coordinator is asked only about old locks"
+        assert self.age_seconds_max < LOCK_POLL_SECONDS, "a waiting call must reach the front during one poll"
+
+
+@dataclass(frozen=True)
+class CoordinatorSettings:
+    """The settings of the transaction coordinator (replica/tasks/coordinator).
+
+    Attributes:
+        check_seconds: the interval at which it checks timeouts and old locks.
+        retry_seconds: the delay before a step is retried.
+        first_vote_seconds: a transaction is aborted if no group has voted or reported progress after this time.
+        other_votes_seconds: it is also aborted this long after each vote, since a group may be down, and a shard move
+            can cause a deadlock.
+        in_order_seconds_max: if asking the remaining groups one at a time would take longer, they are asked together.
+        suspect_seconds: for this long after a group has not voted in time, transactions probe it before locking others.
+        probe_seconds: the interval between those probes.
+        suspect_waiters_max: the limit of transactions that wait for suspected groups.
+        queued_max: the limit of transactions that wait for one key.
+        active_max: how many transactions at the front of a key's queue ask for its lock.
+        hot_factor: a transaction is redirected to a key with this many times the writers of its local keys.
+    """
+
+    check_seconds: float = 0.1
+    retry_seconds: float = 0.05
+    first_vote_seconds: float = 2.0
+    other_votes_seconds: float = 1.0
+    in_order_seconds_max: float = 1.5
+    suspect_seconds: float = 30.0
+    probe_seconds: float = 0.1
+    suspect_waiters_max: int = LEVEL_3_OPEN_MAX // 2
+    queued_max: int = OPEN_MAX // 2
+    active_max: int = 4
+    hot_factor: int = 3
+
+    def __post_init__(self) -> None:
+        assert self.check_seconds < self.other_votes_seconds <= self.first_vote_seconds
+        assert self.retry_seconds < lock_wait_seconds(self.other_votes_seconds, 0), "a later part must be able to wait"
+        assert self.suspect_waiters_max < LEVEL_3_OPEN_MAX and self.queued_max < OPEN_MAX, "others need capacity too"
+        assert 1 < self.active_max < OVERLOAD_MIN, "the lock must never be idle, nor overloaded by one coordinator"
+
+
+@dataclass(frozen=True)
+class ContentionSettings:
+    """The settings of both mechanisms, which must also fit together."""
+
+    queue: QueueSettings = field(default_factory=QueueSettings)
+    coordinator: CoordinatorSettings = field(default_factory=CoordinatorSettings)
+
+    def __post_init__(self) -> None:
+        lock_seconds = lock_wait_seconds(self.coordinator.other_votes_seconds, 0)
+        assert turn_wait_seconds(self.queue.lock_seconds_left) < lock_seconds, "a turn must end before a lock gives up"
+        assert self.queue.age_seconds_max < lock_seconds, "older locks must not pass a lock until it gives up"
+
+
+CONTENTION: Final = ContentionSettings()

@@ -1,0 +1,76 @@
+"""Classifies a write by the work that it causes. Only this module decides whether a write is long."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from twisted_kv.replica.handlers.long_work import Lane, lane_keys
+from twisted_kv.replica.log import proposals
+from twisted_kv.state_machine.group.extents import is_long
+
+
+class WriteSize(NamedTuple):
+    """What the leader knows about the size of one operation so far.
+
+    Attributes:
+        bytes: the size of its value.
+        steps: the number of its steps if they exceed a piece, or of its keys if an earlier attempt has found it long.
+        keys: the number of keys that it visits. This is 0 until it is checked, and grows when its ranges are counted.
+    """
+
+    bytes: int
+    steps: int = 0
+    keys: int = 0
+
+
+class WritePlan(NamedTuple):
+    """How an operation is executed.
+
+    Attributes:
+        lane: the lane in which it needs a permit, or None if it is short.
+        keys: the number of keys that make it long, or 0 if only its bytes do.
+        weight: its share of the lane, in keys. A large value fills its lane.
+        runs_in_slices: whether it must hold its shard, or be divided, because it would delay other commands.
+    """
+
+    lane: Lane | None = None
+    keys: int = 0
+    weight: int = 0
+    runs_in_slices: bool = False
+
+
+SHORT = WritePlan()
+
+
+def plan_write(size: WriteSize, is_cross_group: bool, is_shard_held: bool) -> WritePlan:
+    """Return the plan for an operation.
+
+    Two-phase commit takes several times the work of one entry, so fewer steps make a cross-group transaction long. A
+    large value waits in the lane of keys while such work holds its shard.
+
+    >>> plan_write(WriteSize(100), False, False) is SHORT, plan_write(WriteSize(1 << 20), False, False).lane
+    (True, <Lane.VALUES: 2>)
+    >>> [plan_write(WriteSize(9000, steps=600), is_cross_group, False).keys for is_cross_group in (False, True)]
+    [0, 600]
+    """
+    keys, is_large = max(size.steps, size.keys), size.bytes > proposals.LARGE_BYTES
+    if is_long(keys) or (size.steps and is_cross_group):
+        return WritePlan(Lane.KEYS, keys, max(keys, lane_keys()) if is_large else keys, is_long(size.keys))
+    if not is_large:
+        return SHORT
+    lane = Lane.KEYS if is_shard_held else Lane.CROSS_GROUP_VALUES if is_cross_group else Lane.VALUES
+    return WritePlan(lane, 0, lane_keys())
+
+
+def fit_together(key_counts: Iterable[int | None]) -> list[bool]:
+    """Choose operations that are short together, given the number of keys of each, or None for one that must wait.
+
+    >>> fit_together([1500, None, 1500, 5000, 1])
+    [True, False, False, False, True]
+    """
+    chosen, total = [], 0
+    for keys in key_counts:
+        chosen.append(keys is not None and not is_long(total + keys))
+        total += keys if keys and chosen[-1] else 0
+    return chosen
