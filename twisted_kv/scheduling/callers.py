@@ -1,7 +1,7 @@
 """The callers among which a leader shares its time (replica/log/fair_queue). Each connection is one caller.
 
-The network sets ``CALLER`` while it calls a handler. So the functions that wrap handlers need not pass it on, and a
-coroutine that a handler starts keeps it.
+The network sets ``CALLER`` while it calls a handler, so handler wrappers need not pass it on, and any coroutine that a
+handler starts inherits it.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ T = TypeVar("T")
 
 
 class Share:
-    """What one caller has used of one queue.
+    """One caller's usage of one queue.
 
     Attributes:
-        used_until: the virtual time of the queue at which its last request ends.
-        kept_number: the number of its last request in the order of arrival, if that has waited in vain; else 0.
-        small_bytes: of its small requests that are in progress.
+        used_until: the queue's virtual time at which the caller's last request ends.
+        kept_number: the arrival number of the caller's last request if that was rejected as Overloaded, or 0 otherwise.
+        small_bytes: the total size of the caller's small requests in progress.
     """
 
     __slots__ = ("kept_number", "small_bytes", "used_until")
@@ -30,13 +30,13 @@ class Share:
 
 
 class Caller:
-    """One caller. All that is known about it ends with its connection.
+    """The state of one caller, which is discarded with its connection.
 
     Attributes:
-        reads, writes: its shares.
-        read_bytes: the size of its last read with the answer. The next read is expected to cost as much.
+        reads, writes: its usage of the read and write queues.
+        read_bytes: the size of its last read including the answer. The next read is expected to cost as much.
         permitted_at: when it last got a permit for long work, or first asked for one (replica/handlers/long_work).
-        long_calls: the name of each of its calls that waits for a permit → since when, and its size in keys.
+        long_calls: the start time and size in keys of each call that is waiting for a permit, by the call's name.
     """
 
     __slots__ = ("long_calls", "permitted_at", "read_bytes", "reads", "writes")
@@ -48,7 +48,7 @@ class Caller:
         self.long_calls: dict[Hashable, tuple[float, int]] = {}
 
     def call(self, handler: Callable[[bytes], T], body: bytes) -> T:
-        """Call a handler for this caller."""
+        """Call a handler with ``CALLER`` set to this caller."""
         token = CALLER.set(self)
         try:
             return handler(body)
@@ -57,6 +57,6 @@ class Caller:
 
 
 CALLER: Final[ContextVar[Caller | None]] = ContextVar("caller", default=None)
-"""The caller of the request that is being handled; None: the member itself."""
+"""The caller of the request being handled, or None for the member's own work."""
 BEGUN_WORK: Final = Caller()
-"""The caller of the commands of work that has begun: the pieces of a long request, and the chunks of a moving shard."""
+"""The caller for commands that continue started work, such as a long request's pieces or a moving shard's chunks."""

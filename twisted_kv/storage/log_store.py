@@ -150,7 +150,9 @@ class LogStore(LogReader):
             self.file.write(statements, size)
 
     def trim(self, index: int, term: int, rows_max: int) -> bool:
-        """Move the boundary to ``index``, and delete up to ``rows_max`` entries before it. Return True if none remain.
+        """Move the boundary to ``index``, and delete at most ``rows_max`` entries up to it.
+
+        Return whether all are gone.
 
         Entries below the boundary that remain after a crash are ignored, and deleted by the next call.
         """

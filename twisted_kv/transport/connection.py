@@ -1,19 +1,19 @@
-"""Keeps one outgoing connection to an endpoint: connects when it is used, reconnects, closes it when idle.
+"""Maintains one outgoing connection, which is opened on demand, reopened after failures, and closed when idle.
 
 After a failure, the next attempt follows with backoff. A call waits for it within its timeout; a one-way message is
 dropped unless an attempt is in progress. A handshake continues when its calls time out, so that later ones can use it.
-If it stalls while calls wait, a second one starts beside it, and the first to finish wins. The client cannot tell a
-slow server, which needs more time, from a balancer's frozen backend, which needs another connection.
+If it stalls while calls are waiting, a second one starts in parallel, and the first to finish wins. The client cannot
+distinguish a slow server, which needs more time, from a load balancer's frozen backend, which needs another connection.
 
-A connection in use that receives nothing is tested with a ping, and closed without an answer: TCP alone would notice a
-broken path only after minutes. The ping is sent early if a call times out without any data having arrived.
+A connection in use that receives nothing is tested with a ping, and closed if the ping is not answered. TCP alone would
+notice a broken path only after minutes. The ping is sent early if a call times out without any data having arrived.
 
-Each step of the handshake and each part that arrives count as progress for all calls of the connection. For a large
-request, so does the answer to a ping, for TRANSFER_IDLE_SECONDS: the server may be busy with the requests of others,
-and to send it again would only add to the load.
+Each handshake step and each received part counts as progress for all of the connection's calls. For a large request,
+the answer to a ping also counts, for up to TRANSFER_IDLE_SECONDS, because the server may be busy with other requests,
+and resending would only add load.
 
-A call whose request was not sent completely fails with ``NotSent``; one without an answer when the connection is lost
-fails with ``LostAnswer``.
+A call whose request was not sent completely fails with ``NotSent``. A call that is unanswered when the connection is
+lost fails with ``LostAnswer``.
 """
 
 from __future__ import annotations
@@ -54,29 +54,30 @@ if TYPE_CHECKING:
 
 TIMEOUTS: Final = Timeouts()
 FURTHER_ATTEMPTS_MAX: Final = 3
-"""The handshakes that one stalled handshake may cause. Each adds to the load of a server that is only overloaded."""
+"""The number of extra handshakes that a stalled one may cause. Each adds load to a server that is merely overloaded."""
 assert FURTHER_ATTEMPTS_MAX * TIMEOUTS.handshake < CALL_TIMEOUT_SECONDS, "a call must outlast stuck handshakes"
 assert TIMEOUTS.idle > LEADER_CHANGE_POLL_SECONDS, "a held probe does not keep its connection open"
 
 CHECK_SECONDS: Final = 0.5
-"""The interval of pings during a large request. Other pings may be this early, which saves a wake-up."""
+"""The ping interval during a large request. Other pings may be this early, which saves a wake-up."""
 MISSING_SECONDS: Final = 10.0
-"""Without a connection for this long, the reason is logged, and again each time it has lasted ten times as long."""
+"""After this long without a connection, the reason is logged. It is logged again at ten times the duration."""
 
 
 class Connection:
     """The connection to one endpoint.
 
     Args:
-        reactor: provides the time; the endpoint was made with it.
+        reactor: provides the time. It must be the endpoint's reactor.
         name: the endpoint as text, for messages.
-        retired: called when the connection was closed because it was idle; it must not be used any more.
+        retired: called when the connection was closed for being idle, after which it must not be used.
         lost: called when an established connection was lost.
         login, problem_with: as in ``ConnectionTarget``.
-        random: the source of jitter; None: no jitter.
+        random: the source of jitter, or None for no jitter.
     """
 
-    # Used through the class. Twisted buffers the last events, and one from an instance would keep its client alive.
+    # Use this through the class. Twisted buffers recent events, and an event from an instance would keep its client
+    # alive.
     log: ClassVar[Logger] = Logger()
 
     def __init__(
@@ -100,19 +101,20 @@ class Connection:
         self._logger = complaints
         self._retired = retired
         self._lost = lost
-        # For requests and for answers; each established connection has its own.
+        # The windows for requests and for answers. Each established connection gets new ones.
         self._upload_window = self._fetch_window = Window(lambda: succeed(None), reactor)
         self._uploads = 0
-        # The calls in progress, and those of them whose request is larger than a part.
+        # The calls in progress, and the subset whose request is larger than a part.
         self._answers_due: Deadlines[CallOutcome] = Deadlines(reactor, self._on_overdue)
         self._large_calls: set[CallOutcome] = set()
         # Leader probes that await their answer. They cause no pings, so that holding one costs nothing.
         self._probes: set[CallOutcome] = set()
-        # Calls that wait for the connection, and one-way messages to send when it is established.
+        # Calls that are waiting for the connection, and one-way messages to send when it is established.
         self._waiting: list[Deferred[pb.RemoteReference]] = []
         self._outbox: list[tuple[str, bytes]] = []
         self._held_bytes = 0
-        # At most one of these exists at a time: up to two attempts, the pause after them, an established connection.
+        # At most one of these exists at a time: up to two attempts, the backoff after them, or an established
+        # connection.
         self._attempts: list[Handshake] = []
         self._further_attempts = 0
         self._pause = Timer(self._clock)
@@ -124,11 +126,11 @@ class Connection:
         self._failures = 0
         self._not_before = 0.0
         self._attempted_at = 0.0
-        # Why the last attempt failed; "" after a successful one. If the server refused the login, both are equal.
+        # Why the last attempt failed, or "" after a success. The two are equal if the server rejected the login.
         self._last_error = ""
         self._last_refusal = ""
         self._connected_at = 0.0
-        # Since when there is no connection, and after how many seconds that is logged next.
+        # When the connection went missing, and the duration at which that is next logged.
         self._missing_since: float | None = None
         self._missing_seconds = MISSING_SECONDS
         self._used_at = self._kept_at = -inf
@@ -142,35 +144,38 @@ class Connection:
 
     @property
     def backlog(self) -> int:
-        """Bytes that were accepted and not yet passed to the transport."""
+        """The number of bytes accepted but not yet passed to the transport."""
         return self._held_bytes + (self._broker.queued_bytes if self._broker is not None else 0)
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether it has no socket and no timer, and has not been used for as long as an idle one stays open."""
+        """Whether the connection has no socket and no timer, and has been unused for the idle timeout."""
         unused_since = max(self._used_at, self._kept_at, self._attempted_at)
         return not (self._open or self._pause.is_running) and unused_since + self._timeouts.idle < self._clock.seconds()
 
     @property
     def handshake_due(self) -> float:
-        """The time until which the last handshake explains silence."""
+        """The time until which the last handshake can account for the server's silence."""
         return self._attempts[0].next_step_due if self._attempts else self._last_handshake_due
 
     @property
     def ping_due(self) -> float:
-        """The time by which a connection in use has sent a ping, unless it receives data first."""
+        """The time by which a connection in use will have sent a ping, unless it receives data first."""
         return inf if self._broker is None else self._broker.received_at + self._timeouts.ping_after
 
     @property
     def transferred_at(self) -> float:
-        """When a part of a large request or answer has last arrived."""
+        """When a part of a large request or answer last arrived."""
         broker = self._broker
         if broker is not None and broker.has_partial_message:
             return broker.received_at
         return max(self._upload_window.progressed_at, self._fetch_window.progressed_at)
 
     def send(self, verb: str, body: bytes) -> Deferred[None] | None:
-        """Send a one-way message (``INetwork.send``). It is dropped if more than OUTBOX_BYTES_MAX wait already."""
+        """Send a one-way message (``INetwork.send``).
+
+        It is dropped if more than OUTBOX_BYTES_MAX are already queued.
+        """
         if self._is_closing or self.backlog + len(body) > OUTBOX_BYTES_MAX:
             return None
         self._use()
@@ -183,7 +188,7 @@ class Connection:
         return None
 
     def call(self, verb: str, body: bytes, timeout: float, seconds_max: float = inf) -> Deferred[bytes]:
-        """Send a request; the Deferred fires with the answer (``INetwork.call``) and may be cancelled."""
+        """Send a request (``INetwork.call``). The Deferred fires with the answer, and can be canceled."""
         if self.backlog + len(body) > OUTBOX_BYTES_MAX:
             return fail(
                 NotSent(f"{self._name}: {self.backlog} bytes are waiting already", is_connected=self._root is not None)
@@ -210,7 +215,7 @@ class Connection:
         return answer.addBoth(self._on_result, exchange)
 
     def ask(self, name: str, arguments: tuple[Any, ...], timeout: float) -> Deferred[Any]:
-        """Call a plain remote name; fails as ``call`` does, or with the KVError of the server."""
+        """Call a plain remote name. Fails like ``call``, or with the server's KVError."""
         exchange = CallOutcome(self._name, self._connection_error)
 
         async def asked() -> Any:
@@ -221,7 +226,7 @@ class Connection:
         return Deferred.fromCoroutine(asked()).addTimeout(timeout, self._clock, exchange.on_timeout)
 
     def keep_open(self) -> None:
-        """Connect without a request, or postpone the closing of an idle connection."""
+        """Connect without a request, or postpone closing an idle connection."""
         self._kept_at = self._clock.seconds()
         if self._root is None and not self._is_closing and not self._last_refusal:
             self._connect()
@@ -234,7 +239,7 @@ class Connection:
         return now
 
     def close(self) -> Deferred[None]:
-        """Close the connection for good; fires when that is done. Pending calls fail."""
+        """Close the connection permanently, failing any pending calls. Fires when it is closed."""
         gone = self._closed.wait()
         if not self._is_closing:
             self._is_closing = True
@@ -245,7 +250,7 @@ class Connection:
         return gone
 
     async def _hand_over(self, exchange: CallOutcome, verb: str, body: bytes) -> Any:
-        """Send a request that is large or has to wait for the connection; return the first answer."""
+        """Send a request that is large or must wait for the connection, and return the first answer."""
         self._held_bytes += len(body)
         try:
             root = await self._connected()
@@ -267,7 +272,7 @@ class Connection:
         return upload
 
     def _on_overdue(self, exchange: CallOutcome) -> None:
-        """Cancel a call, unless there was progress within its timeout."""
+        """Cancel an overdue call, or extend its deadline if there was progress within its timeout."""
         progressed_at, broker = self.transferred_at, self._broker
         if broker is not None and exchange in self._large_calls:
             progressed_at = min(broker.received_at, max(progressed_at, exchange.began_at) + TRANSFER_IDLE_SECONDS)
@@ -281,12 +286,12 @@ class Connection:
             exchange.answer.cancel()
 
     def _on_late_answer(self, answer: Any) -> None:
-        """The answer of a cancelled call has arrived. The server would keep a large one, to be fetched."""
+        """Handle a canceled call's answer. If it announces a large answer, ask the server to discard that."""
         if self._root is not None and _is_announced(answer):
             self._root.callRemote(FORGET, answer[0], pbanswer=False)
 
     def _on_result(self, answer: Any, exchange: CallOutcome) -> Any:
-        """Handle the result of a call, nearly always bytes. A large answer is announced by its number and size."""
+        """Handle a call's result. It is usually bytes, but a large answer is announced by its number and size."""
         if type(answer) is not bytes and not isinstance(answer, Failure):
             exchange.progressed_at = self._clock.seconds()
             return Deferred.fromCoroutine(self._fetch_answer(answer)).addBoth(self._on_result, exchange)
@@ -324,7 +329,7 @@ class Connection:
     # ── connecting ─────────────────────────────────────────────────────────────────────────────────
 
     def _connected(self) -> Deferred[pb.RemoteReference]:
-        """Return a Deferred of the server's root object; it fails with NotSent if the attempt fails."""
+        """Fire with the server's root object, or fail with NotSent if the connection attempt fails."""
         self._use()
         if self._root is not None:
             return succeed(self._root)
@@ -346,7 +351,7 @@ class Connection:
         return waiting
 
     def _take_waiting(self) -> Iterator[Deferred[pb.RemoteReference]]:
-        """Yield the calls that wait for the connection, except those that a callback of another one cancels."""
+        """Yield the calls that are waiting for the connection, skipping any that an earlier one's callback cancels."""
         taken, self._waiting = self._waiting, []
         for waiting in taken:
             if not waiting.called:
@@ -357,7 +362,7 @@ class Connection:
             return
         wait = self._not_before - self._clock.seconds()
         if wait > 0:
-            # Limited, in case the clock was set back.
+            # Cap the delay, in case the clock was set back.
             self._pause.start(min(wait, FAILED_SERVER.longest), self._on_pause_over)
             return
         self._attempted_at, self._further_attempts = self._clock.seconds(), 0
@@ -383,7 +388,7 @@ class Connection:
             self._start_attempt()
 
     def _on_resumed(self, attempt: Handshake) -> None:
-        """The server was only slow. Spare it the work of the second handshake, unless that has come further."""
+        """Abort the second handshake unless it has come further, because the server was only slow."""
         self._keep_attempts([each for each in self._attempts if each is attempt or each.steps > attempt.steps])
 
     def _keep_attempts(self, kept: list[Handshake]) -> None:
@@ -399,7 +404,7 @@ class Connection:
         self._keep_attempts([])
 
     def _on_ended(self, handshake: Handshake, reason: str) -> None:
-        """An attempt has failed, or the established connection is lost."""
+        """Handle a failed attempt, or the loss of the established connection."""
         self._open.remove(handshake)
         if handshake in self._attempts[1:] and reason != self._last_refusal:
             self._attempts.remove(handshake)
@@ -411,7 +416,7 @@ class Connection:
         self._finish_close()
 
     def _connection_error(self) -> NotSent | None:
-        """Return the error of a call that waits for a connection; None if there is one."""
+        """Return the error for a call that is waiting for a connection, or None if there is a connection."""
         if self._root is not None:
             return None
         reason = self._attempts[0].describe_wait() if self._attempts else "no connection"
@@ -479,7 +484,7 @@ class Connection:
             self._lost()
 
     def _report_missing(self, reason: str, now: float) -> None:
-        """Log why an attempt failed, if there has been no connection for long."""
+        """Log why an attempt failed, if there has been no connection for a long time."""
         if self._missing_since is None:
             self._missing_since = self._attempted_at
         lasted = now - self._missing_since
@@ -494,7 +499,7 @@ class Connection:
             )
 
     def _check(self) -> None:
-        """Check that the server answers and that the connection is in use, and sleep until that may have changed."""
+        """Check that the server responds and the connection is in use, and sleep until that may have changed."""
         broker, timeouts = self._broker, self._timeouts
         assert broker is not None
         now = self._clock.seconds() + ROUNDING_SECONDS
@@ -540,7 +545,7 @@ class Connection:
 
 
 def _is_announced(answer: Any) -> bool:
-    """Return whether an answer consists of the number and the size of a large one."""
+    """Return whether an answer is the (number, size) pair that announces a large answer."""
     return type(answer) is tuple and [type(part) for part in answer] == [int, int]
 
 
@@ -549,15 +554,16 @@ class CallOutcome:
 
     Attributes:
         request_sent: whether the request was sent completely.
-        answer: the Deferred that a timeout cancels; None until it is made.
-        timeout: seconds without progress after which the call fails.
-        began_at, progressed_at: when it was made; the second one moves on when a large answer is announced.
-        ends_at: it fails then whatever its progress.
-        timed_out_after: seconds after which a timeout has cancelled it, or None.
+        answer: the Deferred that a timeout cancels, or None until the call is made.
+        timeout: the number of seconds without progress after which the call fails.
+        began_at, progressed_at: when the call was made. ``progressed_at`` advances when a large answer is announced.
+        ends_at: when the call fails regardless of its progress.
+        timed_out_after: the number of seconds after which the call timed out, or None.
 
     Args:
         name: the endpoint, for messages.
-        connection_error: returns the error of a call that waits for a connection; None: there is one.
+        connection_error: returns the error for a call that is waiting for a connection, or None if there is a
+            connection.
     """
 
     def __init__(
@@ -578,7 +584,7 @@ class CallOutcome:
         self.timed_out_after: float | None = None
 
     def on_failed(self, failure: Failure) -> Failure:
-        """Return the failure of a call: a definite error of the server means that it was not executed."""
+        """Convert a call's failure. A definite error from the server means that the call was not executed."""
         error = failure.value
         if isinstance(error, CancelledError) and not self.request_sent:
             return Failure(CancelledUnsent())
@@ -590,7 +596,7 @@ class CallOutcome:
         return Failure(NotSent(text, is_connected=True) if error.definite else LostAnswer(text))
 
     def on_timeout(self, result: Any, seconds: float) -> Any:
-        """Convert a timeout; without a connection, name the cause and not the time."""
+        """Convert a timeout to an error. If there is no connection, the error gives the cause instead of the time."""
         if not isinstance(result, Failure) or not result.check(CancelledError):
             return result
         within = f"within {max(0.01, round(seconds, 2)):g} s"

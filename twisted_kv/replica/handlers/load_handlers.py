@@ -1,4 +1,4 @@
-"""Reports the size and the load of a group's shards, for placement and balancing."""
+"""Reports the size and load of a group's shards, for placement and balancing."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from twisted_kv.transport.protocol import ADM_LOAD, CUT_REQUEST, CutRequest, Gro
 
 
 class LoadHandlers(Handlers):
-    """The handler of ADM_LOAD. Only the leader answers, since it counts the reads."""
+    """The handler of ADM_LOAD. Only the leader answers, because it counts the reads."""
 
     def __init__(self, context: HandlerContext, machine: GroupMachine, memory: GroupMemory) -> None:
         super().__init__(context)
@@ -25,7 +25,7 @@ class LoadHandlers(Handlers):
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         return {ADM_LOAD: self._handler(ADM_LOAD, self._checked(CUT_REQUEST, self._report, needs_leader=True))}
 
     def _report(self, _: CutRequest) -> Deferred[Any]:

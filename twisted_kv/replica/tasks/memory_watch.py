@@ -1,10 +1,10 @@
-"""Compares the data of a group with its capacity, and logs when the group becomes full or has room.
+"""Compares a group's data size with its capacity, and logs a command when the group becomes full or has room again.
 
-Only the leader decides. The state machine then refuses the same writes on all members (state_machine/keys/growth). See
+Only the leader decides. The state machine then rejects the same writes on all members (state_machine/keys/growth). See
 docs/operate/memory.md.
 
-The leader uses the capacity that a majority of the members has, and an estimate from the counts of keys and bytes. The
-resident size would not do: Python keeps freed memory, so the group would stay full after a deletion.
+The leader compares the capacity that a majority of the members has with an estimate based on key and byte counts. The
+resident size is unsuitable, because Python keeps freed memory, so the group would stay full after a deletion.
 
 A group is also full while no majority has disk space to spare (memory/disk_space).
 """
@@ -35,21 +35,21 @@ from twisted_kv.state_machine.shards.migration import Pulling
 _log: Final = Logger("twisted_kv.replica.memory_watch.MemoryWatch")
 CHECK_SECONDS: Final = 0.5
 CHECKS_PER_CAPACITY: Final = 1024
-"""A member also checks whenever it has applied commands of its capacity divided by this."""
+"""A member also checks each time it has applied commands that total its capacity divided by this."""
 RESERVE_DIVISOR: Final = 16
 """In a full group, locks and queues can grow by the capacity divided by this."""
 DISK_RESERVE_BYTES: Final = 4 * MIB
 """The reserve of a small group that is short of disk space. It is well within the margin that the disks keep free."""
 REPORTED_SHARDS_MAX: Final = 256
 LOG_SECONDS: Final = 60.0
-"""A group at its limit can become full several times a second. That is logged once in so long."""
+"""A group at its limit can become full several times a second. The warning is logged at most this often."""
 
 Copy = tuple[int, int]
-"""Shard and number of a copy."""
+"""Identifies a shard copy by its shard and configuration number."""
 
 
 class MemoryWatch:
-    """The watch of one member. It does nothing in a server without a limit."""
+    """The memory watch of one member. It does nothing if the server has no memory limit."""
 
     def __init__(self, parts: MemberParts, replica: Replica, machine: GroupMachine) -> None:
         self._parts = parts
@@ -62,12 +62,13 @@ class MemoryWatch:
         self._is_watching = self._is_logging = False
         self._logged_full_at = -LOG_SECONDS
         self._has_logged_full = self._has_logged_refusal = False
-        # What arriving copies will need when they are complete, and whether the waiting ones lack disk space.
+        # The memory that each admitted copy will need when complete, and whether each waiting copy is short of disk
+        # space.
         self._expected: dict[Copy, int] = {}
         self._waiting: dict[Copy, bool] = {}
 
     def start(self) -> None:
-        """Check now, and then regularly."""
+        """Check now, and then periodically."""
         if self._memory.is_limited:
             self._is_watching = True
             self._checks.start(now=True)
@@ -78,7 +79,10 @@ class MemoryWatch:
         self._checks.stop()
 
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
-        """Check if the data may have grown much; in a full group, so that the write after a deletion succeeds."""
+        """Check if the data may have grown a lot.
+
+        A full group always checks, so that a write after a deletion succeeds.
+        """
         if not self._is_watching:
             return
         for entry in entries:
@@ -89,7 +93,7 @@ class MemoryWatch:
             self._decide()
 
     def on_role_change(self) -> None:
-        """Forget what this member has planned or demanded under another leader, or as one."""
+        """Forget the plans and memory demands from the previous leadership."""
         self._memory.demanded_bytes, self._memory.group = 0, self._memory.own
         self._memory.disk_spare_bytes = UNLIMITED
         if self._replica.soft_state.leader:
@@ -97,7 +101,7 @@ class MemoryWatch:
         self._expected, self._waiting = {}, {}
 
     def status(self) -> dict[str, Any]:
-        """Return the fields of ``twisted-kv status``."""
+        """Return the memory fields for ``twisted-kv status``."""
         if not self._memory.is_limited:
             return {}
         own, need = self._memory.own, self._machine.memory_need()
@@ -119,9 +123,9 @@ class MemoryWatch:
         return found
 
     def report(self) -> tuple[int, tuple[tuple[int, int], ...]]:
-        """Return the fields of a QueryConfiguration, for which only the largest shards have room.
+        """Return the capacity and shard sizes for a QueryConfiguration, which has room only for the largest shards.
 
-        Their sizes are scaled up so that they add up to the size of all.
+        Their sizes are scaled up so that they add up to the total size.
         """
         if not self._memory.is_limited:
             return 0, ()
@@ -132,9 +136,9 @@ class MemoryWatch:
         return self._memory.storable_bytes(total), tuple([(shard, ceil(factor * need)) for need, shard in largest])
 
     def admits(self, copy: Copy, need_bytes: int, has_begun: bool) -> bool:
-        """Return whether a shard that needs so much may be copied. If so, its room is kept free for it.
+        """Return whether a shard that needs ``need_bytes`` may be copied. If so, reserve that space for it.
 
-        A copy that ``has_begun`` may use half of the reserve, since clients may have filled the rest of the group.
+        A copy that ``has_begun`` may use half of the reserve, because clients may have filled the rest of the group.
         """
         self._expected.pop(copy, None)
         missing, capacity = need_bytes - self._arrived().get(copy, 0), self._memory.group.data_bytes
@@ -149,12 +153,12 @@ class MemoryWatch:
         return True
 
     def _arrived(self) -> dict[Copy, int]:
-        """Return the size of what has arrived of each copy that this group receives."""
+        """Return the size received so far of each incoming copy."""
         arriving = [copy for copy in self._machine.copies if isinstance(copy.state, Pulling)]
         return {(copy.shard, copy.num): memory_need(copy.unchecked) for copy in arriving}
 
     def _planned_bytes(self) -> int:
-        """Return the size of the data when the admitted copies are complete."""
+        """Return the size that the data will have once the admitted copies are complete."""
         planned = self._machine.memory_need()
         if self._expected or self._waiting:
             arrived = self._arrived()
@@ -189,8 +193,11 @@ class MemoryWatch:
             self._replica.transfer_leadership()
 
     def _wanted_state(self, planned_bytes: int) -> SetFull:
-        """The reserve is counted from the size that the data had when they stopped growing, which may be far above the
-        capacity: the limit may have been lowered, and writes were still on their way into the log."""
+        """Return the SetFull command that matches this data size.
+
+        The reserve is counted from the size at which the data stopped growing. That may be far above the capacity,
+        because the limit may have been lowered, and writes were still on their way into the log.
+        """
         capacity, present = self._memory.group, self._machine.full
         if planned_bytes >= capacity.data_bytes:
             limit, reserve = capacity.limit_bytes, capacity.data_bytes // RESERVE_DIVISOR
@@ -200,7 +207,7 @@ class MemoryWatch:
             return SetFull()
         if present is None:
             return SetFull(self._parts.gid, limit)
-        # The first worker makes the index of a queue. If that used up the reserve, nobody could work off the queue.
+        # The first worker builds a queue's index. If that used up the reserve, no worker could drain the queue.
         stored_bytes = planned_bytes - self._machine.index_need()
         end = present.reserve_end_bytes or stored_bytes + reserve
         return SetFull(self._parts.gid, limit, stored_bytes <= end, end)

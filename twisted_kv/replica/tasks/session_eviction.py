@@ -1,9 +1,9 @@
-"""Evicts the sessions of clients that have ended without closing them.
+"""Evicts the sessions of clients that exited without closing them.
 
-The leader evicts a session that is old by the clock of the group (state_machine/group/group_state), unless its client
-is of an older version, which would still write in it. If the sessions take much of the free memory, it also evicts
-those that were not used for the longest time. A client that still runs opens a new session. Only a write whose answer
-it has not received by then ends with OutcomeUnknown.
+The leader evicts a session that is old by the group's clock (state_machine/group/group_state), unless it belongs to an
+older client, which would keep writing in it. If sessions take up much of the free memory, the leader also evicts the
+least recently used ones. A client that is still running opens a new session. Only a write whose answer it has not yet
+received fails with OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ from twisted_kv.state_machine.shards.memory_need import sessions_need
 
 CHECK_SECONDS: Final = 1.0
 IDLE_CHECKS_MIN: Final = 2
-"""A session that was used since so many checks of this leader is never evicted: its client may be repeating a write."""
+"""A session used within this many checks is never evicted, because its client may be retrying a write."""
 MARKS_MAX: Final = 60
 CAPACITY_DIVISOR: Final = 32
-"""Sessions may need half of the memory that the other data leave free, and in any case the capacity divided by this."""
+"""Sessions may use half of the memory that other data leaves free, and at least the capacity divided by this."""
 COMMAND_OBJECTS_MAX: Final = 2000
-"""About so many sessions and stored results are deleted by one command."""
+"""The approximate number of sessions and stored results that one command deletes."""
 
 
 class SessionEviction(Periodic):
-    """Looks for unused sessions regularly, and evicts them while its replica leads."""
+    """Periodically looks for unused sessions, and evicts them while its replica is the leader."""
 
     def __init__(self, parts: MemberParts, replica: Replica, machine: GroupMachine) -> None:
         super().__init__(parts.clock, CHECK_SECONDS, self._check)
         self._memory = parts.memory
         self._replica = replica
         self._machine = machine
-        # Shard → uses of its sessions, at each of the last checks.
+        # Each shard's session use count at each of the recent checks.
         self._marks: deque[dict[int, int]] = deque(maxlen=MARKS_MAX)
         self._is_logging = False
 
@@ -79,7 +79,7 @@ class SessionEviction(Periodic):
         return need > max(capacity // CAPACITY_DIVISOR, capacity - self._machine.memory_need())
 
     def _unused_since(self, mark: Mapping[int, int], nonce_start: bytes = b"") -> tuple[tuple[int, int, int], ...]:
-        """Return the sessions for one command. The client of an open transaction waits without using its session."""
+        """Return the sessions to evict in one command. Sessions with an open transaction are idle, but still needed."""
         found: list[tuple[int, int, int]] = []
         objects = 0
         for copy in self._machine.served_copies:

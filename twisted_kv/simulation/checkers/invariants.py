@@ -130,9 +130,10 @@ class InvariantChecker:
         return {index: checksum for (group, index), (_, checksum) in self._committed.items() if group == gid}
 
     def on_group_recovered(self, gid: int, name: str, restored: Restored, position: Position, saved: Ready) -> None:
-        """Record a recovery: what it has read from the directory of a replica, and saved in its log.
+        """Record a recovery, given what it read from a replica's directory and what it saved in that replica's log.
 
-        The other replicas never belong to the group again. They may have used the terms that follow.
+        The other replicas never rejoin the group. They may already have used the next terms, so the group's known
+        leaders are forgotten.
         """
         self.storage.on_restored(name, restored, position)
         self.storage.on_saved(name, saved)
