@@ -35,7 +35,7 @@ class Aborts:
         self._coordinator_keys: dict[str, int] = {}
 
     def find_coordinator_key(self, keys: Iterable[str]) -> str | None:
-        """Return the key that a redirect has named most recently; None if none of these was named."""
+        """Return the key that a redirect named most recently, or None if no redirect named any of these keys."""
         known = self._coordinator_keys
         return max([key for key in keys if key in known], key=known.__getitem__, default=None) if known else None
 

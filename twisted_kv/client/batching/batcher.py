@@ -39,25 +39,25 @@ from twisted_kv.transport.protocol import KV_WAIT, ErrorAnswer, Outcomes
 BATCH_CALLS_MAX: Final = 128
 """Several smaller batches keep client, leader and followers busy at the same time."""
 REST_CALLS_MAX: Final = BATCH_CALLS_MAX // 2
-"""If so few calls would be left, they go with the others: a batch of their own would have to wait."""
+"""This many leftover calls join the previous batch, because a batch of their own would have to wait."""
 BATCH_BYTES: Final = 512 * KIB
 BATCHES_IN_FLIGHT_MAX: Final = 6
 BYTES_IN_FLIGHT_MAX: Final = 12 * MIB
 """With one more batch of any size, this fits into the outbox of a connection."""
 PURGE_SECONDS: Final = 1.0
-"""While there is no route, the calls that have ended are removed from the queue at this interval."""
+"""While there is no route, settled calls are removed from the queue at this interval."""
 KEY_LOCKED: Final = "a transaction has locked a key"
 _REPLACEABLE_VERBS: Final = (CHANGE_JOB, WRITE_BULK)
-"""These calls do not wait for an upgrade of the servers, since older calls can do the same."""
+"""These calls do not wait for a server upgrade, because the client can fall back to older calls."""
 _BY_NUMBER: Final = attrgetter("number")
 
 
 class IRouter(Protocol):
-    """The KeyRouter, which owns the batchers, as these call it back.
+    """The methods that batchers call on the KeyRouter that owns them.
 
     Attributes:
-        caller: user on whose behalf the calls are made; a server replaces it in requests of clients.
-        cluster: id of the cluster of the controllers.
+        caller: the user on whose behalf calls are made. A server overwrites it in client requests.
+        cluster: the ID of the controllers' cluster.
     """
 
     caller: str
@@ -70,7 +70,7 @@ class IRouter(Protocol):
         """Handle the answer that a leader's group does not serve the call's shard."""
 
     def retry_later(self, call: Call) -> None:
-        """Retry the call a little later."""
+        """Retry the call after a short delay."""
 
     def on_aborted(self, call: Call, abort: Abort, write_seconds: float) -> None:
         """Retry a transaction that its coordinator has aborted or had no room for."""
@@ -85,16 +85,16 @@ class IRouter(Protocol):
         """Handle the answer that the servers do not know the session."""
 
     def on_servers_unchanged(self) -> None:
-        """A group has confirmed that it knows no new servers."""
+        """Note that a group has confirmed that it knows no new servers."""
 
     def on_servers_changed(self) -> None:
-        """A group has learned of a new configuration or of other controllers."""
+        """Note that a group has learned of a new configuration or new controllers."""
 
 
 class Request(msgspec.Struct, frozen=True):
     """One attempt: the request, and the functions that handle its results, a rejection, or any other answer.
 
-    ``call_count``: number of calls in it.
+    ``call_count`` is the number of calls in the request.
     """
 
     verb: str
@@ -110,10 +110,10 @@ class Batcher(ABC):
     """Queue of calls of one kind to one group.
 
     Args:
-        leader: client of the group's leader, shared by both queues.
+        leader: the client for the group's leader, shared by all of the group's queues.
 
     Attributes:
-        level: the group's feature level, which is known once a session was opened.
+        level: the group's feature level, which is known once a session has been opened.
         request_time: the duration of this queue's last request.
     """
 
@@ -125,7 +125,7 @@ class Batcher(ABC):
         self._leader = leader
         self._clock = clock
         self._queue: deque[Call] = deque()
-        # They are put before the queue when a batch is formed, also before calls that were retried meanwhile.
+        # Lease changes move to the front of the queue when a batch is formed, ahead of calls retried in the meantime.
         self._lease_changes: list[Call] = []
         self._in_flight = 0
         self._calls_in_flight = 0
@@ -155,7 +155,7 @@ class Batcher(ABC):
         return queued
 
     def stop(self) -> list[Call]:
-        """Send nothing more; return the queued calls."""
+        """Stop sending, and return the queued calls."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -267,8 +267,8 @@ class Batcher(ABC):
     def _take_batch(self) -> list[Call]:
         """Remove the calls of the next batch from the queue and return them.
 
-        Calls that would probably time out in flight let the others pass. Otherwise a backlog could last for ever, since
-        its oldest calls are always about to time out. If nothing else is left, those that can end in time are sent.
+        Calls that would probably time out in flight are skipped. Otherwise a backlog could last forever, because its
+        oldest calls are always about to time out. If only such calls are left, the ones that can still finish are sent.
         """
         if self._lease_changes:
             self._queue.extendleft(self._lease_changes)
@@ -289,7 +289,7 @@ class Batcher(ABC):
         return calls
 
     def _take_calls(self, work_seconds: float) -> list[Call]:
-        """Return a batch of the calls that have time for a request of this duration."""
+        """Return a batch of the calls that have enough time left for a request that takes ``work_seconds``."""
         calls: list[Call] = []
         queue = self._queue
         size, calls_max = 0, BATCH_CALLS_MAX
@@ -317,15 +317,15 @@ class Batcher(ABC):
                 call.in_flight = True
             queue.popleft()
         queue.extendleft(reversed(late))
-        # Retries and sessions that were opened late have changed the order.
+        # Retries and late-opened sessions may have changed the order.
         calls.sort(key=_BY_NUMBER)
         return calls
 
     def _is_too_small(self, count: int) -> bool:
-        """Return whether a batch of so many calls, smaller than those in flight, waits for more.
+        """Return whether a batch of ``count`` calls should wait for more, because the batches in flight are larger.
 
-        Few large batches cost a server less. The calls that follow an answer may go to several groups, so batches would
-        otherwise become ever smaller.
+        A few large batches cost a server less than many small ones. The calls that follow an answer may go to several
+        groups, so batches would otherwise keep shrinking.
         """
         return count < BATCH_CALLS_MAX and count * self._in_flight < self._calls_in_flight
 
@@ -334,7 +334,7 @@ class Batcher(ABC):
 
         def on_results(outcomes: Sequence[Outcome]) -> None:
             self._on_results(calls, outcomes)
-            # Calls without a result in the answer were executed, too: a retry with the same ids returns it.
+            # Calls without a result in the answer were executed too. A retry with the same IDs returns the result.
             self._retry(calls[len(outcomes) :], "the answer was too long", maybe_executed=True)
 
         def on_rejected(answer: ErrorAnswer) -> None:
@@ -353,7 +353,7 @@ class Batcher(ABC):
         kind: WaitKind,
         encode: Callable[[list[Call]], bytes],
     ) -> None:
-        """Repeat calls in a request that the leader holds until one of them can be answered."""
+        """Resend calls in a long poll, which the leader holds until it can answer one of them."""
         now = self._clock.seconds()
         for call in calls:
             call.last_failure, call.retry_after = reason, None
@@ -394,9 +394,9 @@ class Batcher(ABC):
             self._router.route(call)
 
     def _on_rejected(self, calls: Sequence[Call], answer: ErrorAnswer) -> None:
-        """Find the call that made the server reject the batch, by halving the batches until it is alone.
+        """Find the call that made the server reject the batch, by halving the batch size until that call is alone.
 
-        There is no time for that if long calls have waited too long (replica/handlers/long_work).
+        Long calls that have waited too long for a permit have no time for that, and fail (replica/handlers/long_work).
         """
         now = self._clock.seconds()
         late = [call for call in calls if answer.error == "Overloaded" and _has_waited_too_long(call, now)]
@@ -410,7 +410,7 @@ class Batcher(ABC):
                 call.batch_calls_max = (len(calls) + 1) // 2
             self._retry(calls, failure_text(answer))
         elif not calls[0].settled and calls[0].verb not in _REPLACEABLE_VERBS and is_too_new(calls[0].verb, answer):
-            # A group that has just formed, or whose servers are being upgraded, soon knows the call.
+            # A group that has just formed, or whose servers are being upgraded, will soon support the call.
             calls[0].in_flight, calls[0].last_failure = False, Reason.OLD_SERVERS.value
             self._router.retry_later(calls[0])
         elif not calls[0].settled:
@@ -426,12 +426,12 @@ def _is_long(call: Call) -> bool:
 
 
 def _has_waited_too_long(call: Call, now: float) -> bool:
-    """Return whether a call is long, has had no effect, and has used the time in which it could have got a permit."""
+    """Return whether a long call has had no effect and has run out of time to get a permit."""
     return _is_long(call) and now > call.budget.admission_deadline() and not call.settled and not call.maybe_executed
 
 
 def count_answers(calls: Sequence[Call], executed: int) -> None:
-    """Tell the queue estimator of these calls how many of them were executed."""
+    """Report to the calls' queue estimator how many of them were executed."""
     estimator = calls[0].estimator
     if estimator is not None:
         estimator.count_answers(executed)

@@ -1,4 +1,4 @@
-"""Sends the calls of one client to one group; refuses calls that could not be answered in time."""
+"""Sends one client's calls to one group, and rejects calls that could not be answered in time."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from twisted_kv.transport.protocol import KV_CLOSE
 
 SMALL_WRITE_BYTES_MAX: Final = 64 * KIB
 END_SECONDS: Final = 0.5
-"""How long a group that does not answer delays the end of a program."""
+"""The longest time for which an unresponsive group delays a program's exit."""
 
 
 class GroupClient:
-    """Separate queues for reads and writes to one group: reads need no disk and should not wait for one.
+    """Separate read and write queues for one group, so that reads do not wait for the disk.
 
     Large writes have a third queue. A listener's Clerk serves many clients, whose small writes must not wait.
 
@@ -48,7 +48,7 @@ class GroupClient:
     def submit(self, call: Call) -> None:
         """Queue a call. A new call that could not be answered in time fails with Overloaded.
 
-        Changes of leases need not wait for the others, so that a busy program keeps its locks.
+        Lease changes do not wait for other calls, so that a busy program keeps its locks.
         """
         batcher: Batcher
         if call.verb in READ_VERBS:
@@ -72,12 +72,12 @@ class GroupClient:
         return self.reads.take_queued() + self.writes.take_queued() + self.large_writes.take_queued()
 
     def stop(self) -> list[Call]:
-        """Send nothing more; return the queued calls."""
+        """Stop sending, and return the queued calls."""
         return self.reads.stop() + self.writes.stop() + self.large_writes.stop()
 
     @property
     def _can_close(self) -> bool:
-        """Whether sessions can be closed. Older servers do not know the command, and would stop at it in their logs."""
+        """Whether sessions can be closed. Older servers would stop on finding the unknown command in their logs."""
         return max(self.writes.level, self.large_writes.level) >= 1
 
     def close_sessions(self, sessions: Sequence[Session], caller: str, cluster: str) -> None:
@@ -86,13 +86,13 @@ class GroupClient:
             self.leader.send(KV_CLOSE, _encode_close(sessions, caller, cluster))
 
     def end_sessions(self, sessions: Sequence[Session], caller: str, cluster: str) -> Deferred[Any]:
-        """As ``close_sessions``, but fires with the answer: a process that ends may not have sent its last message."""
+        """Like ``close_sessions``, but fire with the answer, so that an exiting process can wait until it is sent."""
         if not self._can_close:
             return succeed(None)
         return self.leader.attempt(KV_CLOSE, _encode_close(sessions, caller, cluster), END_SECONDS)
 
     def close(self) -> None:
-        """Send nothing more and end all attempts."""
+        """Stop sending, and end all attempts."""
         self.stop()
         self.leader.close()
 

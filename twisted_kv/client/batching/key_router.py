@@ -57,13 +57,15 @@ from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.transport.protocol import KV_SCAN, ErrorAnswer
 
 STANDBY_SECONDS: Final = 5.0
-"""A Clerk in use connects to one more follower of each of its groups at about this interval."""
+"""An active Clerk connects to one more follower in each of its groups at roughly this interval."""
 SOURCE_ANSWER_SECONDS: Final = 4.0
 SOURCE_IN_VAIN_SECONDS: Final = 5.0
-"""A source that serves none of the shards is not asked again for so long, unless the configuration changes."""
+"""A source that serves none of the shards is not asked again for this long, unless the configuration changes."""
 SESSION_IDLE_SECONDS: Final = 20 * 60.0
-"""A session is not used again after so long. The servers soon evict it, and a write in it whose answer is lost would
-have an unknown outcome."""
+"""A session that has been idle for this long is not reused.
+
+The servers will soon evict it, and a write whose answer is lost would then have an unknown outcome.
+"""
 _NEVER_REACHED: Final = (
     "; the controllers answered, but no server of group {} did: check that the group is running, and that this client "
     "can reach the addresses that its servers advertise (one forwarded port is not enough for a cluster)"
@@ -77,13 +79,13 @@ class KeyRouter:
 
     Args:
         controllers, clock, random, network, caller, own_cluster: as for the Clerk.
-        default_timeout: returns the seconds of a call for which none are given.
+        default_timeout: returns the timeout, in seconds, for calls that do not specify one.
         log_system: names the Clerk in the log.
 
     Attributes:
-        cluster: id of the cluster of the controllers; "" until it is known.
-        follows_any_cluster: whether to go on with an unrelated cluster that has replaced this one.
-        value_bytes_max: the limit of the cluster, or the highest possible one until that is known.
+        cluster: the ID of the controllers' cluster, or "" until it is known.
+        follows_any_cluster: whether to continue with an unrelated cluster that has replaced this one.
+        value_bytes_max: the cluster's value size limit, or the highest possible limit until that is known.
     """
 
     def __init__(
@@ -131,15 +133,15 @@ class KeyRouter:
         # (Configuration number, source, shard) while the source of that shard is being asked, or is in its backoff.
         self._asked_shards: set[tuple[int, Address, int]] = set()
         self.is_closed = False
-        self.takes_calls = True  # False: the Clerk is being closed, so ``begin`` takes only calls on leases and jobs
+        self.takes_calls = True  # False while the Clerk is closing: ``begin`` accepts only lease and job calls
 
     def end_calls(self) -> None:
-        """Fail all calls, and take no further ones. Only the changes of leases that have begun go on."""
+        """Fail all pending calls and reject new ones. Only lease changes that have already started continue."""
         self.is_closed = True
         self.calls.end_all(but=CHANGE_LEASE)
 
     def close(self) -> None:
-        """Close the sessions, and end all requests, after ``end_calls``."""
+        """Close the sessions and end all requests. Call ``end_calls`` first."""
         for group, sessions in self._by_group(self._sessions.values()).items():
             group.close_sessions(sessions, self.caller, self.cluster)
         self.calls.close()
@@ -149,12 +151,12 @@ class KeyRouter:
         self._search.close()
 
     def close_idle_sessions(self) -> Deferred[Any]:
-        """Close the sessions without calls, at the end of a program. The Clerk can still be used."""
+        """Close the idle sessions when a program exits. The Clerk remains usable."""
         by_group = self._by_group([] if self.is_closed else self._drop_idle_sessions(inf))
         return DeferredList([group.end_sessions(some, self.caller, self.cluster) for group, some in by_group.items()])
 
     def _by_group(self, sessions: Iterable[Session]) -> dict[GroupClient, list[Session]]:
-        """Return those of the sessions that are open, by their groups."""
+        """Return the open sessions among ``sessions``, by group."""
         by_group: dict[GroupClient, list[Session]] = {}
         for session in sessions:
             group = self._group_of_shard[session.shard] if session.shard < len(self._group_of_shard) else None
@@ -162,9 +164,9 @@ class KeyRouter:
                 by_group.setdefault(group, []).append(session)
         return by_group
 
-    # ``Any`` stands for what the program gives: compiled code would raise a TypeError if it had another type.
+    # Arguments from the program are typed ``Any``, because compiled code would raise TypeError for a wrong type.
     def begin(self, verb: str, key: Any, value: Any, default: Any, timeout: Any, weight: int = 0) -> Deferred[Any]:
-        """Start a call on one key. In a batch it counts for its size, and for ``weight`` bytes more."""
+        """Start a call on one key. ``weight`` is added to its size in bytes when batches are formed."""
         if timeout is None:
             timeout = self.default_timeout()
         refused = self._check(verb, key, value)
@@ -176,7 +178,7 @@ class KeyRouter:
             return fail(invalid)
         if self.is_closed or not (self.takes_calls or verb in (CHANGE_LEASE, CHANGE_JOB)):
             return fail(closed_error())
-        # Reduce subclasses of str and bytes, such as enumerations, to their content: only that can be sent.
+        # Convert subclasses of str and bytes, such as enumerations, to the base type, which is all that can be sent.
         key = str.__str__(key)
         if isinstance(value, str):
             value = str.__str__(value)
@@ -192,7 +194,7 @@ class KeyRouter:
         return self.begin(CHANGE_LEASE, key, LEASE_CHANGES.encode(change), None, timeout)
 
     def deadline_after(self, timeout: Any) -> float:
-        """Return when a call with this timeout ends; raise the error for an invalid one."""
+        """Return the deadline of a call with this timeout. Raise an error if the timeout is invalid."""
         return deadline_after(self.clock, timeout, self.default_timeout())
 
     # For requests that are sent without a batch.
@@ -209,10 +211,10 @@ class KeyRouter:
         return 0 if group is None else group.gid
 
     def leaders_of(self, shards: Collection[int]) -> Mapping[LeaderClient, tuple[int, ...]]:
-        """Return the client of each group that probably serves some of these shards, with these in ascending order."""
+        """Return the shards, in ascending order, by the client of the group that probably serves them."""
         if len(shards) < len(self._group_of_shard):
             return self._group_by_leader(shards)
-        # Most scans read all shards. To compare the lists takes much less time than to group the shards.
+        # Most scans read all shards. Comparing the lists is much faster than grouping the shards.
         if self._all_leaders[0] != self._group_of_shard:
             self._all_leaders = ([*self._group_of_shard], self._group_by_leader(shards))
         return self._all_leaders[1]
@@ -236,7 +238,7 @@ class KeyRouter:
         if configuration is None:
             if self.is_closed:
                 raise closed_error()
-            # All that need the first configuration share one query. So their requests to the groups are sent together.
+            # Callers share one query for the first configuration, so their requests to the groups are sent together.
             call = self.calls.begin(CONFIGURATION, "", None, None, deadline - self.clock.seconds())
             self.retry_later(call)
             configuration = await call.deferred
@@ -245,7 +247,7 @@ class KeyRouter:
     async def find_again(self, shards: Iterable[int], deadline: float, retries: int = 0) -> None:
         """Back off, then ask the controllers which groups serve these shards.
 
-        A shard that its owner lacks is usually still being copied, so its source is asked meanwhile.
+        If the owner does not have a shard yet, it is usually still being copied, so its source is asked meanwhile.
         """
         if self.is_closed:
             raise closed_error()
@@ -254,7 +256,7 @@ class KeyRouter:
         cluster = self.cluster
         await self._back_off(retries, deadline)
         await self.fetch_configuration(deadline)
-        if cluster in ("", self.cluster):  # another one can have fewer shards
+        if cluster in ("", self.cluster):  # another cluster can have fewer shards
             self._reset_routes([shard for shard, group in tried.items() if self._group_of_shard[shard] is group])
 
     async def _back_off(self, retries: int, deadline: float) -> None:
@@ -326,7 +328,7 @@ class KeyRouter:
             self.retry_later(call)
 
     def retry_later(self, call: Call) -> None:
-        """Retry the call after the next answer of the controllers, or without it if they are slow."""
+        """Retry the call after the controllers' next answer, or after a delay if they are slow."""
         call.redirected = False
         call.waits += 1
         self._waiting.append(call)
@@ -354,7 +356,8 @@ class KeyRouter:
             self._drop_idle_sessions(now - SESSION_IDLE_SECONDS / 2)
             session = None
         if session is not None and session.is_stalled:
-            # The calls in it keep it until they end. With the same nonce, the servers would return its number again.
+            # Pending calls keep the old session until they end. The nonce must change, or the servers would return the
+            # old session's number.
             self._nonce = draw_nonce(self.random)
             session.retire(self._close_retired)
             session = None
@@ -364,7 +367,7 @@ class KeyRouter:
         return session
 
     def _drop_idle_sessions(self, used_before: float) -> list[Session]:
-        """Forget and return sessions without calls. The next write to such a shard opens another one."""
+        """Forget and return the idle sessions last used before this time. The next write opens a new session."""
         idle = [session for session in self._sessions.values() if session.is_idle and session.used_at < used_before]
         for session in idle:
             del self._sessions[session.shard]
@@ -406,7 +409,7 @@ class KeyRouter:
     # Configuration.
 
     def _on_group_failing(self) -> None:
-        """A group has no leader that can be reached. It may have new servers, or other groups may serve its shards."""
+        """Handle a group with no reachable leader. It may have new servers, or other groups may serve its shards."""
         for group in [*self._groups.values(), *self._stopped_groups]:
             if group.has_lost_shards and _is_failing(group):
                 self._reroute(group)
@@ -447,7 +450,7 @@ class KeyRouter:
             yield from group.leader.endpoints
 
     def _describe_other_cluster(self) -> str:
-        """Return the reason for failed calls if all controllers belong to another cluster now; else ""."""
+        """Return an error message if all controllers now belong to another cluster, or "" otherwise."""
         other = self._controllers.foreign_cluster
         if not is_other_cluster(self.cluster, other) or self.cluster == self._own_cluster():
             return ""
@@ -459,7 +462,7 @@ class KeyRouter:
 
     @property
     def _is_outdated(self) -> bool:
-        """Whether a group has named a newer configuration, except one that the controllers did not know."""
+        """Whether a group has reported a newer configuration, for which the controllers have not yet been asked."""
         return self._configuration is None or max(self._configuration.num, self._queried_num) < self._newest_num_seen
 
     def _refresh(self) -> None:
@@ -535,7 +538,7 @@ class KeyRouter:
         return await self._search.ask_for_newest(deadline - self.clock.seconds())
 
     def _follow_cluster(self) -> bool:
-        """Switch to a cluster that has replaced this one at all controllers, if that is allowed; return whether so."""
+        """Switch to a cluster that has replaced this one at all controllers, if allowed. Return whether it switched."""
         other = self._controllers.foreign_cluster
         if not self._describe_other_cluster() or not (self.follows_any_cluster or other == self._controllers.successor):
             return False
@@ -551,7 +554,7 @@ class KeyRouter:
             self._forget_cluster()
 
     def _forget_cluster(self) -> None:
-        """Forget the configuration and all sessions: in another cluster they could be those of another client."""
+        """Forget the configuration and all sessions, whose numbers could belong to other clients in another cluster."""
         self.cluster, self._configuration = "", None
         self._newest_num_seen = self._queried_num = 0
         queued = [call for group in self._groups.values() for call in group.stop()]
@@ -611,7 +614,7 @@ class KeyRouter:
         group.leader.interrupt("the shards of the group have changed")
 
     def _reset_routes(self, shards: Iterable[int]) -> None:
-        """Route shards to their owners again. A shard stays with a source that answers while its owner does not."""
+        """Route shards to their owners again. A shard stays with a responsive source while its owner is failing."""
         has_stayed, routes = False, [*self._group_of_shard]
         for shard in shards:
             assert self._configuration is not None
@@ -640,7 +643,7 @@ class KeyRouter:
         return {shard for shard, gid in enumerate(self._owners) if gid in failing}
 
     async def _ask_source(self, configuration: Configuration, address: Address, shards: Sequence[int]) -> None:
-        """Route the shards that a source serves to it, and the others back to their owners."""
+        """Route each shard to the source if that still serves it, and otherwise back to its owner."""
         if not (asked := {(configuration.num, address, shard) for shard in shards} - self._asked_shards):
             return
         self._asked_shards |= asked
@@ -659,7 +662,7 @@ class KeyRouter:
             self._asked_shards -= asked
 
     async def _served_by(self, group: GroupClient, shards: Sequence[int]) -> set[int]:
-        """Return those of the shards that a group serves. All count while it holds one for long work."""
+        """Return which of the shards a group serves. While it holds one for long work, it is assumed to serve all."""
         no_keys = SCANS.encode(ReadRange(tuple(shards), "", "", False, 1, 1, "keys", self.caller, self.cluster))
         with suppress(KVError):
             page, _ = await group.leader.call(KV_SCAN, no_keys, self.clock.seconds() + SOURCE_ANSWER_SECONDS, False)

@@ -1,7 +1,7 @@
 """Measures how fast a group answers one client, and refuses calls that could not be answered in time.
 
-A refused call learns when to retry. Otherwise a queue that is too long would time out as a whole, with unknown outcomes
-for its writes. Nothing is refused while the queue is short or the rate unknown.
+A rejected call reports when to retry. Without this limit, an overlong queue would time out as a whole, leaving the
+outcomes of its writes unknown. No call is rejected while the queue is short or the rate is unknown.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ SAMPLES_MIN: Final = 2
 """One sample may contain a pause, such as an election; the next one begins after it."""
 RETRY_SECONDS_MIN: Final = 0.1
 RETRY_SECONDS_MAX: Final = 10.0
-"""A longer estimate comes from a disturbance, such as a pause of this process, and does not predict its end."""
+"""A longer estimate is caused by a disturbance, such as a process pause, and does not predict when that ends."""
 VALID_SECONDS: Final = 10.0
-"""An older request time is ignored. A Clerk that gives up too early because of it would never measure a new one."""
+"""A request time older than this is ignored. Otherwise a Clerk could keep giving up early and never measure again."""
 
 
 class RequestTime:
-    """How long the last request of one queue took. For writes, this is the Clerk's only estimate of a commit.
+    """How long the last request of one queue took. For writes, this is the Clerk's only estimate of commit time.
 
     Attributes:
         sharing: the number of requests that were in flight together, and so shared that time.
@@ -62,7 +62,7 @@ class RequestTime:
         )
 
     def end_backlog(self) -> None:
-        """Note that the queue is empty or has lost its route. The next backlog may meet other conditions."""
+        """Note that the queue is empty or has lost its route. Conditions may differ in the next backlog."""
         self._is_of_backlog = False
 
 
@@ -70,7 +70,7 @@ class QueueEstimator:
     """Estimates the queueing time of calls of one kind to one group.
 
     Attributes:
-        waiting: calls that have no result yet.
+        waiting: the number of calls that have no result yet.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -81,7 +81,7 @@ class QueueEstimator:
         self._sample_calls = 0
         # (answered calls, seconds) of the latest samples.
         self._samples: deque[tuple[int, float]] = deque(maxlen=SAMPLES_MAX)
-        # The sums of both, once there are enough samples; else 0.
+        # The totals over all samples, or 0 until there are enough samples.
         self._calls_sum = 0
         self._seconds_sum = 0.0
 
@@ -106,7 +106,7 @@ class QueueEstimator:
         wait_max = queue_seconds(deadline - self._clock.seconds())
         if wait <= wait_max:
             return None
-        # All refused calls will come back, so let half of the allowed queue drain first, not one place.
+        # All rejected calls will be retried, so wait until half of the allowed queue has drained, not just one slot.
         return min(max(RETRY_SECONDS_MIN, wait - wait_max / 2), RETRY_SECONDS_MAX)
 
     def count_answers(self, calls: int) -> None:

@@ -1,4 +1,4 @@
-"""Recognizes the answers of servers whose version does not know a call, which is then repeated after their upgrade."""
+"""Recognizes rejections by servers that are too old for a call, so that it can be retried after their upgrade."""
 
 from __future__ import annotations
 
@@ -17,5 +17,5 @@ _UNKNOWN_TO_OLD_SERVERS: Final = (
 
 
 def is_too_new(verb: str, answer: ErrorAnswer) -> bool:
-    """Return whether a call was rejected because some server of the group has a version that does not know it."""
+    """Return whether a call was rejected because a server in the group is too old to support it."""
     return answer.error == "Unavailable" or (verb in NEW_VERBS and answer.text.startswith(_UNKNOWN_TO_OLD_SERVERS))

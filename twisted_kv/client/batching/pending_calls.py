@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 
 READ: Final = "r"
 ENTRY: Final = "e"
-"""A read of a value with its revision and other numbers."""
+"""A read that returns a value with its revision and other metadata."""
 READ_VERBS: Final = frozenset({READ, ENTRY})
 CONFIGURATION: Final = "configuration"
-"""Waits until the Clerk has any configuration. It is not sent to a group."""
+"""A call that waits until the Clerk has a configuration. It is never sent to a group."""
 SECONDS_MAX: Final = 1e9
 TAKE_SECONDS_MAX: Final = 300.0
-"""The take of a job that may have been executed is repeated for so long: only its answer tells which job to return."""
+"""How long to retry taking a job if the call may have been executed. Only its answer identifies the job taken."""
 _NO_BATCH_LIMIT: Final = 1 << 30
 
 
@@ -62,7 +62,7 @@ def check_timeout(seconds: Any) -> BadRequest | None:
 
 
 def deadline_after(clock: IReactorTime, timeout: Any, default: float) -> float:
-    """Return when a call ends, in seconds of the clock; raise the error for an invalid timeout. None: the default."""
+    """Return a call's deadline on ``clock``, using ``default`` if ``timeout`` is None. Raise if it is invalid."""
     if timeout is None:
         return clock.seconds() + default
     invalid = check_timeout(timeout)
@@ -72,7 +72,7 @@ def deadline_after(clock: IReactorTime, timeout: Any, default: float) -> float:
 
 
 def plain_text(text: Any) -> Any:
-    """Reduce a subclass of str, such as an enumeration, to its content: only that can be sent."""
+    """Convert a subclass of str, such as an enumeration, to a plain str, which is all that can be sent."""
     return str.__str__(text) if isinstance(text, str) else text
 
 
@@ -101,10 +101,10 @@ def check_scan(scan: Any) -> BadRequest | None:
 
 
 def refusal_error(outcome: ErrorOutcome, key: str, transaction: Any = None) -> KVError:
-    """Return the error for the refusal of a call on a key, or of an encoded transaction.
+    """Return the exception for a rejected call on a key, or for a rejected encoded transaction.
 
-    A NotAuthorized gets the keys, which the user of a lock or a queue has never seen. The server's text has none: it is
-    stored in sessions, and must be the same in all versions.
+    The keys are added to a NotAuthorized message, because the user of a lock or queue has never seen them. The server's
+    message omits them, because it is stored in sessions and must be the same in all versions.
     """
     text = outcome.text
     if outcome.error == "NotAuthorized" and "this key" in text:
@@ -116,7 +116,7 @@ def refusal_error(outcome: ErrorOutcome, key: str, transaction: Any = None) -> K
 
 
 class Call:
-    """One call of a user.
+    """One call made by the program.
 
     Attributes:
         number: position in the order of the calls.
@@ -124,17 +124,18 @@ class Call:
         timeout: seconds from its start to ``deadline``, for the error message.
         size: approximate bytes in a batch.
         shard: shard of the key.
-        session, sequence: ids by which servers recognise a repeated write; None and 0 until assigned, and for reads.
+        session, sequence: the IDs by which servers recognize a repeated write. They are None and 0 for reads, and until
+            assigned.
         in_flight: whether an attempt is in flight.
         maybe_executed: whether an attempt with these ids may have been executed, or may be later.
         has_waited: whether it has had to wait for a lock or for other groups, so that it may take long.
-        poll_seconds_max: for how long a leader may hold one of its attempts.
-        is_withdrawn: whether it ends in place of another attempt, unless it may have been executed.
+        poll_seconds_max: how long a leader may hold one of its long polls.
+        is_withdrawn: whether it should fail instead of being retried, unless it may have been executed.
         last_failure: why the last attempt failed.
         retry_after: ``retry_after`` of the last answer if a server was overloaded, else None.
         redirected: whether the call has gone to another group since its last backoff.
         waits: how often it has waited for a group that can execute it.
-        batch_calls_max: largest number of calls in its batch, itself included.
+        batch_calls_max: the maximum size of a batch that contains this call.
         estimator: queue estimator of the group for which it waits.
     """
 
@@ -213,7 +214,7 @@ class Call:
         return bool(self.sequence) and (self.in_flight or self.maybe_executed)
 
     def prolong_if_take(self) -> bool:
-        """Give the take of a job TAKE_SECONDS_MAX if it may have been executed. Return whether it got more time."""
+        """Extend the timeout to TAKE_SECONDS_MAX if the call may have taken a job. Return whether it was extended."""
         if not (self.is_outcome_unknown and self.timeout < TAKE_SECONDS_MAX and _is_take(self)):
             return False
         self.deadline, self.timeout = self.deadline + TAKE_SECONDS_MAX - self.timeout, TAKE_SECONDS_MAX
@@ -231,11 +232,11 @@ class Call:
         self.deferred.errback(error)
 
     def refuse(self, outcome: ErrorOutcome) -> None:
-        """Settle the call with the refusal of a server."""
+        """Fail the call with the error that a server returned."""
         self.fail(refusal_error(outcome, self.key, self.value if self.verb in TRANSACTION_VERBS else None))
 
     def give_up(self, why: str) -> None:
-        """Settle the call with the error that fits its attempts; the text is ``why`` and the last failure."""
+        """Fail the call with the error that fits its attempts. The message combines ``why`` and the last failure."""
         text = f"{why}; {self.last_failure or 'no server has answered'}"
         retry_after = self.retry_after
         if retry_after is None and self.estimator is not None:
@@ -293,7 +294,7 @@ def _is_take(call: Call) -> bool:
 
 
 def unsettled(calls: Iterable[Call]) -> Iterator[Call]:
-    """Yield the calls that are not settled when it is their turn: the program may cancel some when others fail."""
+    """Yield the unsettled calls, checking each one lazily, because the program may cancel some when others fail."""
     for call in calls:
         if not call.settled:
             yield call
@@ -303,7 +304,7 @@ class PendingCalls:
     """The calls of one client.
 
     Args:
-        explain: returns why a call has timed out; "" if its last failure is the reason.
+        explain: returns why a call timed out, or "" if its last failure is the reason.
 
     Attributes:
         count: number of calls so far.
@@ -344,7 +345,7 @@ class PendingCalls:
             call.withdraw()
 
     def limit_long_polls(self, deferred: Deferred[Any], seconds: float) -> None:
-        """Let the call that has this Deferred wait for a lock in short attempts, so that it can be withdrawn soon."""
+        """Shorten the long polls of the call with this Deferred, so that it can be withdrawn promptly."""
         if (call := self.find(deferred)) is not None:
             call.poll_seconds_max = seconds
 
@@ -366,7 +367,7 @@ class PendingCalls:
 
 
 SEQUENCES_IN_FLIGHT_MAX: Final = SESSION_RESULTS_MAX // 2
-"""Numbers from the floor on that may be assigned: half of the results that a server stores."""
+"""How many sequence numbers may be assigned, counting from the floor. This is half of the results a server stores."""
 
 
 class Session:
@@ -424,14 +425,14 @@ class Session:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether it is full until a call has ended that may take long. New calls then get another session."""
+        """Whether the session is full and blocked by a call that may take long. New calls then use another session."""
         if self._next_sequence - self._floor < SEQUENCES_IN_FLIGHT_MAX:
             return False
         floor = self.floor
         return self._next_sequence - floor >= SEQUENCES_IN_FLIGHT_MAX and self._in_flight[floor].has_waited
 
     def retire(self, on_empty: Callable[[Session], None]) -> None:
-        """Take no further calls, and call ``on_empty`` when the last one has ended."""
+        """Call ``on_empty`` when the last call has ended. The session must not be given new calls."""
         self._on_empty = on_empty
 
     def release_waiting(self) -> None:

@@ -50,7 +50,7 @@ class ReadBatcher(Batcher):
             self._long_poll(locked, KEY_LOCKED, "read", self._encode)
 
     def _on_value(self, call: Call, found: Any) -> None:
-        """Settle a call with what was read: a value, or the fields of an Entry if one call of the batch needs them."""
+        """Settle a call with the result. That is an Entry's fields if any call in the batch needs them, or a value."""
         is_entry = isinstance(found, list)
         if found is None:
             call.succeed(call.default)

@@ -41,14 +41,14 @@ from twisted_kv.transport.protocol import KV_OPEN, KV_WRITE, ErrorAnswer
 
 SESSION_FULL_RETRY_SECONDS: Final = 0.1
 SERIAL_CALLS_MAX: Final = 16
-"""Transactions that are decided one at a time wait in small requests, since each decision repeats its whole request."""
+"""Transactions that are decided one at a time wait in small requests, because each decision resends a whole request."""
 
 
 class WriteBatcher(Batcher):
     """Queue of writes, each in the session of its shard. Sessions are opened when first needed.
 
-    A client that writes to several shards will probably write to others. Whenever sessions must be opened, as many
-    again are opened in advance as were opened so far. This takes few round trips and at most twice the needed sessions.
+    A client that writes to several shards will probably write to others. So each request to open sessions also opens as
+    many in advance as have been opened so far. This takes few round trips and at most doubles the session count.
     """
 
     _log_system: ClassVar[str] = "twisted_kv.client.write_batcher.WriteBatcher"
@@ -162,7 +162,7 @@ class WriteBatcher(Batcher):
             self._router.route(call)
 
     def _open_request(self) -> Request:
-        """Return a request that opens sessions of all shards with the same nonce."""
+        """Return a request that opens all queued sessions that share the first one's nonce, and some in advance."""
         nonce = self._sessions_to_open[0].nonce
         sessions = [session for session in self._sessions_to_open if session.nonce == nonce]
         self._sessions_to_open = [session for session in self._sessions_to_open if session.nonce != nonce]

@@ -1,7 +1,8 @@
-"""The attempts of one call of ``Clerk.transaction``: what each has read, whether that still holds, and what follows.
+"""Runs the attempts of one ``Clerk.transaction`` call: records their reads, validates them, and prepares retries.
 
 This is optimistic concurrency control (Kung and Robinson, 1981). The first attempt takes no locks. After a conflict,
-the next one reads the keys of the last one at one moment if that wrote nothing, and takes a turn on them otherwise.
+the next attempt reads the same keys from a snapshot if the previous one wrote nothing, and otherwise takes a turn on
+them.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ TURN_SECONDS: Final = 0.2
 """The base length of a turn. ``turn_seconds`` adds time for the function and its commit, because a commit that outlasts
 its turn also spoils the next one."""
 FURTHER_TURNS_MAX: Final = 32
-"""So many reads of an attempt take a turn on keys that the last attempt has not read."""
+"""The maximum number of reads in one attempt that extend its turn to new keys."""
 REREADS_MAX: Final = 100
-"""After so many reads of what it has read before, an attempt is validated: it may be in an endless loop."""
+"""An attempt is validated after this many repeated reads, because it may be in an endless loop."""
 
 _TIMED_OUT: Final = (
     "the timeout of the transaction has passed; nothing was written. The time of its function counts too"
@@ -47,7 +48,7 @@ _Range = tuple[str, str]
 
 
 def too_many_conflicts(attempts: int, keys: Sequence[str] = ()) -> KVError:
-    """Return the error of a transaction that has no time for another attempt. ``keys``: the contended ones."""
+    """Return the error for a transaction that has no time for another attempt. ``keys`` are the contended keys."""
     named = f" ({', '.join([quote(key) for key in keys[:3]] + ['…'] * (len(keys) > 3))})" if keys else ""
     return Conflict(
         f"other clients changed the keys that the transaction read during each of its {attempts} attempts{named}; "
@@ -64,11 +65,12 @@ class Attempt:
     """What one run of the function has read and written.
 
     Attributes:
-        fetched: entries that were read for it in advance.
-        snapshot: they are from this, if they are of one moment. ``has_left_snapshot``: it has read anything else.
+        fetched: the entries that were prefetched for it.
+        snapshot: the snapshot that ``fetched`` came from, if any.
+        has_left_snapshot: whether it has read anything outside that snapshot.
         scans: the ranges that it has asked for.
-        entries: of the keys that it has read.
-        pages: the part of a range that it has read → the conditions under which that is unchanged.
+        entries: the entry of each key that it has read.
+        pages: maps the conditions under which a page that it has read is unchanged to that page's bounds.
         is_invalid: whether what it has read is known to have changed.
     """
 
@@ -89,7 +91,7 @@ class Attempt:
         self.validated = 0
         self.validated_at = began
         self.is_invalid = False
-        # Key → how many of its steps were applied, and the value after them.
+        # Key → the number of its steps applied so far, and the resulting value.
         self._values: dict[str, tuple[int, Value | None]] = {}
 
     @property
@@ -98,7 +100,7 @@ class Attempt:
 
     @property
     def is_of_one_moment(self) -> bool:
-        """Whether all that it has read is known to have existed together."""
+        """Whether everything it has read is known to be from one point in time."""
         if self.read_count < 2 or self.read_count == self.validated:
             return True
         return self.snapshot is not None and not self.has_left_snapshot
@@ -129,16 +131,16 @@ class Attempt:
         return value
 
     def written_in(self, start: str, end: str) -> list[str]:
-        """Return the keys of a range that it has written."""
+        """Return the keys in a range that this attempt has written."""
         return [key for key in self.written if start <= key < end]
 
     def suspects(self) -> list[str]:
-        """Return the keys and the starts of the ranges that it has read, first those that it also writes."""
+        """Return the keys and range starts that may have caused a conflict. Keys that it also writes come first."""
         read = [*self.entries, *[start for start, _ in self.pages.values()]]
         return sorted(read, key=lambda key: key not in self.written)
 
     def wanted(self, coordinator_key: str | None = None) -> Wanted:
-        """Return the turn for another attempt that does the same.
+        """Return the keys and ranges on which a retry of this attempt needs a turn.
 
         ``coordinator_key`` is a hot key that the commit will not lock. Unless the attempt reads it, others need not
         wait for it.
@@ -152,14 +154,14 @@ class Attempt:
 
 
 class Attempts:
-    """Makes the requests of one attempt after the other, until the deadline.
+    """Makes the requests for successive attempts, until the deadline.
 
     Args:
         function: identifies the function among the hot keys.
-        give_up: returns the error after this number of conflicts on these keys.
+        give_up: returns the final error, given the number of conflicts and the contended keys.
 
     Attributes:
-        present: the attempt that runs now.
+        present: the current attempt.
     """
 
     def __init__(
@@ -178,7 +180,7 @@ class Attempts:
         self._give_up = give_up
         self._conflicts = self._lost_turns = 0
         self._work_seconds = 0.0
-        # Whether the call has met other callers, and whether it has waited for them for as long as it can.
+        # Whether the call has competed with other callers, and whether it has run out of time waiting for them.
         self._is_contended = self._is_late = False
         self._contended: Sequence[str] = ()
         self.present = Attempt(self._began)
@@ -186,7 +188,7 @@ class Attempts:
     def timeout(self, writes: int = 1) -> float:
         """Return the timeout for the next request, or raise the call's error if there is no time for it.
 
-        A call that has met other callers also needs time for this many writes, so that its outcome is known.
+        A contended call also needs enough time for ``writes`` writes, so that its outcome is known.
         """
         now = self._clock.seconds()
         if self._is_contended and (self._is_late or now >= self._latest_start(writes)):
@@ -242,7 +244,8 @@ class Attempts:
         if len(entries) < page.count or len(entries) == keys_max:
             rest = rest_after(entries[-1].key, (start, end), reverse)
             start, end = (entries[-1].key, end) if reverse else (start, rest[0])
-        # The range is unchanged if it has as many keys, and none of them is newer than the newest that was read.
+        # The range is unchanged if it has the same number of keys, and none of them is newer than the newest that was
+        # read.
         fact: Any = "created" if is_keys else "revision"
         newest = max([getattr(entry, fact) for entry in entries], default=0)
         counted = Condition(start, "count", "=", len(entries), end=end)
@@ -284,12 +287,12 @@ class Attempts:
         attempt.pages[conditions] = bounds
 
     async def _before_read(self, attempt: Attempt, new_conditions: int) -> None:
-        """End an attempt that has no time left, or that may loop for ever because its values never existed together."""
+        """Abort an attempt that has no time left, or that may loop forever because its reads are inconsistent."""
         attempt.rereads += attempt.is_invalid or not new_conditions
         is_looping = attempt.rereads >= REREADS_MAX << min(2 * self._conflicts, 8)
         if is_looping:
             attempt.rereads = 0
-            await self._router.pause_up_to(CONFLICT.first / 4)  # such reads wait for nothing, so nothing else would run
+            await self._router.pause_up_to(CONFLICT.first / 4)  # rereads never wait, so let other code run
         timeout = self.timeout()
         if not attempt.is_invalid and (is_looping or self._clock.seconds() - attempt.validated_at > timeout / 2):
             attempt.is_invalid = not await self._validate(attempt)
@@ -307,14 +310,14 @@ class Attempts:
         return True
 
     async def _take_further_turn(self, attempt: Attempt, wanted: Wanted) -> None:
-        """Take a turn on keys that an attempt is about to read, if it has one for others, or if they are hot."""
+        """Extend an attempt's turn to keys that it is about to read. A first attempt takes a turn only on hot keys."""
         if attempt.further_turns >= FURTHER_TURNS_MAX:
             return
         if not self._conflicts:
             hot = self._router.hot_keys.find(self._function, wanted.read)
             if not hot:
                 return
-            # Its commit may need keys that a waiting lock of another transaction would keep, so locks do not wait.
+            # This turn does not delay locks, because its commit may need keys that a waiting lock would block.
             self._work_seconds = max(self._work_seconds, *hot.values())
             attempt.hot_keys += hot
             self._contended = attempt.hot_keys
@@ -332,7 +335,7 @@ class Attempts:
         return self._router.new_turn(seconds, delays_locks, self._began)
 
     def _wait_until(self, turn: Turn) -> float:
-        """Return when to stop waiting for a turn. It must then still arrive, and the attempt must read and commit."""
+        """Return when to stop waiting for a turn, leaving time to receive it, read the keys and commit."""
         seconds = (2 + CROSS_GROUP_WRITES) * self._write_seconds()
         if turn.is_overloaded:
             return self._budget.give_up_at(seconds + self._work_seconds)
@@ -342,7 +345,7 @@ class Attempts:
         began = self._clock.seconds()
         deadline = began + request_seconds(self._budget.deadline, began)
         await turn.take(wanted, deadline, lambda: self._wait_until(turn))
-        waited = self._clock.seconds() - began  # that is not the time of the function
+        waited = self._clock.seconds() - began  # this does not count as the function's run time
         self._is_contended |= turn.has_waited or turn.is_late
         if turn.is_late:
             self._is_late = True
@@ -355,10 +358,9 @@ class Attempts:
     # ── the end of an attempt ──────────────────────────────────────────────────────────────────────
 
     async def end(self, attempt: Attempt, commits: bool) -> bool:
-        """End an attempt, with its writes or without. Return False, and prepare the next one, if it must be repeated.
+        """End an attempt, committing its writes if ``commits``. If it must be retried, prepare that and return False.
 
-        An attempt without writes is validated too: its result or its exception may come from values that never
-        existed together.
+        An attempt without writes is validated too, because its result or exception may come from inconsistent reads.
         """
         ended, turn = self._clock.seconds(), attempt.turn
         self._work_seconds = max(self._work_seconds, ended - attempt.began)
@@ -388,7 +390,7 @@ class Attempts:
         return is_valid
 
     async def _snapshot_after(self, last: Attempt) -> Attempt | None:
-        """Return an attempt that has all that the last one read, of one moment; None if that would not help."""
+        """Return a new attempt with a snapshot of everything the last one read, or None if that would not help."""
         if last.steps or last.snapshot is not None or last.scans.are_too_long:
             return None
         steps = ReadSnapshot.steps_for(last.entries, last.scans)
@@ -402,7 +404,7 @@ class Attempts:
         return attempt
 
     async def _turn_after(self, last: Attempt) -> Attempt:
-        """Return an attempt that has a turn on the keys of the last one, and their entries."""
+        """Return a new attempt that has a turn on the last one's keys and has prefetched their entries."""
         self.timeout()
         attempt = Attempt(self._clock.seconds())
         turn = attempt.turn = self._new_turn(delays_locks=True)
@@ -436,9 +438,9 @@ class Scans:
     """The ranges that an attempt has asked for.
 
     Attributes:
-        counted, listed: those that it has only counted, and the others.
-        has_values: whether it has needed the values of any.
-        are_too_long: whether one has too many keys to read it whole.
+        counted, listed: the ranges that it has counted, and the ranges whose keys it has read.
+        has_values: whether it has needed the values in any range.
+        are_too_long: whether any range has too many keys to read in full.
     """
 
     def __init__(self) -> None:
@@ -447,7 +449,7 @@ class Scans:
         self.has_values = self.are_too_long = False
 
     def add(self, query: ReadAt, page: PageAt) -> None:
-        """Note a query with its answer."""
+        """Record a query and its result."""
         (self.listed if query.keys_max else self.counted)[query.start, query.end] = None
         if query.keys_max:
             self.has_values |= not query.lacks_values
@@ -455,10 +457,10 @@ class Scans:
 
 
 class ReadSnapshot:
-    """The results of the steps that ``steps_for`` has returned.
+    """A consistent view of some keys and ranges, built from the results of the steps that ``steps_for`` returns.
 
     Attributes:
-        entries: of the single keys.
+        entries: the entries of the individually read keys.
     """
 
     def __init__(self, steps: Sequence[Step], results: Sequence[Any]) -> None:
@@ -484,7 +486,7 @@ class ReadSnapshot:
         )
 
     def page(self, query: ReadAt) -> PageAt | None:
-        """Return the answer to a query at the moment of the snapshot; None if that lacks the range."""
+        """Answer a query from the snapshot. Return None if the snapshot does not cover it."""
         if not query.keys_max and (query.start, query.end) in self._counts:
             return PageAt((), self._counts[query.start, query.end], 0, 0)
         for (start, end), lacks_values, entries in self._ranges:

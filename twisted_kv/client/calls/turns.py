@@ -1,12 +1,12 @@
 """Asks leaders for a turn on the keys of an attempt, so that other writers wait (replica/handlers/turns).
 
 After a conflict, the next attempt of ``transaction``, ``update`` or ``touch`` takes a turn. A Clerk remembers such keys
-for a few seconds, and then takes the turn for the first attempt. Its length depends on the function's run time, up to
-``TURN_SECONDS_MAX``. Another write goes ahead after about a third of its timeout,
-or within a second if it spans several groups; the function then runs again.
+for a few seconds, and then takes the turn for the first attempt. The turn's length depends on the function's run time,
+up to ``TURN_SECONDS_MAX``. Another write goes ahead after about a third of its timeout, or within a second if it spans
+several groups; the function then runs again.
 
-A function that only reads is repeated with values of one moment instead. It takes a turn only if it then reads other
-keys than before, or if its data exceed the limits of one transaction.
+A read-only function is retried on a snapshot instead. It takes a turn only if it then reads different keys, or if its
+data exceeds the limits of one transaction.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ HOT_KEYS_MAX: Final = 1000
 
 
 class Wanted(NamedTuple):
-    """The keys and ranges of a turn, as in TakeTurn. A range is in one shard."""
+    """The keys and ranges of a turn, as in TakeTurn. Each range lies within one shard."""
 
     read: Collection[str] = ()
     written: Collection[str] = ()
@@ -51,13 +51,13 @@ class Turn:
     """The turn of one attempt, in any number of groups.
 
     Args:
-        request: has its number, its length and ``delays_locks``.
+        request: the template for its requests, with the turn's number, length and ``delays_locks``.
         began: when the call began.
 
     Attributes:
         has_waited: whether another turn was in the way.
-        is_refused: whether a group has given no turn, for example because its leader is too old for that.
-        is_late: whether it was refused because others had the turn for as long as it could wait.
+        is_refused: whether a group did not grant the turn, for example because its leader is too old.
+        is_late: whether it was refused because it ran out of time waiting for other turns.
         is_overloaded: False if the leader's last report showed that few others are waiting.
     """
 
@@ -74,7 +74,7 @@ class Turn:
     async def take(self, wanted: Wanted, deadline: float, until: Callable[[], float] = lambda: inf) -> None:
         """Wait for the turn on more keys.
 
-        The groups are asked in the order in which transactions lock them, so that the two cannot wait for each other.
+        The groups are asked in the order in which transactions lock them, so that turns and locks cannot deadlock.
 
         Args:
             deadline: when the requests time out.
@@ -102,7 +102,7 @@ class Turn:
                 self.is_refused = True
 
     def end(self, committed: Container[str] = ()) -> None:
-        """End the turn. A commit has done that in the groups of its keys, ``committed``."""
+        """End the turn, except in groups with a key in ``committed``, where the commit has already ended it."""
         taken, self._taken = self._taken, {}
         for leader, keys in taken.items():
             if not any(key in committed for key in keys):
@@ -115,7 +115,7 @@ class Turn:
                 answer, _ = await leader.call(KV_WAIT, body, deadline, False)
             except Closed:
                 raise
-            except KVError:  # if it lasts, the reads of the attempt report it
+            except KVError:  # if the error persists, the attempt's reads report it
                 return False
             outcome = answer.outcomes[0] if type(answer) is Outcomes and answer.outcomes else Done()
             self.has_waited |= outcome != Done(False) and outcome != Done()
@@ -132,14 +132,14 @@ class Turn:
 
 
 class HotKeys:
-    """The keys for which a function has had to take turns lately. Its next calls do so from their first attempt on.
+    """The keys on which each function has recently needed a turn. Its next calls take the turn immediately.
 
-    That attempt would most likely fail, and its commit would delay the one that has the turn.
+    A first attempt without a turn would most likely fail, and its commit would delay the attempt that has the turn.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
-        # (function, key) → until when it is hot, and how long the function took. The oldest come first.
+        # (function, key) → when it stops being hot, and how long the function took. The oldest come first.
         self._known: dict[tuple[Hashable, str], tuple[float, float]] = {}
 
     def add(self, function: Hashable, keys: Iterable[str], work_seconds: float) -> None:
@@ -151,7 +151,7 @@ class HotKeys:
                 del self._known[next(iter(self._known))]
 
     def find(self, function: Hashable, keys: Iterable[str]) -> dict[str, float]:
-        """Return those of the keys that are hot, each with the time that the function took."""
+        """Return the hot keys among ``keys``, each with the function's run time."""
         known = self._known
         while known and next(iter(known.values()))[0] <= self._clock.seconds():
             del known[next(iter(known))]
