@@ -57,7 +57,7 @@ def assemble_controller(
     Args:
         failed: called when the member has stopped after an error.
         wall_clock: returns the time for the audit log.
-        shards, value_bytes_max: of the cluster, if this member creates it.
+        shards, value_bytes_max: the cluster's settings, used if this member creates the cluster.
     Raises:
         StartRefused: the directory does not match the parts.
     """
@@ -82,7 +82,7 @@ def assemble_group(
 
     Args:
         failed: called when the server must stop, for example because all controllers belong to another cluster.
-        machine: the state machine of ``parts``, without the wrapper of a simulation.
+        machine: the state machine in ``parts``, without the simulator's wrapper.
         controllers: the endpoints that were given to this server.
         make_leader_call: takes the optional arguments of client/routing/leader_pool.
         compare_seconds: approximate time between two comparisons of the members' data.

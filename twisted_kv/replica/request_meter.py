@@ -89,7 +89,7 @@ class RequestMeter:
         self._waiting = WaitingCalls(self._shards, self._key_of, self._on_ended)
 
     def observer(self, verb: str) -> Observer | None:
-        """Return the function that measures the requests of a verb; None if they are not measured."""
+        """Return the function that measures a verb's requests, or None if they are not measured."""
         if verb not in (KV_READ, KV_WRITE):
             return partial(self._observe, verb) if verb in KINDS or verb == KV_WAIT else None
         seconds, sampler, latency = self._seconds, self._sampler, self._stats.latencies[KINDS[verb]]
@@ -186,7 +186,7 @@ class RequestMeter:
                 if cause == "move" and (has_retry or request.kind != "write" or not self._is_own(call)):
                     continue
             if cause not in (None, "lock", "group"):
-                if has_retry:  # one call represents those that are retried together
+                if has_retry:  # one call represents all calls that are retried together
                     continue
                 has_retry, cause = True, cause if request.kind == "write" else None
             if not self._waiting.add_attempt(request, call, verb == KV_WAIT, began, now, cause, error):

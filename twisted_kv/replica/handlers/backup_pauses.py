@@ -1,8 +1,8 @@
-"""Pauses in which a leader takes no new locks and copies no shards, so that a backup contains no half transaction.
+"""Pauses a leader's locking and shard copying, so that a backup contains no partial transaction.
 
-Once every group has been without locks, each transaction is complete or absent in all of them. That stays true until a
-lock is taken or a shard arrives. The leader counts these events, and the backup compares the counts before and after
-its snapshots. A pause only makes it likely that they are equal, so it need not be logged.
+Once every group has been free of locks, each transaction is either complete or absent in all groups. That stays true
+until a lock is taken or a shard arrives. The leader counts both events, and the backup compares the counts before and
+after its snapshots. A pause only makes equal counts more likely, so it need not be logged.
 """
 
 from __future__ import annotations
@@ -83,11 +83,11 @@ class PauseHandlers(Handlers):
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         return {ADM_PAUSE: self._handler(ADM_PAUSE, self._checked(PAUSE_REQUESTS, self.pause))}
 
     def pause(self, request: PauseRequest) -> Deferred[Any]:
-        """Handle ADM_PAUSE. A member that no longer leads ends its pause too."""
+        """Handle ADM_PAUSE. A member ends its pause even if it is no longer the leader."""
         if request.ends:
             self._pauses.end(request.number)
         if refused := self._refer_to_leader():

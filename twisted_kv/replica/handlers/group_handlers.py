@@ -1,4 +1,4 @@
-"""Handles the requests to a group: reads and sessions of clients, and shards that other groups take over."""
+"""Handles a group's requests: client reads and sessions, and shard transfers to other groups."""
 
 from __future__ import annotations
 
@@ -85,13 +85,15 @@ from twisted_kv.transport.protocol import (
 )
 
 _CHUNK_WORK = SLICE_WORK // 2
-"""To read a chunk of a moving shard, or to sort some of its keys. Several groups ask for several shards at a time."""
+"""The work of reading or sorting one chunk of a moving shard. Several groups may each pull several shards at a time."""
 READ_WINDOW_BYTES: Final = 2 * MIB
 SIZES_SORT_SECONDS = 0.25
-"""A query for sizes then gets an empty page and is sent again, so that sorting a large group cannot time it out.
-Tests lower it."""
+"""How long a query for sizes may spend sorting.
+
+It then gets an empty page and is resent, so that sorting a large group cannot time it out. Tests lower this value.
+"""
 NOTHING: Final = GROUP_COMMANDS.encode(KeepHistory(()))
-"""A command without an effect. A long read holds its shards from this place in the log on."""
+"""A no-op command. A long read holds its shards from this command's position in the log."""
 
 
 ScanQuery = Scan | ReadRange | ReadSteps | ReadAt
@@ -101,12 +103,12 @@ class GroupHandlers(GroupWrites):
     """Request handlers of one member of a group.
 
     Args:
-        asked_at: gid of a group that gets shards of this one → when it last asked for one.
-            The background task of the hand-over adds and removes the keys.
-        follower_reads: answers pages of scans while this member follows; None: only the leader does.
+        asked_at: when each destination group last asked for a shard, by gid. The handover task adds and removes the
+            keys.
+        follower_reads: serves scan pages while this member is a follower. If None, only the leader serves them.
         queue: the lock queue, or None if no call waits for keys.
-        capacity: returns the size of the data that the group can hold; 0: any.
-        commit: commits a move at the controllers; None: there are none.
+        capacity: returns how much data the group can hold, or 0 if there is no limit.
+        commit: commits a move at the controllers, or is None if there are no controllers.
     """
 
     def __init__(
@@ -129,7 +131,7 @@ class GroupHandlers(GroupWrites):
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         answers: dict[str, AnswerFunction] = {
             KV_WRITE: self.write,
             KV_READ: self.read,
@@ -146,7 +148,7 @@ class GroupHandlers(GroupWrites):
         }
 
     def _measure(self, verb: str, read: Handler, body: bytes) -> Deferred[bytes]:
-        """Handle a read, and note its size. That is known only afterwards, so the caller's next read pays for it."""
+        """Handle a read and record its size. The size is known only afterwards, so the next read is charged for it."""
         return read(body).addCallback(self._note_size, verb, CALLER.get(), len(body))
 
     def _note_size(self, answer: bytes, verb: str, caller: Caller | None, request_bytes: int) -> bytes:
@@ -157,7 +159,7 @@ class GroupHandlers(GroupWrites):
         return answer
 
     def _schedule_read(self, read: Callable[[], Deferred[Any]]) -> Deferred[Any]:
-        """Execute a read when it is its caller's turn."""
+        """Execute a read through the fair queue, which alternates between callers."""
         caller = CALLER.get()
         if caller is None:
             return read()
@@ -190,7 +192,7 @@ class GroupHandlers(GroupWrites):
         return self._outcomes((Done(sorted(self._machine.serving)), Done(writable)))
 
     def _read_keys(self, query: Read) -> Deferred[Any]:
-        """Read keys. Those in held shards get LOCKED, so that they do not delay the others."""
+        """Read keys. Keys in held shards get LOCKED, so that they do not delay the others."""
         held = self._machine.held
         if not held:
             return self._read(query, self._outcomes)
@@ -199,7 +201,7 @@ class GroupHandlers(GroupWrites):
         return self._read(free, lambda found: self._outcomes(with_locked(found, is_free)))
 
     def open(self, command: Open) -> Deferred[Any]:
-        """Handle KV_OPEN. Held shards get LOCKED. If all are held, the request first waits for the end of that."""
+        """Handle KV_OPEN. Held shards get LOCKED. If all are held, the request first waits for one to be released."""
         if len(command.nonce) != 16:
             return self._reject("not a request for sessions")
         if command.shards and self._machine.held.issuperset(command.shards):
@@ -222,7 +224,10 @@ class GroupHandlers(GroupWrites):
     def with_permit_if_long(
         self, query: ScanQuery, read: Callable[[bool], Deferred[Any]], budget: WaitBudget
     ) -> Deferred[Any]:
-        """Answer a query of KV_SCAN by a function that learns whether it has a permit, and may raise NeedsPermit."""
+        """Answer a KV_SCAN query with ``read``, getting a permit first if the query is long.
+
+        ``read`` is passed whether it has a permit, and may raise NeedsPermit to ask for one.
+        """
         if (foreign := self._wrong_cluster(query.cluster)) or not isinstance(query, ReadSteps):
             return foreign or read(False)
         caller, name = CALLER.get(), hash(query.transaction)
@@ -311,11 +316,11 @@ class GroupHandlers(GroupWrites):
         return reads is not None and reads.can_read()
 
     async def _sort(self, shards: Iterable[int], may_read: Callable[[], bool] | None = None) -> None:
-        """Sort the keys of these shards, as long as this member may read them; None: as the leader."""
+        """Sort these shards' keys while ``may_read`` returns True. By default, that is while this member leads."""
         await self._between_entries(lambda: self._machine.sort_some(shards), may_read or self._is_leader)
 
     def pull(self, body: bytes) -> Deferred[Any]:
-        """Handle SHARD_PULL. A frozen shard never changes, so any replica may send it; one in use only the leader."""
+        """Handle SHARD_PULL. Any replica may send a frozen shard, which never changes. Only the leader sends others."""
         query = PULLS.decode(body)
         wrong = self._wrong_server(query.gid or self._gid) or self._wrong_cluster(query.cluster)
         if not wrong and RECEIVED_PULLS.decode(body).format < PULL_FORMAT:
@@ -355,7 +360,10 @@ class GroupHandlers(GroupWrites):
                 return answer
 
     async def _may_be_for_cancelled_move(self, query: PullRows) -> bool:
-        """An older destination does not name its copy, and its cursor is useless if that move was cancelled."""
+        """Return whether a pull may belong to a canceled move, which would make its cursor useless.
+
+        An older destination does not identify its copy, so the controllers must be asked.
+        """
         if query.holder is not None or not query.bytes_max or self._machine.level < MOVES_LEVEL:
             return False
         return not await self._is_committed(
@@ -388,7 +396,7 @@ class GroupHandlers(GroupWrites):
         return self._refer_to_leader() or ensureDeferred(self._drop(command, body))
 
     async def _drop(self, command: Drop, body: bytes) -> Any:
-        """Delete a frozen copy unless its destination was abandoned: then it is the only one."""
+        """Delete a frozen copy, unless its destination was abandoned, which makes it the only copy."""
         destination = self._machine.destination_of(command.shard, command.num)
         is_frozen = self._machine.is_frozen(command.shard, command.num)
         if is_frozen and not await self._is_committed(command, destination, is_unconfirmed=False):

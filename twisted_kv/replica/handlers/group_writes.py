@@ -70,9 +70,9 @@ from twisted_kv.transport.protocol import (
 )
 
 CHECKED_AT_ONCE_BYTES: Final = 32 * KIB
-"""The transactions of a longer request are checked in slices, and its keys are read in a job of the replica."""
+"""For a larger request, transactions are checked in slices, and keys are read in a replica job."""
 PERMIT_SECONDS_MAX: Final = 60.0
-"""For a transaction that is open. Its coordinator ends the permit much earlier if it makes no progress."""
+"""The longest time that an open transaction keeps its permit. Its coordinator ends it much earlier if it stalls."""
 _COMPOSITE_VERBS: Final = TRANSACTION_VERBS | {CHANGE_JOB, CHANGE_LEASE, WRITE_BULK}
 
 
@@ -81,8 +81,8 @@ class CheckedWrite(NamedTuple):
 
     Attributes:
         body: the encoded command.
-        extents: index of an operation → its extent, unless it changes just one key.
-        deletions: index of an operation that may delete many keys → its decoded value, or the key count of its lease.
+        extents: the extent of each operation, by index, unless it changes only one key.
+        deletions: for each operation that may delete many keys, by index, its decoded value or its lease's key count.
         has_delete: whether the batch may contain the deletion of a single key.
     """
 
@@ -154,7 +154,7 @@ class GroupWrites(Handlers):
         queue: the lock queue, or None if no call waits for keys.
 
     Attributes:
-        long_work: gives permits to the long requests of clients.
+        long_work: grants permits to long client requests.
     """
 
     def __init__(self, context: HandlerContext, machine: IGroupMachine, queue: LockQueue | None) -> None:
@@ -170,7 +170,7 @@ class GroupWrites(Handlers):
         return self.admit_write(command, body)
 
     def admit_write(self, command: Write, body: bytes, poll: WaitBudget | None = None) -> Deferred[Any]:
-        """Validate and execute a batch of writes. Operations that must wait get LOCKED, and return in a long poll.
+        """Validate and execute a batch of writes. Operations that must wait get LOCKED, and are resent in a long poll.
 
         Args:
             poll: the limits of that long poll, or None in a first attempt.
@@ -210,7 +210,7 @@ class GroupWrites(Handlers):
                 await admission
                 await self.prepare(write.extents.values())
                 answer = await (self._refer_to_leader() or self._log_short(write, calls))
-            # An answer that is too long ends early, so a missing outcome may belong to an executed operation.
+            # An oversized answer is truncated, so a missing outcome may belong to an executed operation.
             if type(answer) is not Outcomes or answer.outcomes.count(LOCKED) < len(write.command.operations):
                 return answer if write is batch else _answer_with_locked(answer, is_short)
             for position, index in enumerate(compress(range(len(sizes)), is_short)):
@@ -226,7 +226,7 @@ class GroupWrites(Handlers):
         return _answer_with_locked(answer, is_chosen)
 
     def _size_of(self, operation: Operation, caller: Caller | None) -> WriteSize:
-        """Measure an operation without decoding it. Its client sends a long one again and again while it waits."""
+        """Measure an operation without decoding it, because a client resends a long one repeatedly while it waits."""
         if caller is not None and caller.long_calls and (known := caller.long_calls.get(self._id_of(operation))):
             return WriteSize(size_of(operation.value or ""), known[1])
         steps = count_many_steps(operation.value) if operation.verb in TRANSACTION_VERBS else 0
@@ -244,7 +244,7 @@ class GroupWrites(Handlers):
         """Return the index of the long operation that has waited longest, or None if there is none.
 
         Only that one waits in this attempt, but the others keep their positions ahead of later calls. An operation that
-        has had a permit and then met a lock arrives anew, so that it does not delay the others.
+        has had a permit and then met a lock counts as a new arrival, so that it does not delay the others.
         """
         arrivals = [
             (self.long_work.note_arrival(batch.caller, self._id_of(operation), plan.keys), index)
@@ -266,7 +266,7 @@ class GroupWrites(Handlers):
         if self._queue is not None and self._queue.turns.heads and _turn_of(operation) in self._queue.turns.heads:
             budget = budget._replace(blocks_locks=True)
         while True:
-            # A repeated transaction that has begun needs no permit, since only its result is returned.
+            # A retried transaction that has already begun needs no permit, because only its result is returned.
             if plan.lane is not None and not machine.cross_shard.has_begun(id_, write.command.caller):
                 long_work.note_arrival(write.caller, id_, plan.keys, since)
                 if not await long_work.begin(write.caller, id_, plan.lane, plan.weight, budget):
@@ -296,7 +296,7 @@ class GroupWrites(Handlers):
         """Return whether a long write keeps its permit while it waits for its keys.
 
         It does so only if it has many keys and waits for a transaction that makes progress. Otherwise the next write
-        would begin and wait for the same keys, so that more would begin than end.
+        would begin and wait for the same keys, and unfinished writes would pile up.
         """
         if not calls or self._queue is None:
             return True
@@ -314,7 +314,7 @@ class GroupWrites(Handlers):
     def _enter_queue(
         self, write: CheckedWrite, budget: WaitBudget, stack: ExitStack
     ) -> tuple[Sequence[QueuedCall], Deferred[Any]]:
-        """Queue the operations of a long poll until the stack closes. Return their calls, and the end of their wait."""
+        """Queue a long poll's operations until the stack closes. Return their calls and a Deferred to wait on."""
         if budget.seconds_left is None or self._queue is None:
             return (), succeed(None)
         calls = [self._call_of(operation) for operation in write.command.operations]
@@ -333,7 +333,7 @@ class GroupWrites(Handlers):
         return await run_in_slices(self._check_composite(write), self._clock)
 
     def _check_composite(self, write: CheckedWrite) -> Work[ErrorOutcome | None]:
-        """Check the steps of transactions, and fill in the extents and deletions."""
+        """Validate the composite operations, and fill in the extents and deletions."""
         (value_bytes_max, shards), level = self._limits(), self._machine.level
         for index, operation in enumerate(write.command.operations):
             if operation.verb == CHANGE_JOB:
@@ -369,7 +369,7 @@ class GroupWrites(Handlers):
         return self._reject(refused.text, refused.error)
 
     def _log_short(self, write: CheckedWrite, calls: Sequence[QueuedCall] = ()) -> Deferred[Any]:
-        """Log the operations that can run now and are short together. The others get LOCKED.
+        """Log as many runnable operations as fit in one short entry. The others get LOCKED.
 
         Args:
             calls: the operations in the lock queue, if they have waited there.
@@ -405,7 +405,7 @@ class GroupWrites(Handlers):
         return QueuedCall(CallKind.WRITE, access_of_write(operation), turn=_turn_of(operation))
 
     def _must_wait(self, call: QueuedCall, has_admitted: bool = False) -> bool:
-        """Return whether a call is behind a turn, or was left in the lock queue while others of its batch were not."""
+        """Return whether a call is behind a turn, or is still queued while others in its batch were admitted."""
         if call.is_admitted or self._queue is None:
             return False
         return self._queue.is_behind_turn(call) or has_admitted
@@ -415,7 +415,7 @@ class GroupWrites(Handlers):
     ) -> Deferred[Any]:
         """Log an operation that has a permit in this lane.
 
-        Work on many keys holds its shard. If it has several shards, it is only begun here (long_parts).
+        Work on many keys holds its shard. A cross-shard transaction may instead be only begun here (long_parts).
         """
         (operation,), body, hold, machine = write.command.operations, write.body, None, self._machine
         if (misrouted := machine.wrong_group_outcomes(write.command)) is not None:
@@ -457,7 +457,7 @@ class GroupWrites(Handlers):
         return done.addCallback(count, self._clock.seconds()) if write.has_delete or write.deletions else done
 
     def _limits(self) -> tuple[int, int]:
-        """Return the limit of a value, and the number of shards; 0: the group has no configuration yet."""
+        """Return the value size limit and the number of shards, which is 0 until the group has a configuration."""
         configuration = self._machine.configuration
         if not configuration.num:
             return VALUE_BYTES_CEILING, 0
@@ -467,12 +467,12 @@ class GroupWrites(Handlers):
         return self._machine.servers_num, self._machine.level
 
     async def prepare(self, extents: Collection[Extent]) -> None:
-        """Order and count the keys of the ranges that a request uses, as long as this member leads."""
+        """Sort and count the keys in a request's ranges. Stop early if this member is no longer the leader."""
         if any(extent.ranges for extent in extents):
             await self._between_entries(lambda: self._machine.prepare_some(extents), self._is_leader)
 
     async def _between_entries(self, do_slice: Callable[[], bool], is_wanted: Callable[[], bool]) -> None:
-        """Do slices of work until one returns True. Each is a job of its own, so entries are applied in between."""
+        """Run slices of work until one returns True. Each is a separate job, so entries are applied in between."""
         replica = self._replica()
         with suppress(ReadAbandoned):
             while replica is not None and is_wanted() and not await replica.run(one_slice(do_slice), never):
@@ -484,7 +484,7 @@ def _answer_with_locked(answer: Any, is_executed: Iterable[bool]) -> Any:
 
 
 def with_locked(outcomes: Iterable[Outcome], is_executed: Iterable[bool]) -> tuple[Outcome, ...]:
-    """Return the outcomes of a request, with LOCKED for what was left out. They end where the given ones do.
+    """Return a request's outcomes, with LOCKED for skipped operations. Truncate it where ``outcomes`` runs out.
 
     >>> with_locked([Done(1), Done(2)], [True, False, True, True, False]) == (Done(1), LOCKED, Done(2))
     True

@@ -1,17 +1,17 @@
-"""Lets a leader begin long work only when earlier work has ended (docs/internals/design.md).
+"""Limits how much long work a leader runs at a time (docs/internals/design.md).
 
 A request is long if it has many keys or many bytes. It waits for a *permit* before it is even checked, so waiting costs
-the leader little, and the request has no effect until then. The permits go to the callers in turn, and to the requests
-of one caller in the order of their arrival.
+the leader little, and the request has no effect until then. Permits are granted to callers round-robin, and to each
+caller's requests in arrival order.
 
 Requests compete only within their *lane*. Work on many keys uses the CPU, whereas a large value uses links and disks,
 so neither waits for the other. Large values that need other groups have a third lane, since those may be slow.
 
-Transactions that have permits can wait for a request that has none: for a large value, which has given up its permit
-while its key was locked, or for the commit of a function that has a turn. Such requests have a second limit of the same
-size, so that they do not wait for these transactions.
+A transaction that has a permit can be waiting for a request that has none: a large value that gave up its permit while
+its key was locked, or the commit of a function that has a turn. To avoid a deadlock, such requests have a separate
+limit of the same size.
 
-A client waits in several short attempts. So the leader remembers since when each of its calls has waited.
+A client waits in several short attempts, so the leader remembers when each call first arrived.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from twisted_kv.scheduling.callers import Caller
 from twisted_kv.state_machine.group.extents import piece_keys
 
 PIECES_MAX: Final = 10
-"""A lane gives no permit while the requests that have one are as large as this many pieces."""
+"""A lane grants no more permits once its permitted requests add up to this many pieces."""
 REMEMBERED_MAX: Final = 4096
 """The leader remembers this many waiting calls of one caller, including calls that the client has given up."""
 
@@ -45,7 +45,7 @@ class Lane(IntEnum):
 
 
 class NeedsPermit(Exception):
-    """A read has turned out to be long, and has done nothing. The argument is the number of its keys."""
+    """Raised when a read turns out to be long, before it has done anything. The argument is its number of keys."""
 
 
 class WaitBudget(NamedTuple):
@@ -86,7 +86,7 @@ class LongWork:
         self._waiting: dict[_LongRequest, None] = {}
 
     def note_arrival(self, caller: Caller | None, name: Hashable, keys: int = 0, since: float = inf) -> float:
-        """Remember that a call needs a permit, and return since when it does.
+        """Record that a call needs a permit, and return when it first arrived.
 
         Args:
             keys: the number of its keys, so that later attempts need not count them again.
@@ -99,7 +99,7 @@ class LongWork:
         return since
 
     async def begin(self, caller: Caller | None, name: Hashable, lane: Lane, weight: int, budget: WaitBudget) -> bool:
-        """Wait for a permit, and return whether the request has got one. It must then call ``end``.
+        """Wait for a permit, and return whether it was granted. If so, the caller must call ``end`` afterwards.
 
         Args:
             name: identifies the call, and is the same in all its attempts.
@@ -118,7 +118,7 @@ class LongWork:
                 await self._long_polls.wait_until(
                     lambda: request not in self._waiting or not self._is_leader(), seconds
                 )
-                await deferLater(clock, 0)  # if many requests ended at once, each would call the next one
+                await deferLater(clock, 0)  # avoids deep recursion when many requests end together
         except BaseException:
             if request not in self._waiting:
                 self.end(name)
@@ -140,9 +140,9 @@ class LongWork:
                 return
 
     def is_hurried(self, keys: int) -> bool:
-        """Return whether a transaction should be one log entry, although that delays all other calls.
+        """Return whether a transaction should run as one log entry, even though that delays all other calls.
 
-        In pieces it takes twice the work. That is too much while others wait, unless it is very long.
+        Running it in pieces doubles the work. While others are waiting, that is worthwhile only if it is very long.
         """
         return keys < lane_keys() and any(each.lane is Lane.KEYS for each in self._waiting)
 
@@ -155,7 +155,7 @@ class LongWork:
             request.caller.permitted_at = self._long_polls.clock.seconds()
 
     def _find_ready(self) -> list[_LongRequest]:
-        """Return the waiting requests for which there is room."""
+        """Return the waiting requests whose lanes are not full."""
         full = _full_lanes(self._permitted)
         full_for_blockers = _full_lanes([each for each in self._permitted if each.blocks_locks])
         return [each for each in self._waiting if each.lane not in (full_for_blockers if each.blocks_locks else full)]

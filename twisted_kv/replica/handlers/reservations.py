@@ -1,7 +1,7 @@
 """Reserves the part of a transaction that its coordinating group executes in the decision (Conclude).
 
-A reservation takes the place of a lock in the order of the groups, so it cannot cause a deadlock. It delays only locks
-and turns. Any number of transactions can reserve a key together, and other reads and writes pass.
+A reservation is taken in the same group order as the lock that it replaces, so it cannot cause a deadlock. It delays
+only locks and turns. Any number of transactions can reserve a key together, and other reads and writes pass.
 
 Reservations are in the leader's memory only. Correctness does not depend on them: Conclude checks the locks itself.
 """
@@ -26,7 +26,7 @@ class Reservations:
     """The reservations of one member of a group.
 
     Args:
-        keys: orders and counts the keys of ranges.
+        keys: sorts and counts the keys in ranges.
     """
 
     def __init__(self, queue: LockQueue, keys: GroupWrites) -> None:
@@ -59,7 +59,7 @@ class Reservations:
         return self._queue.run([call], seconds, answer, self._queue.settings.lock_seconds_left)
 
     def release(self, id_: TransactionId) -> None:
-        """End the reservation of a transaction, if it has one, and its turn."""
+        """End a transaction's reservation and its turn, if it has a reservation."""
         if (call := self._calls.pop(id_, None)) is not None:
             self._queue.release(call)
             self._queue.end_turn(call.turn)

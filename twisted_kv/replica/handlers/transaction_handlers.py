@@ -49,7 +49,7 @@ class TransactionHandlers(Handlers):
     """Request handlers of one member of a group.
 
     Args:
-        keys: orders and counts the keys of ranges.
+        keys: sorts and counts the keys in ranges.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class TransactionHandlers(Handlers):
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         answers: dict[str, AnswerFunction] = {
             verb: self._checked(COMMIT_STEPS, partial(self._steps, kind), needs_leader=True)
             for kind, verb in STEP_VERBS.items()
@@ -90,10 +90,10 @@ class TransactionHandlers(Handlers):
         return self.take_steps(command, is_own=False)
 
     def take_steps(self, command: CommitSteps, is_own: bool = True) -> Deferred[Any]:
-        """Execute steps of one kind, of another group or of this one. Fires with Outcomes or a refusal."""
+        """Execute steps of one kind, sent by this group or another. Fires with Outcomes or a rejection."""
         steps: Sequence[Any] = command.steps
         if type(steps[0]) is AskHome:
-            # A deposed leader may lack the row of an open transaction, and would abort its locks.
+            # A deposed leader may be missing an open transaction's row, and would wrongly abort its locks.
             return self._read(command, self._outcomes)
         if self._machine.level < CROSS_SHARD_LEVEL:
             return self._reject_level()
@@ -106,10 +106,9 @@ class TransactionHandlers(Handlers):
         return self._submit(GROUP_COMMANDS.encode(command), self._outcomes)
 
     def _check_parts(self, steps: Sequence[LockPart], is_own: bool) -> Work[ErrorOutcome | list[CheckedPart]]:
-        """Return the decoded parts, or why one is invalid.
+        """Return the decoded parts, or the error for the first invalid one.
 
-        The coordinator shard has checked the whole transaction. But this group may be older than the one that was the
-        coordinator shard then.
+        The coordinating group has already validated the whole transaction, but this group may run an older version.
         """
         configuration, level = self._machine.configuration, self._machine.level
         checked = []
@@ -144,7 +143,7 @@ class TransactionHandlers(Handlers):
         return QueuedCall(CallKind.LOCK, access, call.shards, part.step.id, call.blind, call.turn, age)
 
     def _probe(self, call: QueuedCall) -> Outcome:
-        """Return LOCKED if an old lock is in the way of a call. The ages can still list a lock that has ended."""
+        """Return LOCKED if an old lock blocks a call. LockAges can list released locks, so check the state too."""
         is_behind = self._ages.is_behind_old_lock(call.access)
         return LOCKED if is_behind and self._machine.cross_shard.is_locked(call.access, call.shards) else Done(None)
 
@@ -175,7 +174,7 @@ class TransactionHandlers(Handlers):
 
         def end_turns(answer: Any) -> Any:
             for call in calls:
-                if call.is_admitted:  # from now on its lock keeps the others away
+                if call.is_admitted:  # its lock now excludes other writers
                     self._queue.end_turn(call.turn)
             return answer
 

@@ -66,7 +66,7 @@ class WaitHandlers(Handlers):
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         return {KV_WAIT: self._handler(KV_WAIT, self.wait)}
 
     def _group_facts(self) -> tuple[int, int]:
@@ -103,7 +103,7 @@ class WaitHandlers(Handlers):
             CallKind.READ, Access(_footprint_of_scan(scan)), range(len(self._machine.configuration.shards))
         )
         if has_permit and self._queue.is_stuck(call):
-            return self._answer(LOCKED)  # it would keep its permit from others
+            return self._answer(LOCKED)  # waiting here would tie up its permit
         return self._queue.run([call], until - self._clock.seconds(), partial(self._keys.read_part, scan, has_permit))
 
     def _read_call(self, key: str) -> QueuedCall:

@@ -1,4 +1,4 @@
-"""What a coordinator does with transactions that want the same keys: it redirects, queues or aborts them.
+"""Redirects, queues or aborts a coordinator's transactions when they compete for the same keys.
 
 These decisions affect only speed and fairness (docs/internals/two-phase-commit.md).
 """
@@ -73,9 +73,10 @@ class Contention:
         self._deadlines.drop(voting)
 
     async def gains_by_reserving(self, voting: Voting, shards: tuple[int, ...]) -> bool:
-        """While later groups vote, a lock keeps conditions true, and fairly orders contenders for another group's key.
+        """Return whether to reserve this group's part instead of locking it.
 
-        That matters more than the saved commit, unless the part has a hot key.
+        Reserving saves a commit. But while later groups vote, a lock keeps the part's conditions true, and fairly
+        orders the contenders for another group's key. That matters more, unless the part has a hot key.
         """
         wanted = self.queues.key_of(voting.id)
         is_serial = wanted is not None and wanted in self._blind and voting.shards[wanted] not in voting.votes
@@ -91,7 +92,7 @@ class Contention:
         """Redirect a transaction to a key that others want too, or queue it for that key.
 
         Returns:
-            the text with which to abort it, a Deferred for which it must wait, or None if it asks for the lock now.
+            the abort message, a Deferred to wait for, or None if it should request the lock now.
         """
         follows = voting.hints.follows_redirect
         if self._sender.gid_of(voting.shards[key]) == self._gid:
@@ -117,7 +118,7 @@ class Contention:
         self.queues.leave(voting.id, was_served=key is not None and voting.shards[key] in voting.votes)
 
     def watch_deadline(self, voting: Voting) -> None:
-        """Arrange to abort a waiting transaction while its client can still learn of that."""
+        """Schedule the abort of a waiting transaction early enough for its client to receive the result."""
         if voting.deadline < inf:
             # After it has reached the front of its queue, it still shares the key with the other active transactions.
             key = self.queues.key_of(voting.id)
@@ -146,8 +147,9 @@ class Contention:
     def _has_time(self, voting: Voting, seconds_left: float) -> bool:
         """Return whether a transaction can still finish and respond, at the recent rate of its queue.
 
-        The estimate includes later transactions that have much more time left. A burst has none, so it can use its
-        whole timeout. Under constant overload, the key goes to transactions that are far from their deadline.
+        The estimate also counts later transactions that have much more time left. A burst contains none of these, so it
+        can use its whole timeout. Under constant overload, the key goes to transactions that are far from their
+        deadline.
         """
         if (key := self.queues.key_of(voting.id)) is None or (seconds_each := self.queues.seconds_each(key)) is None:
             return False
@@ -157,6 +159,6 @@ class Contention:
         return can_be_served(ahead + younger, seconds_each, seconds_left)
 
     def _own_heat(self, voting: Voting, writes: FootprintSet) -> int:
-        """Return how many open transactions write the most popular key that a transaction has in this group."""
+        """Return how many open transactions write this transaction's hottest key in this group, and at least 1."""
         own = [writes.count(key) for key, shard in voting.shards.items() if self._machine.serves(shard)]
         return max([1, *own])

@@ -1,4 +1,4 @@
-"""Drives two-phase commit at the leader: for the transactions that its group coordinates, and for its old locks.
+"""Drives two-phase commit at the leader: coordinates the group's transactions, and resolves its old locks.
 
 The work is derived from the rows of the state machine, so a new leader, or the next owner of a shard, continues it. Two
 leaders at a time do no harm, since the first Decide in the coordinator shard's log wins
@@ -66,19 +66,19 @@ from twisted_kv.state_machine.transactions import (
 
 _log: Final = Logger("twisted_kv.replica.coordinator.Coordinator")
 SUBSCRIBERS_MAX: Final = 4
-"""A client has one request for each result, but late copies of its earlier ones can follow that."""
+"""The number of result requests kept per transaction. A client has one, but delayed older ones can arrive after it."""
 
 _SILENT: Final = "it has not answered"
 
 
 class Voted(NamedTuple):
-    """How the voting on a transaction went, for the list of slow requests.
+    """A summary of a transaction's voting, for the list of slow requests.
 
     Attributes:
         caller: the user who sent the transaction.
         seconds: the time from its Begin to its decision, as far as this leader saw it.
         gid: the group of ``locked_key``, or else the one for which it waited longest.
-        locked_key: a key of the transaction that others had locked there; None if it waited only for the response.
+        locked_key: a key of the transaction that others had locked, or None if it waited only for responses.
     """
 
     id: TransactionId
@@ -127,7 +127,7 @@ class Coordinator:
         self._checks = Periodic(clock, self._settings.check_seconds, self._check)
 
     def start(self) -> None:
-        """Check regularly, and after each ``poke``."""
+        """Check periodically, and after each ``poke``."""
         self._checks.start()
 
     def stop(self) -> None:
@@ -136,7 +136,7 @@ class Coordinator:
         self._cancel()
 
     def poke(self) -> None:
-        """The state has changed: continue the transactions that were begun or decided."""
+        """Continue the transactions that were begun or decided since the last state change."""
         if self._votings and not self._is_leader():
             self._cancel()
         if (changed := self._cross_shard.changed) and not self._cross_shard.is_deciding:
@@ -145,10 +145,11 @@ class Coordinator:
                 self._continue(changed)
 
     def subscribe(self, query: ReadDecisions, seconds_left: float, on_end: Callable[[], None]) -> bool:
-        """Call ``on_end`` when one of a client's open transactions ends here; return False if one is not known yet.
+        """Call ``on_end`` when one of a client's open transactions ends. Return False if any is not known yet.
 
         Args:
-            seconds_left: the shortest time left, from a client that is too old to give each one; 0: unknown.
+            seconds_left: the shortest time left, or 0 if unknown. Used for older clients, which send no time per
+                transaction.
         """
         known = [self._votings[id_] for id_ in query.ids if id_ in self._votings]
         own = [voting for voting in known if voting.row.caller == query.caller]
@@ -163,10 +164,11 @@ class Coordinator:
         return len(own) == len(query.ids)
 
     def oldest_lock(self) -> dict[str, Any] | None:
-        """Describe the lock that this leader has known longest; None if there is none.
+        """Describe the lock that this leader has known longest, or return None if there are no locks.
 
         Returns:
-            its ``shard`` and its age in ``seconds``; the coordinator shard of its transaction, as ``home``, and that
+            its ``shard``, its age in ``seconds``, its transaction's coordinator shard (``home``) and that shard's group
+                (``home_gid``). ``waits_for`` is "home" if that group is unresponsive, and otherwise "decision".
             shard's group ``home_gid``; ``waits_for``: "home" if that group does not answer, else "decision".
         """
         for lock, seen in self._ages.seen.items():
@@ -207,7 +209,7 @@ class Coordinator:
                 self._run(self._collect_votes if type(row) is Begun else self._finish, id_, row)
 
     def _run(self, work: Callable[[Any, Any], Coroutine[Any, Any, Any]], subject: Any, argument: Any) -> None:
-        """Start some work on a transaction or a lock, unless it runs."""
+        """Start work on a transaction or lock, unless the same work is already running."""
         key = (work.__name__, subject)
         if key not in self._running:
             running = self._running[key] = ensureDeferred(work(subject, argument))
@@ -269,7 +271,7 @@ class Coordinator:
         return voting
 
     def _release(self, voting: Voting) -> None:
-        """Let others pass a transaction that has ended here, and respond to its client."""
+        """Release an ended transaction's reservation and queue position, and respond to its client."""
         self._end_reservation(voting)
         self._contention.release(voting)
         while voting.on_end:
@@ -287,7 +289,7 @@ class Coordinator:
         if is_silent := not self._sender.silent.isdisjoint(gids):
             self._long_work.end(voting.id)
         suspected = [gid for gid in gids if self._suspected_until.get(gid, 0.0) > now and gid not in voting.probed]
-        # To wait for the first group costs others nothing, since the transaction has no lock until that has voted.
+        # Waiting for the first group delays nobody, because the transaction has no locks until that group votes.
         unprobed = [gid for gid in suspected if voting.holds_keys or gid != gids[0]]
         if unprobed or is_silent:
             self._contention.queues.leave(voting.id)
@@ -314,7 +316,7 @@ class Coordinator:
             self._suspect_waiters -= bool(suspected)
 
     async def _probe(self, voting: Voting, steps: dict[int, LockPart], is_overloaded: bool) -> None:
-        """Ask groups whether they answer, and whether their parts are free of old locks."""
+        """Ask groups whether they are responsive, and whether their parts are free of old locks."""
         for gid, answer in [(gid, self._sender.send(gid, step, is_probe=True)) for gid, step in steps.items()]:
             outcome = await answer
             if type(outcome) is not Done:
@@ -332,7 +334,7 @@ class Coordinator:
             await deferLater(self._clock, self._settings.probe_seconds + voting.extra_seconds / 10)
 
     async def _lock(self, voting: Voting, gid: int, shards: tuple[int, ...], is_slow: bool) -> None:
-        """Ask one group for its vote, once. Only a part that has met a lock waits in the queue of that group."""
+        """Ask one group for its vote, once. A part waits in that group's lock queue only after it has met a lock."""
         began, is_queued = self._clock.seconds(), voting.waits_for[gid] == WAITS_FOR_LOCK
         seconds = lock_wait_seconds(voting.abort_at, began) if is_queued else 0.0
         if is_queued and seconds < self._settings.retry_seconds:
@@ -364,7 +366,7 @@ class Coordinator:
         reason = voting.waits_for[gid] = _reason(outcome)
         if (contention := contention_in(outcome)) and self._is_open(voting.id):
             await self._on_contention(voting, *contention)
-        # A part does not wait in a queue that is full.
+        # Back off unless the part can wait in the lock queue. A full queue answers immediately.
         if reason != WAITS_FOR_LOCK or (is_queued and self._clock.seconds() < began + self._settings.retry_seconds):
             await deferLater(self._clock, self._settings.retry_seconds)
 
@@ -384,12 +386,15 @@ class Coordinator:
         self._contention.watch_deadline(voting)
         await at_front
         voting.is_queued = False
-        await deferLater(self._clock, 0)  # it may leave the queue at once, and the next one too
+        await deferLater(self._clock, 0)  # avoids recursion if several leave the queue in a row
         voting.advance(self._clock.seconds(), self._settings.first_vote_seconds)
         voting.waited[gid] = voting.waited.get(gid, 0.0) + self._clock.seconds() - began
 
     def _give_up(self, voting: Voting, text: str) -> None:
-        """Abort a transaction that has no time left. A queued one must not reach the front while that is logged."""
+        """Abort a transaction that is out of time.
+
+        A queued one leaves first, so it cannot reach the front meanwhile.
+        """
         if voting.is_queued:
             voting.abort_text = text
             self._contention.queues.leave(voting.id)
@@ -397,7 +402,11 @@ class Coordinator:
             self._run(self._abort, voting, text)
 
     async def _count_vote(self, voting: Voting, encoded: bytes, is_slow: bool) -> None:
-        """``is_slow``: the transaction locks out of order, so in a deadlock it must outlast the other one."""
+        """Record a vote, and release its locks if the transaction has already been decided.
+
+        ``is_slow`` means that it locks out of order. It then gets twice the time, to outlast the other side of a
+        deadlock.
+        """
         vote, id_ = VOTES.decode(encoded), voting.id
         voting.advance(self._clock.seconds(), (1 + is_slow) * self._settings.other_votes_seconds)
         voting.votes.update({shard: vote for shard, _ in vote.tokens})
@@ -409,11 +418,11 @@ class Coordinator:
         return decision(voting.id, voting.transaction, voting.shards, voting.votes, voting.tokens, self._machine.level)
 
     async def _end_permit_if_silent(self, id_: TransactionId, voting: Voting) -> None:
-        """Ask the groups for which a large transaction waits whether they answer at all.
+        """End a large transaction's permit if a group that it waits for is unresponsive.
 
-        The requests of the transaction have long timeouts, so this small question finds a dead group sooner. A
-        transaction that waits for a lock keeps its permit. Otherwise the next one would begin and wait for the same
-        keys, and more would begin than end.
+        The transaction's own requests have long timeouts, so a small query detects a dead group sooner. A transaction
+        that waits for a lock keeps its permit. Otherwise the next one would begin and wait for the same keys, and open
+        transactions would pile up.
         """
         for gid in sorted(voting.waits_for.keys() - {self._gid}):
             if gid not in self._sender.silent:
@@ -422,7 +431,7 @@ class Coordinator:
                 self._long_work.end(id_)
 
     async def _time_out(self, _: TransactionId, voting: Voting) -> None:
-        """Abort a transaction because of the groups for which it waits, and suspect these."""
+        """Abort a transaction that has waited too long for some groups, and mark those groups as suspect."""
         if voting.waits_for:  # else all have voted
             self._suspected_until.update(
                 dict.fromkeys(voting.waits_for, self._clock.seconds() + self._settings.suspect_seconds)
@@ -452,7 +461,7 @@ class Coordinator:
             await deferLater(self._clock, self._settings.retry_seconds)
 
     async def _finish(self, id_: TransactionId, row: Decided) -> None:
-        """Have the locks of a decided transaction finished, then delete its row."""
+        """Send a decision to every group that has the transaction's locks, and then delete its row."""
         left: Sequence[tuple[int, int]] = row.tokens
         while left and self._cross_shard.row_of(id_) == row:
             groups = self._by_group(left)
@@ -476,7 +485,7 @@ class Coordinator:
     # ── the part of the coordinating group ─────────────────────────────────────────────────────────
 
     async def _can_reserve(self, voting: Voting, shards: tuple[int, ...]) -> bool:
-        """Return whether a part of this group can be executed in the decision. A former leader may have locked it."""
+        """Return whether this group's part should be reserved. It cannot be if a previous leader has locked it."""
         if not voting.concludes or voting.reserved or self._cross_shard.has_lock(voting.id, shards):
             return False
         if not all(map(self._machine.serves, shards)) or not self._machine.held.isdisjoint(shards):
@@ -487,7 +496,7 @@ class Coordinator:
         return voting.reserved_keys <= piece_keys()
 
     async def _conclude(self, voting: Voting) -> None:
-        """Log the decision with the reserved part. If that has moved or was locked meanwhile, lock it instead."""
+        """Log the decision with the reserved part. If the part has moved or is blocked, fall back to locking it."""
         if voting.vote_bytes <= VALUE_BYTES_CEILING:
             step = Conclude(
                 voting.id, voting.reserved, tuple({id(each): each for each in voting.votes.values()}.values())
@@ -509,7 +518,7 @@ class Coordinator:
     # ── old locks ──────────────────────────────────────────────────────────────────────────────────
 
     async def _ask_coordinator(self, id_: TransactionId, locks: dict[AskHome, SeenLock]) -> None:
-        """Resolve the old locks of a transaction. Unless they are aborted, one at a time is enough.
+        """Resolve a transaction's old locks. Ask about the first, and about the others only if it was aborted.
 
         The coordinator shard finishes the locks of a commit itself, which takes a while for a long transaction.
         """
@@ -522,7 +531,7 @@ class Coordinator:
                 locks[lock].answered_at = max(locks[lock].answered_at, locks[first].answered_at)
 
     async def _resolve(self, lock: AskHome, seen: SeenLock) -> Outcome:
-        """Finish a lock as its coordinator shard says. Age alone never releases it: it may have been committed."""
+        """Finish a lock as its coordinator shard directs. It never just expires, because it may be committed."""
         outcome = await self._sender.send(self._sender.gid_of(lock.id[0]), lock)
         if type(outcome) is Done:
             seen.answered_at = self._clock.seconds()

@@ -25,7 +25,7 @@ class KeyQueues:
     def __init__(self, seconds: Callable[[], float], active_max: int) -> None:
         self._active_max = active_max
         self._seconds = seconds
-        # Key → when the last few transactions have finished with it.
+        # Key → the times at which the last few transactions finished with it.
         self._departures: dict[str, deque[float]] = {}
         self._queues: dict[str, dict[TransactionId, Deferred[None]]] = {}
         self._keys: dict[TransactionId, str] = {}
@@ -35,7 +35,7 @@ class KeyQueues:
         return len(self._queues.get(key, ()))
 
     def longest(self, keys: Iterable[str]) -> str | None:
-        """Return the key with the longest queue; None if none of these has a queue."""
+        """Return the key with the longest queue, or None if none of the keys has a queue."""
         if not self._queues:
             return None
         return max([key for key in keys if key in self._queues], key=self.length, default=None)
@@ -45,7 +45,7 @@ class KeyQueues:
         return [*self._queues.get(key, ())]
 
     def seconds_each(self, key: str) -> float | None:
-        """Return the recent interval between transactions that have got a key, or None if it is unknown."""
+        """Return the recent average interval between transactions served for a key, or None if it is unknown."""
         times = self._departures.get(key, deque())
         return (self._seconds() - times[0]) / (len(times) - 1) if len(times) > self._active_max else None
 
@@ -62,7 +62,7 @@ class KeyQueues:
         return queue[id_]
 
     def leave(self, id_: TransactionId, was_served: bool = False) -> None:
-        """Remove a transaction from its queue, if it is in one. Only one that has had the key counts for the rate."""
+        """Remove a transaction from its queue, if any. It counts toward the rate only if ``was_served``."""
         if (key := self._keys.pop(id_, None)) is None:
             return
         queue = self._queues[key]

@@ -1,4 +1,4 @@
-"""What a coordinator knows about one open transaction (replica/tasks/coordinator). This is in memory only."""
+"""A coordinator's in-memory state for one open transaction (replica/tasks/coordinator)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Voting:
         blind: the ``blind_writes`` among these.
         concludes: whether the coordinating group reserves its part instead of locking it.
         reserved, reserved_keys: the shards of that reservation, and the number of keys that it visits.
-        advanced_at: when it has last made progress.
+        advanced_at: when it last made progress.
         deadline: the last moment at which an abort still reaches its client in time.
         votes: shard → the vote of its group.
         parts: the shards of one group → their part.
@@ -39,7 +39,7 @@ class Voting:
         abort_text: the reason for its abort if it has given up in that queue; otherwise "".
         queues_left: how many more times it may wait in a queue. Otherwise it could alternate between two keys.
         probed: the groups whose probe has succeeded.
-        vote_seconds: how long each vote has taken that did not wait in a queue.
+        vote_seconds: the duration of each vote that did not wait in a queue.
         waited: gid → the total time for which it has waited for that group.
         on_end: the functions that respond to the requests for its result.
     """
@@ -88,7 +88,7 @@ class Voting:
         return self.locked_key is not None or WAITS_FOR_LOCK in self.waits_for.values()
 
     def advance(self, now: float, seconds: float) -> None:
-        """Note some progress, and allow so much time for the next."""
+        """Record progress, and allow ``seconds`` plus ``extra_seconds`` for the next step."""
         self.advanced_at, self.abort_at = now, now + seconds + self.extra_seconds
 
     def divide(self, groups: Sequence[tuple[int, ...]]) -> Work[None]:
@@ -112,6 +112,6 @@ class Voting:
         return self._steps[shards]
 
     def is_slow_in_order(self, groups_left: int, seconds_max: float) -> bool:
-        """Return whether the remaining groups should be asked at once. One slow vote may be an accident."""
+        """Return whether to ask the remaining groups in parallel. The estimate uses the second-fastest vote."""
         seconds = sorted(self.vote_seconds)
         return len(seconds) > 2 and groups_left > 1 and groups_left * seconds[1] > seconds_max
