@@ -1,4 +1,4 @@
-"""The commands, queries and rows of two-phase commit, for transactions whose shards are in several groups.
+"""The commands, queries and rows of two-phase commit, for transactions that span several groups.
 
 The *coordinator shard* of a transaction is the shard that has its session. The leader of the coordinating group locks a
 *part* of the transaction in each group, logs the decision, and has the parts finished
@@ -20,7 +20,7 @@ TURN_KEYS_MAX: Final = 50_000
 TURN_RANGES_MAX: Final = 100
 TURN_SECONDS_MAX: Final = 5.0
 ABORTED: Final = "Aborted"
-"""The error of the refusal that is stored for an aborted transaction. The Clerk repeats it with a new number."""
+"""The error name stored for an aborted transaction. The Clerk retries it with a new sequence number."""
 OVERLOAD_MIN: Final = 8
 """With this many contenders, a transaction stops waiting well before its deadline. Otherwise an overloaded key would
 always go to one that has no time left to commit."""
@@ -36,8 +36,8 @@ Branch = Literal["then", "otherwise", "abort"]
 Tokens = Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=SHARDS_MAX)]
 """Pairs of a shard and its revision when the lock was taken.
 
-A delayed LockPart can take a lock again after the transaction was finished. If the transaction wrote to the shard, this
-lock has another token, so a delayed FinishPart does not write a second time.
+A delayed LockPart can take a lock again after the transaction was finished. If the transaction wrote to the shard, the
+new lock has a different token, so a delayed FinishPart does not write a second time.
 """
 
 # ── steps ──────────────────────────────────────────────────────────────────────────────────────────
@@ -62,7 +62,7 @@ class LockPart(msgspec.Struct, frozen=True, array_like=True, tag="l", gc=False):
 class FinishPart(msgspec.Struct, frozen=True, array_like=True, tag="f", gc=False):
     """Execute a branch in the shards whose locks have these tokens, and release the locks.
 
-    Outcome: Done, also if there are no such locks; WrongGroup if a shard is not served here.
+    Outcome: Done, even if there are no such locks, or WrongGroup if a shard is not served here.
     """
 
     id: TransactionId
@@ -76,9 +76,9 @@ class Decide(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, t
     Outcome: Done(whether it was open), or WrongGroup.
 
     Attributes:
-        tokens: of the votes.
+        tokens: the lock tokens from the votes.
         result: the encoded TransactionResult, unless there is a ``refusal``.
-        finishes_later: the locks in the coordinating group are left to FinishPart too, since they are long
+        finishes_later: whether the coordinating group's own locks are also left to FinishPart, because they are long
             (PIECES_LEVEL).
     """
 
@@ -98,7 +98,7 @@ class BranchResults(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True):
-    """What a locked part would do. ``holds``: whether its conditions hold."""
+    """What a locked part would do in each branch. ``holds`` is whether its conditions hold."""
 
     tokens: Tokens
     holds: bool
@@ -112,8 +112,8 @@ class Conclude(msgspec.Struct, frozen=True, array_like=True, tag="c"):
     Outcome: Done(whether it was open), or WrongGroup if a shard is not served here or a key is locked.
 
     Attributes:
-        shards: those of the last part.
-        votes: those of all other shards.
+        shards: the shards of the last part.
+        votes: the votes for all other shards.
     """
 
     id: TransactionId
@@ -142,10 +142,10 @@ CommitStep = LockPart | FinishPart | Decide | Conclude | Forget | AskHome
 
 
 class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
-    """Steps of one kind: a command of the log, or a query if they are AskHome. Result: an Outcome for each.
+    """Steps of one kind: a log command, or a query if they are AskHome. Result: an Outcome for each step.
 
     Attributes:
-        seconds: the leader may hold a request of LockParts so long, until one of them can be locked.
+        seconds: how long the leader may hold a request of LockParts while none of them can be locked.
         is_probe: the LockParts take no lock. The outcome of each is Done(None), or LOCKED if it would meet an old lock.
             A server that does not know this field locks them.
         explains: the sender understands the outcome ``contended`` in place of LOCKED.
@@ -161,12 +161,12 @@ class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
 
 
 def contended(key: str, contenders: int) -> ErrorOutcome:
-    """Return the outcome of a LockPart that has to wait for a key, which this many transactions want."""
+    """Return the outcome for a LockPart that must wait for a key that ``contenders`` transactions want."""
     return ErrorOutcome(CONTENDED, f"{contenders} {key}")
 
 
 def contention_in(outcome: object) -> tuple[str, int] | None:
-    """Return the arguments of ``contended``; None for any other outcome."""
+    """Return the arguments of ``contended``, or None for any other outcome."""
     if not isinstance(outcome, ErrorOutcome) or outcome.error != CONTENDED:
         return None
     contenders, _, key = outcome.text.partition(" ")
@@ -177,7 +177,7 @@ def contention_in(outcome: object) -> tuple[str, int] | None:
 
 
 class Begun(msgspec.Struct, frozen=True, array_like=True, tag="open", gc=False):
-    """The row of an open transaction in its coordinator shard. ``digest``: of its operation, for the session."""
+    """The row of an open transaction in its coordinator shard. ``digest`` identifies its operation in the session."""
 
     transaction: bytes
     caller: str
@@ -196,7 +196,7 @@ class LockedPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         part: an encoded Transaction with the conditions and steps of this shard.
-        leases: those that the keys had when they were locked.
+        leases: the leases that the keys had when they were locked.
     """
 
     token: int
@@ -211,10 +211,10 @@ class LockedPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class ReadDecisions(msgspec.Struct, frozen=True, array_like=True, tag="rd"):
     """Read the results of transactions that were Undecided. Result: an Outcome for each.
 
-    That is the stored result, Undecided, or a WrongGroup, after which the operation must be sent again.
+    Each outcome is the stored result, Undecided, or WrongGroup. After WrongGroup, the operation must be resent.
 
     Attributes:
-        seconds: for each, the time within which it must be decided for the client to learn that; empty: not given.
+        seconds: how soon each transaction must be decided for the client to receive the result. May be empty.
     """
 
     ids: Annotated[tuple[TransactionId, ...], msgspec.Meta(min_length=1, max_length=BATCH_STEPS_MAX)]
@@ -256,13 +256,13 @@ WaitKind = Literal["write", "read", "decisions", "scan", "turn"]
 
 
 class WaitRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Repeats calls that met a lock or were Undecided. The leader holds it until one of them can be answered.
+    """A long poll that resends calls that met a lock or were Undecided. It returns when one can be answered.
 
     Attributes:
         body: an encoded Write, Read, ReadDecisions, TakeTurn or query of KV_SCAN, as ``kind`` says.
-        seconds: it is held so long at most, and at most for LOCK_POLL_SECONDS.
+        seconds: how long the leader may hold the request, up to LOCK_POLL_SECONDS.
         caller: replaces the caller in the body.
-        seconds_left: until the first of its calls times out; 0: the client is too old to say.
+        seconds_left: the time until the first of its calls times out, or 0 from an older client.
     """
 
     kind: WaitKind

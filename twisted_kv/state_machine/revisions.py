@@ -1,4 +1,4 @@
-"""Limits of revisions, and the command with which ``twisted-kv restore`` raises them above those of a backup."""
+"""Revision limits, and the command with which ``twisted-kv restore`` raises revisions above a backup's."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ REVISION_GAP: Final = 1 << 40
 
 
 class RaiseRevisions(msgspec.Struct, frozen=True, array_like=True, tag="v"):
-    """Continue the revisions of all served shards from this number, where they are lower.
+    """Raise each served shard's revision to this number, if it is lower.
 
-    Result: Done(the served shards). ``cluster`` as in other commands (commands.py).
+    Result: Done(the served shards). ``cluster`` is the same as in other commands (commands.py).
     """
 
     revision: Annotated[int, msgspec.Meta(ge=1, le=REVISION_MAX)]
