@@ -1,4 +1,4 @@
-"""Reads the numbers in arguments and values as Redis does."""
+"""Parses numbers in arguments and values as Redis does."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _DECIMAL: Final = re.compile(rb"[-+]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][-+]?
 _INFINITY: Final = re.compile(rb"[-+]?inf(?:inity)?", re.IGNORECASE)
 _DECIMAL_BYTES_MAX: Final = 1024
 _FLOAT_MAX: Final = 10**1000
-"""Far below that of a long double, so that a sum can be read again."""
+"""This is far below the maximum of a long double, so that a sum can be parsed again."""
 _MANTISSA_BITS: Final = 64
 _PLACES: Final = 17
 
 
 def to_integer(word: bytes | bytearray) -> int | None:
-    """Return a number of 64 bits in its shortest decimal form; None if the word is none.
+    """Parse a 64-bit integer in its shortest decimal form. Return None for any other word.
 
     >>> [to_integer(word) for word in (b"-7", b"07", b"+7", b"9" * 19)]
     [-7, None, None, None]
@@ -38,7 +38,7 @@ def to_integer(word: bytes | bytearray) -> int | None:
 
 
 def integer(word: bytes, error: str = NOT_INTEGER) -> int:
-    """Return the same, or raise a RedisError."""
+    """Parse an integer like ``to_integer``, but raise a RedisError if it is invalid."""
     number = to_integer(word)
     if number is None:
         raise RedisError(error)
@@ -46,7 +46,7 @@ def integer(word: bytes, error: str = NOT_INTEGER) -> int:
 
 
 def at_least(lowest: int, word: bytes, error: str) -> int:
-    """Return a number, or raise a RedisError if the word is none or the number is lower."""
+    """Parse an integer. Raises a RedisError if it is invalid or less than ``lowest``."""
     number = integer(word, error)
     if number < lowest:
         raise RedisError(error)
@@ -72,7 +72,7 @@ def double(word: bytes, error: str = NOT_FLOAT) -> float:
 
 
 def positions(first: int, last: int, size: int) -> tuple[int, int]:
-    """Return the start and the stop for two positions, both included; negative ones count from the end.
+    """Convert an inclusive range of indexes to a start and a stop. Negative indexes count from the end.
 
     >>> positions(1, -1, 5), positions(-9, 9, 5), positions(3, 1, 5)
     ((1, 5), (0, 5), (0, 0))
@@ -82,7 +82,7 @@ def positions(first: int, last: int, size: int) -> tuple[int, int]:
 
 
 def timeout_of(word: bytes) -> float:
-    """Return the seconds for which a command blocks; 0: without end."""
+    """Parse a blocking command's timeout in seconds, where 0 means no timeout."""
     seconds = double(word, "ERR timeout is not a float or out of range")
     if seconds < 0:
         raise RedisError("ERR timeout is negative")
@@ -101,7 +101,7 @@ def check_float(word: bytes, error: str = NOT_FLOAT) -> bool:
 
 
 def add_floats(one: bytes, other: bytes) -> bytes:
-    """Return the sum of two decimal numbers with the precision of Redis, which uses the long double of x86.
+    """Add two decimal numbers with the same precision as Redis, which uses the x86 long double.
 
     >>> add_floats(b"0.1", b"0.2"), add_floats(b"5.0e3", b"200")
     (b'0.3', b'5200')
@@ -115,7 +115,7 @@ def add_floats(one: bytes, other: bytes) -> bytes:
 
 
 def _to_float(word: bytes) -> Fraction | None:
-    """Return a number; None: it is infinite."""
+    """Parse a number, or return None if it is infinite."""
     return _rounded(Fraction(word.decode())) if check_float(word) else None
 
 

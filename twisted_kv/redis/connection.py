@@ -1,4 +1,4 @@
-"""The connections of Redis' clients: limits, flow control, and the replies in the order of the requests.
+"""Redis client connections, with their limits and flow control. Replies are sent in request order.
 
 While a client does not read its replies, its requests are received but not executed: many clients send a whole pipeline
 before they read. Redis has no error for an unknown outcome, so the connection is closed after one.
@@ -42,23 +42,23 @@ from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.transport.tcp_options import set_tcp_options
 
 AHEAD_BYTES: Final = 1 * MIB
-"""With so many bytes of requests that wait for the store, no more are read."""
+"""Reading pauses while this many bytes of requests are waiting for the store."""
 WAITING_BYTES_MAX = 256 * MIB
-"""Of the requests of all connections that are not executed yet, and again of the replies that are not read."""
+"""The limit on unexecuted requests across all connections, and separately on unread replies."""
 SPARED_BYTES_MAX: Final = 3 * MIB
 UNREAD_SECONDS: Final = 1.0
-"""While unread replies hold up other clients, a client is cut if it has not read its own for so long."""
+"""While unread replies delay other clients, a client that has not read for this long is disconnected."""
 UNAUTHENTICATED_BYTES_MAX: Final = 2 * AHEAD_BYTES
 WRITE_BYTES: Final = 1 * MIB
-"""After so many bytes of replies, the next ones wait until the client reads."""
+"""After this many bytes of replies, further replies wait until the client reads."""
 UNREAD_BYTES_MAX = 32 * MIB
-"""A subscriber is cut if it gets so many bytes of messages while it does not read."""
+"""A subscriber is disconnected if this many bytes of messages arrive while it is not reading."""
 GIVEN_UP_SECONDS: Final = 0.2
-"""A client that closes its connection after it has waited so long for a reply has given up."""
+"""A client that closes its connection after waiting this long for a reply has given up."""
 UNATTENDED_SECONDS: Final = 1.0
-"""A client that closes at once, as ``nc`` does, wants its commands executed. They may wait so long for each reply."""
+"""A client that closes immediately, like ``nc``, wants its commands executed. Each reply may take this long."""
 DRAIN_SECONDS: Final = 5.0
-"""A listener that stops waits so long for the commands that it has begun."""
+"""A stopping listener waits this long for commands that have already started."""
 DRAIN_POLL_SECONDS: Final = 0.02
 
 
@@ -69,7 +69,7 @@ class RedisConnection(Protocol):
     It is an IHolder (access/revocations): a client that loses its access is disconnected, so that it logs in again.
 
     Attributes:
-        size: the bytes of its requests that are not executed yet.
+        size: the total size of its unexecuted requests, in bytes.
     """
 
     transport: Any
@@ -91,7 +91,7 @@ class RedisConnection(Protocol):
 
     @property
     def is_receiving(self) -> bool:
-        """Whether it waits for the rest of a request."""
+        """Whether the connection is waiting for the rest of a request."""
         return not self.is_serving and self._parser.size > 0
 
     @property
@@ -127,7 +127,7 @@ class RedisConnection(Protocol):
         self._count_size()
 
     def readConnectionLost(self) -> None:
-        """The client sends no more. Commands that have arrived are still executed, unless it has given up."""
+        """Handle the end of the client's input. Received commands are still executed, unless it has given up."""
         if not self.is_serving:
             self._leave()
         elif not self.client.has_ended:
@@ -138,7 +138,7 @@ class RedisConnection(Protocol):
         """Not called, since the server never closes only its own half."""
 
     def _cancel_after(self, seconds: float) -> None:
-        """Cancel the commands if the store has let them wait for so long; else look again later."""
+        """Cancel the commands if they have waited ``seconds`` for the store. Otherwise check again later."""
         clock, self._giving_up = self._listener.clock, None
         waits_for_client = self._writable is not None and not self.client.is_blocked
         if waits_for_client or clock.seconds() - self._active_at < seconds:
@@ -149,7 +149,7 @@ class RedisConnection(Protocol):
     def dataReceived(self, data: bytes) -> None:
         if self.client.is_leaving:
             return
-        if not self._has_received:  # only now is the handshake of TLS complete
+        if not self._has_received:  # the TLS handshake is complete only now
             self.client.login = self.client.certified = self._listener.access.certified(self.transport)
         self._has_received = True
         self._active_at = self._listener.clock.seconds()
@@ -177,17 +177,20 @@ class RedisConnection(Protocol):
         """The connection is lost; ``connectionLost`` follows."""
 
     def cut(self) -> None:
-        """Close the connection at once, and execute nothing more."""
+        """Abort the connection, and execute no more commands."""
         self.client.is_leaving = True
         self._connections.remove(self)
-        self._write = self.transport.write  # which drops the errors of commands that are ended next
+        self._write = self.transport.write  # this drops the errors of the commands cancelled below
         if self.client.is_blocked and self._serving is not None:
             self._serving.cancel()
         self.transport.abortConnection()
         self._count_size()
 
     def end(self) -> None:
-        """Begin no further command, and close after the replies. Repeat this: only an unserved wait can be ended."""
+        """Start no more commands, and close after the pending replies.
+
+        Call this repeatedly, because a blocked command cannot be interrupted while a transaction is serving it.
+        """
         client = self.client
         client.is_leaving = True
         if client.waiter is not None:
@@ -237,7 +240,7 @@ class RedisConnection(Protocol):
                 requests += self._parser.take(client.login is not None)
                 if not requests:
                     return
-                if client.login is not None:  # Redis has no error after which its clients try again
+                if client.login is not None:  # wait, because Redis has no error that makes clients retry
                     await listener.access.wait_for_rate_limit(client.login.caller)
             elif listener.clock.seconds() - began > ITERATION_SECONDS:
                 await deferLater(listener.clock, 0)
@@ -299,7 +302,7 @@ class RedisConnection(Protocol):
                 below.loseConnection()  # TLS would wait until the client answers, which an idle one does not
 
     def _count_size(self) -> None:
-        """Update ``size``, enforce its limits, and decide whether more is read."""
+        """Update ``size``, enforce its limits, and pause or resume reading."""
         client = self.client
         if client.is_leaving or (self._is_lost and not self.is_serving):
             self._parser, client.multi = RequestParser(), None
@@ -318,7 +321,7 @@ class RedisConnection(Protocol):
             self._connections.cut_largest()
 
     def _update_reading(self) -> None:
-        """The connection of a waiter is always read. Otherwise a member could be popped for a client that has gone."""
+        """Pause or resume reading. A blocked client is always read, so that nothing is popped after it has left."""
         waits_for_store = self.is_serving and self._writable is None and self.client.waiter is None
         is_reading = not waits_for_store or self._parser.size < AHEAD_BYTES
         if is_reading != self._is_reading:
@@ -335,8 +338,8 @@ class RedisFactory(Factory):
     """The connections of a listener.
 
     Attributes:
-        waiting_bytes: the sum of their sizes.
-        unread_bytes: of the replies that wait until their clients read.
+        waiting_bytes: the total size of their unexecuted requests.
+        unread_bytes: the total size of the replies that their clients have not read.
     """
 
     noisy = False
@@ -347,7 +350,7 @@ class RedisFactory(Factory):
         listener.listeners.on_replaced = partial(listener.shared.background.start, self._finish_all)
         self.logger = RateLimitedLogger(listener.clock)
         self.waiting_bytes = self.unread_bytes = 0
-        # Connection → since when it has unread replies, and their size; the oldest is first.
+        # The start time and size of each connection's unread replies, oldest first.
         self._unread: dict[RedisConnection, tuple[float, int]] = {}
         self._connections: dict[int, RedisConnection] = {}
 
@@ -355,7 +358,7 @@ class RedisFactory(Factory):
         return RedisConnection(self)
 
     def add(self, connection: RedisConnection) -> bool:
-        """Add a connection; return False if there are too many. It replaces the oldest unauthenticated one."""
+        """Add a connection, replacing the oldest unauthenticated one at the limit. Return False if it is rejected."""
         if len(self._connections) >= self.listener.connections_max:
             log_connections_exceeded(self.logger, "--redis", self.listener.connections_max)
             oldest = next((other for other in self._connections.values() if other.client.login is None), None)
@@ -374,10 +377,10 @@ class RedisFactory(Factory):
         self.listener.access.revocations.discard(connection)
 
     def cut_largest(self) -> None:
-        """Cut the connection with the most requests that wait, but let requests of ordinary size finish.
+        """Abort the connection with the most waiting request bytes, but let requests of ordinary size finish.
 
-        Among many clients with equal requests, the largest are always those whose requests are being executed, or
-        are almost complete. So the former are cut last, and one of the latter just before them.
+        When many clients send equal requests, the largest connections are those whose requests are executing or almost
+        complete. Executing connections are therefore aborted last, and one almost complete connection just before them.
         """
         waiting = [each for each in self._connections.values() if each.size] or [*self._connections.values()]
         ordinary = sorted([each for each in waiting if each.size <= SPARED_BYTES_MAX], key=lambda each: each.size)
@@ -418,7 +421,7 @@ class RedisFactory(Factory):
             await deferLater(clock, UNREAD_SECONDS / 20)
 
     async def drain(self) -> None:
-        """Send clients to other listeners, and deliver the replies of the commands that were begun.
+        """Direct clients to other listeners, and deliver the replies to commands that have already started.
 
         Otherwise a member that a command has popped would reach nobody.
         """

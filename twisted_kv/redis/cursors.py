@@ -12,7 +12,7 @@ from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import SYNTAX, RedisError
 
 CURSORS_MAX = 10_000
-"""A cursor is a number, which cannot contain a key. So the server stores this many open and used ones each."""
+"""A cursor is a number and cannot contain a key, so the server stores up to this many open and this many used ones."""
 CURSOR_BITS: Final = 52
 """JavaScript would round a larger number."""
 COUNT_MIN: Final = 100
@@ -20,7 +20,7 @@ COUNT_MIN: Final = 100
 
 
 class ScanOptions(NamedTuple):
-    """The options of a scan. ``kind``: None: all types."""
+    """The options of a scan. A ``kind`` of None matches all types."""
 
     pattern: Pattern
     size: int
@@ -49,7 +49,7 @@ class Cursors:
         self._used = UserCache[Any](CURSORS_MAX)
 
     def position(self, user: str, subject: Hashable, cursor: bytes) -> Any:
-        """Return where a scan continues; None: at the beginning. Raises a RedisError for an unknown cursor."""
+        """Return where a scan continues, or None at its start. Raises a RedisError for an unknown cursor."""
         if not (number := _number_of(cursor)):
             return None
         for cursors in (self._open, self._used):
@@ -58,7 +58,7 @@ class Cursors:
         raise RedisError("ERR invalid cursor: it is too old, or of another server")
 
     def advance(self, user: str, subject: Hashable, cursor: bytes, position: Any) -> bytes:
-        """Mark a cursor as used, and return a new one for the next position; None: the scan has ended."""
+        """Mark a cursor as used, and return a new one for ``position``, which is None if the scan has ended."""
         key = subject, _number_of(cursor)
         if (previous := self._open.pop(user, key)) is not None:
             self._used.add(user, key, previous)

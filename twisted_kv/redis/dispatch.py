@@ -1,6 +1,6 @@
 """Executes the requests of a client in their order.
 
-Commands on keys that follow each other are executed together. Any other command waits for those before it.
+Consecutive commands on keys are executed together. Any other command waits for the preceding ones.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ from twisted_kv.redis.state import Multi, RedisClient
 from twisted_kv.redis.store import SHARED_BYTES_MAX, RedisStore
 
 COMMANDS: Final[Mapping[bytes, Command]] = {**DATA_COMMANDS, **scripts.COMMANDS}
-"""Those that run on a view."""
+"""The commands that run on a view."""
 SUBCOMMANDS: Final = {**connection.SUBCOMMANDS, b"script": scripts.SUBCOMMANDS, b"pubsub": channels.SUBCOMMANDS}
 TOGETHER_MAX: Final = 256
-"""Keys of the commands that a client has in progress; it limits the memory for replies."""
+"""The maximum number of keys in a client's running commands, which limits the memory for replies."""
 
 _GET: Final = (b"GET", b"get")
 _SET: Final = (b"SET", b"set")
@@ -45,16 +45,16 @@ _WITHOUT_LOGIN: Final = (b"auth", b"hello", b"quit", b"reset")
 _IN_MULTI: Final = (b"exec", b"discard", b"multi", b"watch", b"quit", b"reset")
 _WHILE_SUBSCRIBED: Final = (b"quit", b"reset", *channels.SUBSCRIPTION_COMMANDS)
 _QUEUED_AS_THEY_ARE: Final = (b"info", b"command", b"config", b"pubsub", b"script")
-"""Commands that can be part of a MULTI although they use no view. To repeat them does no harm."""
+"""Commands that can be part of a MULTI although they use no view. Repeating them is harmless."""
 _SUBCOMMAND_ARITIES: Final = {b"xgroup": XGROUP_ARITIES, b"xinfo": XINFO_ARITIES}
 _OF_HTTP: Final = (b"post", b"host:")
 """A web page can make a browser on this machine send a request whose body contains commands."""
 
 
 async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Reply]:
-    """Remove the first requests, at least one, and return their replies.
+    """Dequeue and execute one or more requests, and return their replies.
 
-    In place of a reply there can be an exception that is no RedisError: the outcome of that command is unknown.
+    A reply that is an exception other than a RedisError means that the command's outcome is unknown.
     """
     count = len(requests)
     try:
@@ -70,7 +70,7 @@ async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Re
             is_shared = sum(map(len, chain.from_iterable(islice(requests, TOGETHER_MAX)))) <= SHARED_BYTES_MAX
             if (sets := _merge_sets(client, requests)) is not None:
                 (reply,) = await store.execute([sets], is_shared)
-                # After a refusal nothing was written, and it may concern only one of them.
+                # A refused batch wrote nothing. The refusal may concern only one SET, so run them separately below.
                 if type(reply) is not RedisError or reply.code == "TRYAGAIN":
                     for _ in sets.keys:
                         requests.popleft()
@@ -83,7 +83,7 @@ async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Re
 
 
 def _only_listens(client: RedisClient) -> bool:
-    """Return whether a client has subscriptions, and could not tell their messages from other replies."""
+    """Return whether a client is a RESP2 subscriber, which cannot distinguish messages from other replies."""
     return bool(client.subscriptions) and client.protocol == 2
 
 
@@ -109,9 +109,9 @@ async def _execute_blocking(client: RedisClient, store: RedisStore, job: QueuedC
 
 
 def _try_before_waiting(view: View, job: QueuedCommand) -> Reply:
-    """Keys that are found empty need not be of one moment, since a waiter reads them again.
+    """Run a blocking command once. If it finds nothing, do not make the transaction depend on its keys.
 
-    Otherwise each poll of keys in several groups would be a two-phase commit.
+    The waiter reads them again anyway. Otherwise each poll of keys in several groups would be a two-phase commit.
     """
     used = {**view.used}
     reply = job.reply(view)
@@ -131,7 +131,7 @@ def _take_gets(client: RedisClient, requests: deque[Request]) -> list[str]:
 
 
 def _merge_sets(client: RedisClient, requests: deque[Request]) -> QueuedCommand | None:
-    """Return one job for the next requests, if they are several SET without options."""
+    """Return one job for the next requests if they are all plain SETs, or None otherwise."""
     if len(requests) < 2:
         return None
     prefix, keys, values = client.prefix, [], []
@@ -163,7 +163,7 @@ def _constant(reply: Reply) -> QueuedCommand:
 
 
 async def _execute_others(client: RedisClient, requests: deque[Request]) -> list[Reply]:
-    """Execute one request. If it is part of a MULTI, go on up to EXEC, so that all replies share a packet."""
+    """Execute one request. Within a MULTI, continue up to EXEC, so that all replies share a packet."""
     replies: list[Reply] = []
     while True:
         try:
@@ -303,4 +303,4 @@ OTHER_COMMANDS: Final[Mapping[bytes, tuple[Callable[..., Reply], int]]] = {
     b"flushdb": (database.flushdb, -1),
     b"flushall": (database.flushall, -1),
 }
-"""Name → function of the client and the arguments, which can be async, and the arity (redis/commands/table)."""
+"""Maps each name to its handler, which takes the client and the arguments and can be async, and its arity."""

@@ -1,7 +1,7 @@
 """The rules of the listener for groups in which a server has an older version, as during an upgrade.
 
-Such a group may refuse edits of collections, large transactions, and transactions with keys of several shards. A Clerk
-would repeat some of them until the upgrade ends. The listener takes them back, and sends the commands in an older form.
+Such a group may refuse collection edits, large transactions and cross-shard transactions. A Clerk would retry some of
+them until the upgrade ends, so the listener withdraws them and sends the commands in an older form.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ from twisted_kv.redis.replies import RedisError
 from twisted_kv.state_machine.transactions import LEVEL_1_CROSS_SHARD_BYTES_MAX
 
 WITHDRAW_SECONDS: Final = 1.0
-"""A transaction that may be too new is checked after so long."""
+"""A transaction that may be too new is checked after this long."""
 DIVIDED_SECONDS: Final = 10.0
-"""For so long after a refusal by older servers, commands are divided as these need it."""
+"""For this long after older servers refuse a transaction, commands are divided to suit them."""
 OLD_MSET_BYTES_MAX: Final = LEVEL_1_CROSS_SHARD_BYTES_MAX - MIB
 
 
 def withdraw_if_too_new(calls: PendingCalls, committing: Deferred[Any]) -> None:
-    """Take back a transaction if it waits for the end of an upgrade."""
+    """Withdraw a transaction if it is waiting for an upgrade to finish."""
     for call in [*calls.pending.waiting]:
         if call.deferred is committing and reason_in(call.last_failure) is Reason.OLD_SERVERS:
             call.withdraw()
 
 
 def may_refuse_edits(error: KVError) -> bool:
-    """Return whether an error may mean that a group knows no edits. For an older leader, they are a bad request."""
+    """Return whether an error may mean that a group does not support edits. An older leader raises BadRequest."""
     return isinstance(error, BadRequest) or reason_of(error) is Reason.OLD_SERVERS
 
 

@@ -28,19 +28,19 @@ class RedisError(Exception):
 
     @property
     def code(self) -> str:
-        """The first word, by which the clients of Redis tell errors apart."""
+        """The first word, which Redis clients use to distinguish errors."""
         return str(self).partition(" ")[0]
 
 
 class Text:
-    """A reply for people, which is a verbatim string in RESP3."""
+    """A human-readable reply, which is a verbatim string in RESP3."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
 
 
 class Encoded:
-    """A reply that is encoded already, as that of a script."""
+    """A reply that is already encoded, such as a script's."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -50,8 +50,8 @@ class Shaped:
     """A list whose form depends on the protocol.
 
     Attributes:
-        shape: a "set" and a "push" have their own marks in RESP3. The items of "pairs" are nested by twos in RESP3.
-            Those of "keyed" are nested by twos in RESP2, and a map in RESP3. "several" are separate replies.
+        shape: "set" and "push" have their own type markers in RESP3. "pairs" is a list of pairs in RESP3. "keyed" is a
+            list of pairs in RESP2 and a map in RESP3. "several" sends each item as a separate reply.
     """
 
     def __init__(self, shape: Literal["set", "push", "pairs", "keyed", "several"], items: list[Reply]) -> None:
@@ -65,7 +65,7 @@ def wrong_arity(name: str) -> RedisError:
 
 
 def shown(word: bytes) -> str:
-    """Return an argument for the text of an error."""
+    """Truncate and decode an argument for use in an error message."""
     return word[:128].partition(b"\0")[0].decode("latin-1")
 
 

@@ -1,7 +1,7 @@
 """Parses the requests of a connection: arrays of strings, or lines of words ("inline commands").
 
-Source: https://redis.io/docs/latest/develop/reference/protocol-spec/. Requests that are short, complete and in the
-usual form take a faster way: hiredis if it is installed, unless this module is compiled, which is faster still.
+Source: https://redis.io/docs/latest/develop/reference/protocol-spec/. Short, complete requests in the usual form take a
+fast path. It uses hiredis if that is installed, unless this module is compiled, which is faster still.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ Request = list[bytes]
 
 LINE_BYTES_MAX: Final = 64 * KIB
 WINDOW_BYTES: Final = 16 * KIB
-"""About so much is parsed at a time."""
+"""The approximate number of bytes parsed at a time."""
 
 _ARRAY: Final = 0x2A  # *
 _STRING: Final = 0x24  # $
 _ZERO: Final = 0x30
 _RETURN: Final = 0x0D
 _KINDS: Final = bytes.maketrans(b"%~>|123456789", b"****000000000")
-"""Makes the mark of every collection a star, and every digit 0."""
+"""Translates every collection marker to a star, and every digit to 0."""
 _WORD: Final = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s+|\Z)""", re.DOTALL)
 _ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
 _ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
@@ -44,7 +44,7 @@ UNAUTHENTICATED_LIMITS: Final = RequestLimits(10, 16 * KIB)
 
 
 class ProtocolError(Exception):
-    """The client has sent something that is no request."""
+    """The client has sent a malformed request."""
 
 
 def _import_hiredis() -> Any:
@@ -59,10 +59,10 @@ HIREDIS: Final = None if is_compiled() else _import_hiredis()
 
 
 class RequestParser:
-    r"""The bytes of a connection that are not parsed yet.
+    r"""Buffers a connection's input and parses it into requests.
 
     Args:
-        hiredis: the module; None: it is not used.
+        hiredis: the hiredis module, or None to parse without it.
 
     >>> parser = RequestParser()
     >>> parser.feed(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\nPI")
@@ -73,14 +73,14 @@ class RequestParser:
     def __init__(self, hiredis: Any = HIREDIS) -> None:
         self._hiredis = hiredis
         self._buffer = bytearray()
-        # Of an array that has begun.
+        # The state of a partially received array.
         self._words: Request = []
         self._words_missing = 0
         self._words_bytes = 0
 
     @property
     def size(self) -> int:
-        """About how many bytes of memory it uses."""
+        """The parser's approximate memory use, in bytes."""
         return len(self._buffer) + self._words_bytes + 40 * len(self._words)
 
     def feed(self, data: bytes) -> None:
@@ -118,10 +118,10 @@ class RequestParser:
         return requests
 
     def _parse_by_hiredis(self, window: bytes, requests: list[Request]) -> int:
-        """As ``_parse_usual``.
+        """Parse like ``_parse_usual``, but with hiredis.
 
-        It is a parser of replies: it accepts all types, and allocates any length that is declared. So it gets no long
-        collections, and its result counts only if it encodes to the same bytes.
+        hiredis is a reply parser, which accepts all types and allocates any declared length. It is therefore never
+        given long collections, and its result is used only if it encodes back to the same bytes.
         """
         if b"*000" in window.translate(_KINDS):
             return 0
@@ -192,7 +192,7 @@ class RequestParser:
 
 
 def _parse_usual(window: bytes, requests: list[Request]) -> int:
-    """Add the arrays of strings with which a window begins to a list; return their size."""
+    """Append the string arrays at the start of a window to ``requests``. Return the number of bytes consumed."""
     size = 0
     while True:
         count, position = _parse_header(window, size, _ARRAY)
@@ -210,7 +210,7 @@ def _parse_usual(window: bytes, requests: list[Request]) -> int:
 
 
 def _parse_header(window: bytes, start: int, mark: int) -> tuple[int, int]:
-    """Return the number in a line of a mark and at most five digits, and the end of the line; -1 for any other line."""
+    """Parse a line of ``mark`` and up to five digits. Return the number, or -1 for any other line, and its end."""
     number, position, last = 0, start + 1, min(start + 6, len(window) - 2)
     while position < last and _ZERO <= window[position] <= _ZERO + 9 and (number or position == start + 1):
         number = 10 * number + window[position] - _ZERO

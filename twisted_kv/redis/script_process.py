@@ -1,7 +1,7 @@
 """The program that runs scripts (redis/lua/processes). Its standard input is a socket to the listener.
 
-sandbox.lua decides what a script can reach. It gets functions of Python only within closures of its own, and no
-attribute of a Python object can be read from Lua.
+sandbox.lua decides what a script can access. Python functions are exposed only inside its closures, and Lua cannot read
+any attribute of a Python object.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 MEMORY_FACTOR: Final = 16
 """The process may grow by this many times the memory of Lua, since the libraries make copies in Python."""
 PROGRESS_CALLS: Final = 1000
-"""After so many commands the listener gets a message, and gives the script more time (redis/lua/processes)."""
+"""After this many commands, the process reports progress and the listener gives the script more time."""
 IDLE_BYTES_MAX: Final = 32 << 20
 """The limit for the Lua states of users other than the current one."""
 SANDBOX_BYTES: Final = 64 << 10
@@ -39,7 +39,7 @@ RECURSION_MAX: Final = 4000
 
 
 class _Parent:
-    """The connection to the listener. The program ends with it."""
+    """The connection to the listener. The program exits when it closes."""
 
     def __init__(self) -> None:
         self._socket = socket.socket(fileno=0)
@@ -67,7 +67,7 @@ class _ScriptCommands:
 
     Args:
         local_after: how many of them go to the listener.
-        seconds: as SCRIPT_SECONDS_MAX.
+        seconds: the listener's SCRIPT_SECONDS_MAX.
     """
 
     def __init__(self, listener: _Parent, local_after: int, seconds: float) -> None:
@@ -80,7 +80,7 @@ class _ScriptCommands:
         self._set_timer()
 
     def call(self, protocol: int, table: Any) -> Any:
-        """Return the encoded reply to a command, which is a table of Lua."""
+        """Execute a command, given as a Lua table, and return its encoded reply."""
         request = [*table.values()]
         self._count += 1
         try:

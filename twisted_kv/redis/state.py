@@ -1,4 +1,4 @@
-"""What a listener and each of its clients remember."""
+"""The state of a listener and of each of its clients."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ class RedisListener:
 
     Attributes:
         store_of: returns the store of a caller (state_machine/users).
-        clients: by id.
-        accepted, commands: numbers of connections and of commands since the start.
+        clients: the connected clients, by ID.
+        accepted, commands: the numbers of connections and commands since startup.
         connections_max: the limit of its connections.
     """
 
@@ -63,11 +63,11 @@ class RedisListener:
 
 @dataclass
 class Multi:
-    """The commands after MULTI.
+    """The commands queued after MULTI.
 
     Attributes:
         client: a copy of the client, in the database that the commands so far have selected.
-        size: about how many bytes of memory they use.
+        size: their approximate memory use, in bytes.
         is_refused: whether one of them was refused, so that none will be executed.
     """
 
@@ -93,21 +93,21 @@ class RedisClient:
     Attributes:
         peer, host: the addresses of the client and of the server (Twisted's IAddress).
         push, cut: as in ISubscriber (redis/execution/channels).
-        on_waiting: called when it has got a waiter.
+        on_waiting: called when a blocking command starts to wait.
         activity: returns the state of its connection.
         command: the name of its latest command, or of the first one in its latest batch.
-        certified: the login that it has without a secret.
-        login: None: it must authenticate.
+        certified: the login that it has without a password.
+        login: its current login, or None if it must authenticate.
         protocol: the version of RESP.
-        names: its name, and those of its library.
+        names: its name, and its library's name and version.
         watched: stored key → revision at WATCH.
         subscriptions: kind (redis/execution/channels) → channels or patterns.
-        named_master: the name by which it has last asked for the master, and the address that it knows.
+        named_master: the master name that it last asked for, and the address that it was last given.
         is_blocked: whether a blocking command is under way.
-        waiter: of that command, if it has found nothing.
+        waiter: that command's waiter, if it has found nothing.
         written_keys: the keys that the waiting command needs permission to write.
-        replies_to_skip: as CLIENT REPLY has asked; can be infinite.
-        is_cut_last: whether others are cut first if too many requests wait.
+        replies_to_skip: the number of replies that CLIENT REPLY suppresses, which can be infinite.
+        is_cut_last: whether other clients are disconnected first when too many requests are waiting.
         has_ended: whether it has closed its connection, or at least its sending half.
         is_leaving: whether the connection is closed after the replies so far.
     """
@@ -146,7 +146,7 @@ class RedisClient:
 
     @property
     def prefix(self) -> str:
-        """That of the stored keys of its database."""
+        """The prefix of the stored keys in its database."""
         return PREFIXES[self.database]
 
     def key(self, word: bytes) -> str:
@@ -170,7 +170,7 @@ class RedisClient:
         return may_read and all(users.may_write(self.caller, key) for key in self.written_keys)
 
     def refuse_unknown(self) -> RedisError:
-        """Return the error for a command before it has authenticated."""
+        """Count a command from an unauthenticated client, and return the error for it."""
         self.listener.access.count_unknown()
         return RedisError("NOAUTH Authentication required.")
 

@@ -31,17 +31,17 @@ from twisted_kv.state_machine.key_shards import shards_of
 
 CONTENDED_SECONDS: Final = 5.0
 SHARED_BYTES_MAX: Final = 64 * KIB
-"""Larger commands of a client get a batch of their own, so that those of other clients do not wait for them."""
+"""Larger commands get their own batch, so that other clients do not wait for them."""
 MSET_BYTES_MAX: Final = 14 * MIB
 """A larger MSET is divided, since it would not fit into a transaction."""
 
 
 class RedisStore:
-    """The keys, in their stored form. Methods raise the errors of a Clerk.
+    """Executes one user's commands on keys in their stored form. Methods raise the errors of a Clerk.
 
     Attributes:
-        user_count: connections that are using it; it must not be closed meanwhile.
-        writes: the latest ones of its queues.
+        user_count: the number of connections using the store. It must not be closed while there are any.
+        writes: the latest writes of its queues.
     """
 
     def __init__(self, clerk: Clerk, shared: SharedParts) -> None:
@@ -82,12 +82,12 @@ class RedisStore:
         return values or await self.execute([QueuedCommand(string_commands.get, (key,), (key,)) for key in keys])
 
     async def execute(self, jobs: Sequence[QueuedCommand], is_shared: bool = True) -> list[Reply]:
-        """Return the replies to some jobs, as in ``Replies``. They are executed in their order.
+        """Execute jobs in order and return their replies, which can be exceptions (see ``Replies``).
 
         If this is cancelled, the jobs are not executed, unless they may have reached a leader already.
 
         Args:
-            is_shared: whether they may share a batch with those of other clients.
+            is_shared: whether they may share a batch with other clients' jobs.
         """
         if not jobs:
             return []
@@ -122,7 +122,7 @@ class RedisStore:
     async def scan(
         self, prefix: str, start: str | None, count: int, with_expired: bool = False
     ) -> tuple[dict[str, str], str | None]:
-        """As ``KeyReader.scan``."""
+        """Return a page of keys and the next ``start``, like ``KeyReader.scan``."""
         return await self._reader.scan(prefix, start, count, 0 if with_expired else self._now())
 
     # Called by queues and waiters.
@@ -162,7 +162,7 @@ class RedisStore:
         self._aside.discard(queue)
 
     def on_conflict(self, name: QueueName, batch: CommandBatch, keys: Iterable[str]) -> QueueName:
-        """For a while, all commands on the keys of the batch share the queue for its own and its contender's groups."""
+        """Return the queue for the batch's and its contender's groups, and route its keys there for a while."""
         if isinstance(name, int) or batch.is_long:
             return name
         name = name.union(self._groups_of([*batch.view.used]), batch.contender_groups)
@@ -172,7 +172,7 @@ class RedisStore:
         return name
 
     def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued], is_large: bool) -> bool:
-        """Until all servers are upgraded, large commands are divided, or each shard has its own queue."""
+        """Requeue jobs for older servers, by dividing large commands or by using one queue per shard."""
         now, queued = self._clock.seconds(), [*jobs]
         if is_large:
             self._small_until = now + DIVIDED_SECONDS
@@ -198,7 +198,7 @@ class RedisStore:
             queue.start()
 
     def _queue_for(self, jobs: Sequence[QueuedCommand], is_shared: bool) -> CommandQueue | None:
-        """Return the queue for jobs that keep their order; None: each goes to that of its shard."""
+        """Return one queue for all the jobs, which keeps their order, or None if each goes to its shard's queue."""
         now = self._clock.seconds()
         if now < self._by_shard_until:
             return None
@@ -272,4 +272,4 @@ _COMBINATIONS: dict[Callable[..., Reply], Callable[[list[Reply], QueuedCommand, 
     key_commands.delete: lambda counts, *_: sum(counts),
     key_commands.exists: lambda counts, *_: sum(counts),
 }
-"""Command that can be divided → function that makes its reply from those of the parts."""
+"""Maps each divisible command to the function that combines the replies of its parts."""

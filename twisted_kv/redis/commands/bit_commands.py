@@ -22,7 +22,7 @@ _FIELD_TYPE: Final = re.compile(rb"i(?:[1-9]|[1-5][0-9]|6[0-4])|u(?:[1-9]|[1-5][
 
 
 class _Field(NamedTuple):
-    """Some bits of a string, as a number."""
+    """A range of bits in a string, interpreted as an integer."""
 
     offset: int
     width: int = 1
@@ -40,14 +40,14 @@ class _Field(NamedTuple):
         return self.wrap(number >> shift)
 
     def write(self, value: bytearray, new: int) -> None:
-        """Change it in a value, which grows if it is too short."""
+        """Set this field in ``value``, extending the value if it is too short."""
         number, shift, start, stop = self._surroundings(value)
         check_length(stop)
         value += bytes(max(0, stop - len(value)))
         value[start:stop] = (number ^ ((number >> shift ^ new) % (1 << self.width) << shift)).to_bytes(stop - start)
 
     def _surroundings(self, value: bytes | bytearray) -> tuple[int, int, int, int]:
-        """Return the bytes that contain it as a number, how many bits follow it there, and their start and stop."""
+        """Return the bytes that contain the field as an integer, the bits after the field, and the byte range."""
         start, stop = self.offset // 8, (self.offset + self.width + 7) // 8
         return (
             int.from_bytes(value[start:stop].ljust(stop - start, b"\0")),
@@ -58,7 +58,7 @@ class _Field(NamedTuple):
 
 
 _Step = tuple[bytes, _Field, int, bytes]
-"""GET, SET or INCRBY, its field, its number, and what happens at an overflow."""
+"""An operation (GET, SET or INCRBY), its field, its operand and its overflow mode."""
 
 
 def getbit(view: View, key: str, offset: bytes) -> int:
@@ -95,7 +95,7 @@ def bitpos(view: View, key: str, wanted: bytes, *words: bytes) -> Reply:
         raise RedisError(SYNTAX)
     bits, start, stop = _bits_in(value, words)
     found = bits if bit else bits ^ (1 << stop - start) - 1
-    # Without a last position, zeros follow the value.
+    # If the range has no end, the value counts as padded with zeros.
     return stop - found.bit_length() if found or (not bit and len(words) < 2 and start < stop) else -1
 
 
@@ -133,7 +133,7 @@ def _run_steps(view: View, key: str, steps: Sequence[_Step]) -> list[Reply]:
         if name == b"GET":
             replies.append(old)
         elif overflow == b"FAIL" and new != field.wrap(new):
-            field.write(value, old)  # the value grows all the same
+            field.write(value, old)  # the value is still extended
             replies.append(None)
         else:
             new = field.wrap(new) if overflow != b"SAT" else max(field.lowest, min(new, field.wrap(field.lowest - 1)))

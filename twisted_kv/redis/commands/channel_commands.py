@@ -1,4 +1,4 @@
-"""The commands of publish and subscribe (https://redis.io/docs/latest/commands/?group=pubsub)."""
+"""The publish/subscribe commands (https://redis.io/docs/latest/commands/?group=pubsub)."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from twisted_kv.redis.state import RedisClient
 from twisted_kv.state_machine.users import missing_right_text
 
 SUBSCRIPTIONS_MAX = 100_000
-"""Of a connection."""
+"""The maximum number of subscriptions per connection."""
 PATTERNS_MAX = 10_000
-"""Of a listener. Every message is compared with each."""
+"""The maximum number of patterns per listener. Every message is matched against each of them."""
 RESERVED_PATTERNS: Final = 1000
 FEW_PATTERNS: Final = 16
 """Connections with few patterns can exceed the limit by the reserve, so that one client cannot lock out the others."""
@@ -110,4 +110,4 @@ SUBCOMMANDS: Final[Mapping[bytes, tuple[Callable[..., Reply], int]]] = {
     b"shardnumsub": (partial(count_subscribers, SHARDED), -2),
     b"numpat": (lambda client: len(client.listener.shared.channels.subscribers[PATTERN]), 2),
 }
-"""Of PUBSUB."""
+"""The subcommands of PUBSUB."""

@@ -1,4 +1,4 @@
-"""The subcommands of CLIENT. A user sees and ends only the connections of the same user, at the same server."""
+"""The subcommands of CLIENT. Users can list and close only their own connections to this server."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def user_name(client: RedisClient) -> bytes:
 
 
 def host_and_port(address: object) -> tuple[bytes, int]:
-    """Return the parts of an address of Twisted; a UNIX socket has none."""
+    """Return the host and port of a Twisted address, or an empty host and 0 for a UNIX socket."""
     return getattr(address, "host", "").encode(), getattr(address, "port", 0)
 
 
@@ -116,7 +116,7 @@ def _filtered(clients: list[RedisClient], name: bytes, wanted: bytes) -> list[Re
 
 
 def _facts_of(client: RedisClient) -> dict[bytes, bytes]:
-    """Return all fields of Redis, since clients require them. The sizes of buffers that do not exist here are 0."""
+    """Return every field that Redis reports, because clients require them. Buffers that do not exist have size 0."""
     activity, multi = client.activity(), client.multi
     multi_bytes = 0 if multi is None else multi.size
     numbers = {

@@ -21,7 +21,7 @@ _NO_SECRET: Final = (
     "ERR AUTH <password> called without any password configured for the default user. "
     "Are you sure your configuration is correct?"
 )
-"""redis-py compares all of it."""
+"""redis-py compares the whole message."""
 
 
 async def hello(client: RedisClient, *words: bytes) -> Reply:
@@ -113,4 +113,4 @@ SUBCOMMANDS: Final[Mapping[bytes, Mapping[bytes, tuple[Callable[..., Reply], int
     **discovery_commands.SUBCOMMANDS,
     b"function": {b"flush": (lambda client, *_: OK, -2)},
 }
-"""Command → subcommand → function of the client and the arguments, and the arity (redis/commands/table)."""
+"""Maps command → subcommand → the handler, which takes the client and the arguments, and its arity."""

@@ -7,8 +7,9 @@
 | ``p``, group, id of a pending entry | its Delivery |
 | ``o``, group, consumer, id of a pending entry | empty |
 
-Where a key does not end with it, a name is replaced by a hash of fixed length. So the groups, the consumers of a group,
-its pending entries and those of one consumer are each a range of the tree, which is counted and entered in O(log n).
+A name is replaced by a fixed-length hash unless it is the last part of the key. The groups, a group's consumers, its
+pending entries and one consumer's pending entries are therefore each a range of the tree, which can be counted and
+located in O(log n).
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ from twisted_kv.redis.replies import RedisError
 from twisted_kv.redis_values.tree import each
 
 NAME_BYTES_MAX: Final = 1024
-"""Of a group and of a consumer. Each pending entry has the name of its consumer."""
+"""The maximum length of a group or consumer name. Each pending entry stores its consumer's name."""
 
 _Id = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class Delivery(NamedTuple):
-    """The consumer that has a pending entry, since when in ms since 1970, and how often the entry was delivered."""
+    """A pending entry's consumer, its last delivery time in ms since 1970, and its delivery count."""
 
     consumer: bytes
     at: _Number
@@ -70,7 +71,7 @@ class _Range:
         return each(self._stream.groups.rank, (self.prefix + lowest, end))
 
     def read(self, lowest: bytes = b"", count: int | None = None) -> Entries:
-        """Return so many entries, without the prefix."""
+        """Return up to ``count`` entries, starting at ``lowest``, with the prefix removed from their keys."""
         start, stop = self.positions(lowest)
         keys, values = entries_of(self._stream.groups, start, stop if count is None else min(stop, start + count))
         return [key[len(self.prefix) :] for key in keys], values
@@ -83,11 +84,11 @@ class _Range:
 
 
 class ConsumerGroup:
-    """A group. Its changes reach the view with ``Stream.store``. Ids of pending entries are in their stored form.
+    """A consumer group. ``Stream.store`` writes its changes to the view. Pending IDs are in their stored form.
 
     Attributes:
-        last_id: the last one that was delivered.
-        entries_read: the number of that entry among all that the stream has had; None: it is not known.
+        last_id: the ID of the last delivered entry.
+        entries_read: that entry's position among all entries ever added to the stream, or None if unknown.
     """
 
     def __init__(self, stream: Stream, name: bytes, last_id: int, entries_read: int | None) -> None:
@@ -100,11 +101,11 @@ class ConsumerGroup:
         self._pending = _Range(stream, b"p" + self._hash)
 
     def save(self) -> None:
-        """Write its position, and create it if it is new."""
+        """Write the group's position, creating the group if it is new."""
         self._update({b"g" + self.name: msgspec.msgpack.encode((stored_id(self.last_id), self.entries_read))})
 
     def destroy(self) -> None:
-        """Remove it, with its consumers and pending entries."""
+        """Remove the group, with its consumers and pending entries."""
         for part in (self._consumers, self._pending, _Range(self.stream, b"o" + self._hash)):
             part.clear()
         self._update({b"g" + self.name: None})
@@ -121,7 +122,7 @@ class ConsumerGroup:
         self.save()
 
     def lag(self) -> int | None:
-        """Return how many entries it has not got yet; None if deletions have made that unknown."""
+        """Return the number of undelivered entries, or None if deletions have made it unknown."""
         read, first_id = self.entries_read, self.stream.first_id()
         if read is None or not self.stream.added or self._has_gaps_from(self.last_id, first_id):
             read = self._number_of(self.last_id, first_id)
@@ -132,7 +133,7 @@ class ConsumerGroup:
         return len(self._consumers)
 
     def consumers(self) -> dict[bytes, int]:
-        """Return name → when that consumer was last seen."""
+        """Return the time at which each consumer was last seen, by name."""
         return {name: int(seen) for name, seen in zip(*self._consumers.read(), strict=True)}
 
     def has_consumer(self, name: bytes) -> bool:
@@ -154,7 +155,7 @@ class ConsumerGroup:
         return len(ids)
 
     def count_pending(self, consumer: bytes | None = None) -> int:
-        """Return the number of its pending entries, or of those of a consumer."""
+        """Return the number of pending entries of the group, or of one consumer."""
         return len(self._pending if consumer is None else self._owned(consumer))
 
     def last_pending(self) -> bytes:
@@ -163,7 +164,7 @@ class ConsumerGroup:
         return self.stream.groups.slice(stop - 1, stop)[0][0][len(self._pending.prefix) :]
 
     def pending(self, lowest: int, count: int | None, consumer: bytes | None = None) -> dict[bytes, Delivery]:
-        """Return so many pending entries from an id on, or so many of those of a consumer."""
+        """Return up to ``count`` pending entries, starting at ID ``lowest``, optionally for one consumer only."""
         if lowest > ID_MAX:
             return {}
         if consumer is not None:
@@ -172,13 +173,13 @@ class ConsumerGroup:
         return dict(zip(ids, map(_DELIVERIES.decode, values), strict=True))
 
     def deliveries(self, ids: Sequence[bytes]) -> dict[bytes, Delivery]:
-        """Return those of these entries that are pending."""
+        """Return the Delivery of each given entry that is pending."""
         check_count(len(ids))
         values = each(self.stream.groups.get, [self._pending.prefix + id_ for id_ in ids])
         return {id_: _DELIVERIES.decode(value) for id_, value in zip(ids, values, strict=True) if value is not None}
 
     def set_pending(self, changes: Mapping[bytes, Delivery | None]) -> int:
-        """Give entries to consumers; None ends a delivery. Return how many of them were pending."""
+        """Assign entries to consumers, or end their delivery with None. Return how many were pending before."""
         former = self.deliveries([*changes])
         old, new = dict(self._entries_for(former.items())), dict(self._entries_for(changes.items()))
         changed = {key: new.get(key) for key in old | new if old.get(key) != new.get(key)}
@@ -202,7 +203,7 @@ class ConsumerGroup:
         return 0 < first_id <= self.stream.deleted_id >= id_
 
     def _number_of(self, id_: int, first_id: int) -> int | None:
-        """Return how many entries the stream has had up to an id. Like Redis, it knows that only at the two ends."""
+        """Return how many entries were added up to an ID. As in Redis, this is None except at the stream's ends."""
         stream = self.stream
         if not stream.added or id_ == stream.last_id or (id_ < stream.last_id and not stream):
             return stream.added

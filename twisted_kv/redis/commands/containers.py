@@ -1,4 +1,4 @@
-"""What the commands on hashes, lists, sets, sorted sets and streams have in common."""
+"""Code shared by the commands on hashes, lists, sets, sorted sets and streams."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from twisted_kv.redis_values.stored_keys import Item, name_of
 from twisted_kv.redis_values.tree import EMPTY, Tree, TreeNode, each
 
 MEMBERS_MAX = 100_000
-"""That one command reads or writes."""
+"""The maximum number of members that one command reads or writes."""
 CURSOR_BYTES_MAX: Final = 4096
 
 T = TypeVar("T")
@@ -37,12 +37,12 @@ class Container:
     """The collection at a key; an absent key has an empty one. Raises a RedisError if the key has another type.
 
     Args:
-        is_new: whether it replaces the value of the key, whatever that is.
+        is_new: whether to start empty and replace the key's value, regardless of its type.
 
     Attributes:
-        key: in its stored form.
+        key: the key in its stored form.
         item: the value of the key; None if it is absent.
-        tree: its members. To change it does not change the view before ``save``.
+        tree: the members. Changes reach the view only when ``save`` is called.
     """
 
     def __init__(self, view: View, key: str, kind: str, is_new: bool = False) -> None:
@@ -65,7 +65,7 @@ class Container:
         return (self.tree.root,)
 
     def save(self, counters: bytes = b"") -> None:
-        """Store it in the view. The key is deleted if it has neither members nor counters."""
+        """Store the collection in the view, or delete its key if it has neither members nor counters."""
         old = self.item or Item(b"")
         if not self.tree and not counters:
             self._view.delete(self.key)
@@ -78,30 +78,30 @@ class Container:
         return each(self.tree.get, members)
 
     def update(self, changes: Mapping[bytes, bytes | None]) -> dict[bytes, bytes]:
-        """Give members these values, without ``save``; None removes one. Return the old values of those that it had."""
+        """Set members' values, or remove them with None, without saving. Return the previous values that existed."""
         values = zip(changes, self.get_all([*changes]), strict=True)
         old = {member: value for member, value in values if value is not None}
         self.tree = self.tree.update(changes, old)
         return old
 
     def remove(self, members: Sequence[bytes]) -> int:
-        """Remove members, and save it; return how many it had."""
+        """Remove members and save the collection. Return the number removed."""
         count = len(self.update(dict.fromkeys(members)))
         if count:
             self.save()
         return count
 
     def entries(self, start: int = 0, stop: int | None = None) -> Entries:
-        """Return the entries at some positions; by default all."""
+        """Return the entries in a range of positions, or all entries by default."""
         return entries_of(self.tree, start, len(self) if stop is None else stop)
 
     def sample(self, count: int) -> Entries:
-        """Return so many different entries at random, or all. A negative number allows repetitions."""
+        """Return up to ``count`` distinct random entries. A negative count allows repetitions."""
         size = len(self)
         if count >= size or not size:
             return self.entries()
         check_count(abs(count))
-        # The same choice when the command runs again. Otherwise it would need other pages each time.
+        # Make the same choice when the command runs again. Otherwise it would need different pages each time.
         chooser = random.Random(self._view.seed)
         places = chooser.sample(range(size), count) if count >= 0 else chooser.choices(range(size), k=-count)
         found = each(lambda place: self.tree.slice(place, place + 1), places)
@@ -110,13 +110,13 @@ class Container:
 
 
 def entries_of(tree: Tree, start: int, stop: int) -> Entries:
-    """Return the entries at some positions of a tree, unless they are too many."""
+    """Return a tree's entries in a range of positions. Raises a RedisError if there are too many."""
     check_count(min(stop, len(tree)) - start)
     return tree.slice(start, stop)
 
 
 def flat(*columns: Iterable[T]) -> list[T]:
-    """Return the items of lists in turn.
+    """Interleave the items of several sequences.
 
     >>> flat("ab", "12")
     ['a', '1', 'b', '2']
@@ -125,7 +125,7 @@ def flat(*columns: Iterable[T]) -> list[T]:
 
 
 def count_to_sample(words: Sequence[bytes], option: bytes) -> int:
-    """Return the number in the arguments ``count [option]`` of a command for random members."""
+    """Parse the arguments ``count [option]`` of a command that returns random members, and return the count."""
     count = integer(words[0])
     if count < -INTEGER_MAX:
         raise RedisError(f"ERR value is out of range, value must between {-INTEGER_MAX} and {INTEGER_MAX}")
@@ -156,7 +156,7 @@ def scan(
     members, values = container.entries(start, start + min(options.size + 1, MEMBERS_MAX))
     position = None
     if start + len(members) < len(container):
-        # A member that is cut returns some others twice, which a scan may do; but it must get on.
+        # A truncated position repeats some members, which a scan may do, but the scan must still advance.
         last = members.pop()
         position = last[:CURSOR_BYTES_MAX] if last[:CURSOR_BYTES_MAX] > members[0] else last
     found = [pair for pair in zip(members, values, strict=False) if options.pattern.matches(pair[0])]
@@ -185,7 +185,7 @@ def pop_from_first(
 
     Args:
         ends: the words for the first and for the last members.
-        pop: function of a view, a key, whether the last members are taken, and their number.
+        pop: called with the view, a key, whether to take the last members, and how many to take.
     """
     keys, options = counted_keys(client, words[can_block:])
     if not options or options[0].upper() not in ends:

@@ -64,7 +64,7 @@ async def flushall(client: RedisClient, *words: bytes) -> Reply:
 async def _flush(client: RedisClient, prefixes: list[str], words: Sequence[bytes], view: View | None = None) -> Reply:
     if [*map(bytes.upper, words)] not in ([], [b"ASYNC"], [b"SYNC"]):
         raise RedisError(SYNTAX)
-    # Keys that the user may not read would be left without an error.
+    # Otherwise keys that the user may not read would silently remain.
     if not all(map(client.may_read, prefixes)):
         raise NotAuthorized(missing_right_text(client.caller, "read all keys that would be deleted"))
     if view is None:
@@ -124,7 +124,7 @@ async def _randomkey_in(client: RedisClient, view: View) -> Reply:
 
 
 async def _scan_in(client: RedisClient, view: View, cursor: bytes, *words: bytes) -> Reply:
-    """The first page also has the keys that are not stored yet. A scan may return a key twice."""
+    """Run SCAN in a transaction. The first page includes uncommitted keys, since a scan may repeat a key."""
     following, names = await scan(client, cursor, *words)
     pattern, _, wanted = scan_options(words, takes_type=True)
     changed = _changes_in(client, view)

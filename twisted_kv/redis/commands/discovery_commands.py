@@ -1,7 +1,8 @@
 """SENTINEL and CLUSTER, by which clients find a live listener (redis/execution/listeners).
 
-Every listener serves all keys. The preferred one is called the master, and has all slots. The others are called its
-replicas, and all are sentinels. The replies have the forms of https://redis.io/docs/latest/commands/?group=cluster and
+Every listener serves all keys. The preferred listener is reported as the master, which owns all slots, and the others
+as its replicas. All listeners are also sentinels. The replies follow
+https://redis.io/docs/latest/commands/?group=cluster and
 https://redis.io/docs/latest/develop/reference/sentinel-clients/.
 """
 
@@ -28,7 +29,7 @@ FOLLOW_SECONDS: Final = 0.5
 
 
 def own_address(client: RedisClient) -> ListenerAddress:
-    """Return the address of the listener of a client."""
+    """Return the address of the listener that a client is connected to."""
     host, port = host_and_port(client.host)
     return client.listener.listeners.own or ListenerAddress(host.decode(), port)
 
@@ -39,18 +40,21 @@ def id_of(address: ListenerAddress) -> bytes:
 
 
 async def _live(client: RedisClient) -> list[ListenerAddress]:
-    """Return the listeners that a client can reach, the preferred one first; at least its own one."""
+    """Return the listeners that a client can reach, the preferred one first. This listener is always included."""
     return _reachable(client, await client.listener.listeners.read())
 
 
 def _reachable(client: RedisClient, found: Sequence[ListenerAddress]) -> list[ListenerAddress]:
     own = own_address(client)
-    # An address of loopback means another server to a client on another machine.
+    # To a client on another machine, a loopback address would mean a different server.
     return [*dict.fromkeys([*[each for each in found if is_loopback(own.host) or not is_loopback(each.host)], own])]
 
 
 async def _monitored(client: RedisClient) -> list[ListenerAddress]:
-    """As ``_live``, but none if they are not known. Clients ask the next sentinel then, but not after an error."""
+    """Return the live listeners, or none if they are unknown.
+
+    Clients try the next sentinel after an empty reply, but not after an error.
+    """
     try:
         return await _live(client)
     except Unavailable:
@@ -58,7 +62,7 @@ async def _monitored(client: RedisClient) -> list[ListenerAddress]:
 
 
 async def other_master(client: RedisClient) -> ListenerAddress | None:
-    """Return the preferred listener, unless it is that of the client, or unknown."""
+    """Return the preferred listener, or None if it is this listener or is unknown."""
     listeners = client.listener.listeners
     try:
         first = _reachable(client, [] if listeners.own is None else await listeners.read(needs_newer=False))[0]
@@ -68,13 +72,13 @@ async def other_master(client: RedisClient) -> ListenerAddress | None:
 
 
 async def role(client: RedisClient) -> Reply:
-    """ROLE. Clients for Sentinel leave a listener whose role is not the one that they were told."""
+    """ROLE. Sentinel clients disconnect from a listener whose role differs from what the sentinel reported."""
     other = await other_master(client)
     return [b"master", 0, []] if other is None else [b"slave", other.host.encode(), other.port, b"connected", 0]
 
 
 def follow_master(listener: RedisListener) -> None:
-    """Tell the subscribers of SWITCH_CHANNEL of each new master. Some clients never ask a sentinel again."""
+    """Start notifying SWITCH_CHANNEL's subscribers of each new master. Some clients never ask a sentinel again."""
     if not listener.listeners.is_followed:
         listener.listeners.is_followed = True
         listener.shared.background.start(_announce_switches, listener)

@@ -1,4 +1,4 @@
-"""DUMP and RESTORE. The format is not that of Redis, so a value can be restored only by twisted-kv."""
+"""DUMP and RESTORE. The format differs from Redis's, so only twisted-kv can restore a value."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _MARK: Final = b"twisted-kv 1\n"
 
 
 class _Dump(msgspec.Struct, array_like=True, omit_defaults=True):
-    """The kind, the value of the Item, the keys and values of its first tree, and its groups. A CRC-32 follows."""
+    """A dumped value: its type, ``Item.value``, its first tree's entries and its groups. A CRC-32 follows it."""
 
     kind: str
     value: bytes
@@ -45,7 +45,7 @@ def dump(view: View, key: str) -> Reply:
         return None
     groups = dump_groups(Stream(view, key)) if item.kind == STREAM else []
     value, (keys, values) = item.value, Container(view, key, item.kind).entries()
-    if item.kind == LIST:  # its numbers depend on its past
+    if item.kind == LIST:  # a list's keys and counter depend on its history
         value, keys = b"", [b""] * len(keys)
     data = _MARK + msgspec.msgpack.encode(_Dump(item.kind, value, keys, values, groups))
     return data + zlib.crc32(data).to_bytes(4)
@@ -80,7 +80,7 @@ def restore(view: View, key: str, time: bytes, data: bytes, *words: bytes) -> Re
 def _store(
     view: View, key: str, kind: str, value: bytes, keys: list[bytes], values: list[bytes], groups: list[DumpedGroup]
 ) -> None:
-    """Replace a key. Raises ValueError for what no DUMP returns."""
+    """Replace a key with a dumped value. Raises ValueError for data that DUMP cannot have produced."""
     check_count(len(keys))
     entries, container = dict(zip(keys, values, strict=True)), Container(view, key, kind, is_new=True)
     if kind == STRING:

@@ -1,4 +1,4 @@
-"""The commands on places (https://redis.io/docs/latest/commands/?group=geo).
+"""The geospatial commands (https://redis.io/docs/latest/commands/?group=geo).
 
 Places are the members of a sorted set. A score has 52 bits, which alternate between the longitude and the latitude (a
 geohash). So the scores of all places in a cell of any size are one range.
@@ -24,7 +24,7 @@ from twisted_kv.redis_values.tree import each
 LATITUDE_MAX: Final = 85.05112878
 EARTH_RADIUS_METERS: Final = 6372797.560856
 BITS: Final = 26
-"""Of each coordinate."""
+"""The number of bits in each coordinate."""
 
 _UNITS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _LETTERS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
@@ -176,7 +176,7 @@ def _search(
 
 
 def _candidates(zset: SortedSet, center: Place, size: Sequence[float]) -> Scored:
-    """Return the members in some cells that cover an area."""
+    """Return the members in the grid cells that cover a search area."""
     # No point of the area is further from its center than this angle.
     reach = min(180.0, math.degrees((size[0] if len(size) == 1 else sum(size) / 2) / EARTH_RADIUS_METERS))
     widest = abs(center[1]) + reach
@@ -201,7 +201,7 @@ def _is_within(center: Place, place: Place, size: Sequence[float]) -> bool:
 
 
 def _distance(one: Place, other: Place) -> float:
-    """Return meters, by the haversine formula."""
+    """Return the distance between two places in meters, by the haversine formula."""
     (east, north), (other_east, other_north) = map(math.radians, one), map(math.radians, other)
     along, across = math.sin((other_north - north) / 2), math.sin((other_east - east) / 2)
     haversine = along * along + math.cos(north) * math.cos(other_north) * across * across

@@ -30,9 +30,9 @@ from twisted_kv.redis_values.tree import each
 
 SECOND_KEY: Final = slice(1, 2, 1)
 LOOKS_PER_CLAIM: Final = 10
-"""XAUTOCLAIM looks at so many pending entries for each one that it may claim."""
+"""XAUTOCLAIM examines this many pending entries for each one that it may claim."""
 SEARCHED_TOGETHER: Final = 20_000
-"""Of the pending entries among which XPENDING looks for idle ones."""
+"""The maximum number of pending entries that XPENDING and XAUTOCLAIM read in one step."""
 
 XGROUP_ARITIES: Final = {b"create": -5, b"setid": -5, b"destroy": 4, b"createconsumer": 5, b"delconsumer": 5}
 _NEEDS_KEY: Final = (
@@ -48,7 +48,7 @@ _Found = tuple[str, Sequence[bytes], Sequence[bytes | None]]
 
 
 def check_subcommand(command: str, arities: dict[bytes, int], name: bytes, count: int) -> None:
-    """Raise a RedisError unless a subcommand exists, and may have so many words."""
+    """Raise a RedisError unless a subcommand exists and accepts ``count`` words."""
     if (arity := arities.get(name.lower())) is None:
         served = ", ".join(map(shown, arities))
         raise RedisError(f"ERR unknown subcommand '{shown(name)}'. twisted-kv has {command.upper()} {served.upper()}")
@@ -57,14 +57,14 @@ def check_subcommand(command: str, arities: dict[bytes, int], name: bytes, count
 
 
 def existing_group(stream: Stream, name: bytes) -> ConsumerGroup:
-    """Return a group of a stream that exists; raises the error of XGROUP and XINFO."""
+    """Return a stream's group, or raise the NOGROUP error that XGROUP and XINFO use."""
     if (group := find_group(stream, name)) is None:
         raise RedisError(f"NOGROUP No such consumer group '{shown(name)}' for key name '{shown(name_of(stream.key))}'")
     return group
 
 
 def text_of(id_: bytes) -> bytes:
-    """Return a stored id as it is replied."""
+    """Convert a stored ID to reply format."""
     return id_text(int.from_bytes(id_))
 
 
@@ -278,10 +278,10 @@ def xautoclaim(view: View, key: str, name: bytes, consumer: bytes, idle: bytes, 
 
 
 class _Claim:
-    """Gives idle entries to a consumer.
+    """Transfers idle pending entries to a consumer.
 
     Attributes:
-        changes: id → its new delivery; None: the entry was deleted from the stream, and is no longer pending.
+        changes: each ID's new delivery, or None if the entry was deleted from the stream and is no longer pending.
     """
 
     def __init__(
@@ -300,7 +300,7 @@ class _Claim:
         self.changes: dict[bytes, Delivery | None] = {}
 
     def take(self, id_: bytes, value: bytes | None, at: int, times: int = -1, is_forced: bool = False) -> None:
-        """Claim an entry with this value, if it is idle. A negative ``times`` counts one more delivery."""
+        """Claim an entry if it is idle. ``times`` sets its delivery count; if negative, the count is incremented."""
         former = self.changes.get(id_, self._pending.get(id_))
         if value is None:
             self.changes[id_] = None

@@ -1,7 +1,7 @@
 """The commands on HyperLogLogs (https://redis.io/docs/latest/commands/?group=hyperloglog).
 
-A HyperLogLog is a string in the format of Redis, so one that was copied from there goes on counting. The estimate is
-that of Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", 2017, algorithm 6.
+A HyperLogLog is a string in Redis's format, so one that was copied from Redis keeps working. The estimator is from
+Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", 2017, algorithm 6.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from twisted_kv.redis.replies import OK, RedisError, Reply
 INDEX_BITS: Final = 14
 REGISTERS: Final = 1 << INDEX_BITS
 MERGED_AT_ONCE: Final = 16
-"""A merge holds the interpreter's lock until it ends, so the reactor waits for it also if it runs in a thread."""
+"""The number of keys merged in one step. A step holds the GIL, so it blocks the reactor even from a thread."""
 
 _HEADER_BYTES: Final = 16
 _DENSE_HEADER: Final = b"HYLL" + bytes(11) + b"\x80"
@@ -96,7 +96,7 @@ def _registers(view: View, key: str) -> bytes:
 
 
 def _parse_run(run: bytes) -> tuple[int, int]:
-    """Return the value of some registers, and their number."""
+    """Decode a run of the sparse encoding into its register value and its length."""
     return ((run[0] >> 2 & 31) + 1, (run[0] & 3) + 1) if run[0] & 0x80 else (0, int.from_bytes(run) % REGISTERS + 1)
 
 

@@ -1,4 +1,4 @@
-"""INFO and CONFIG GET, in Redis' format. Keys and memory are those of the cluster, and the rest is of this listener.
+"""INFO and CONFIG GET, in Redis's format. Keys and memory describe the cluster, and other fields this listener.
 
 If a group is down, a request for keys or memory gets an error. INFO without a section, which clients send when they
 connect, leaves these fields out after 0.5 s instead.
@@ -22,7 +22,7 @@ from twisted_kv.redis_values.stored_keys import DATABASES, PREFIXES
 from twisted_kv.state_machine.commands import Usage
 
 VERSION: Final = "7.0.15"
-"""The version of Redis whose commands these are: clients choose commands by it."""
+"""The Redis version whose commands are implemented. Clients use it to choose commands."""
 PATTERNS_MAX: Final = 16
 PLAIN_INFO_SECONDS: Final = 0.5
 """Clients send INFO without sections when they connect. After this time, it is answered without the groups."""
@@ -33,13 +33,13 @@ SETTINGS: Final = {
     b"maxmemory-policy": b"noeviction",
     b"save": b"",
 }
-"""Settings of Redis that describe this store."""
+"""The Redis settings that describe this store."""
 
 _EVERYTHING: Final = frozenset({"All", "Default", "Everything"})
 
 
 async def read_usage(client: RedisClient, prefix: str | None, seconds: float = CALL_TIMEOUT_SECONDS) -> Usage | None:
-    """Return the counters of all groups, as ``RangeReader.usage``; None while a leader is too old to have them."""
+    """Return the usage counters of all groups (see ``RangeReader.usage``), or None if a leader is too old for them."""
     try:
         return await client.listener.shared.background.clerk().router.read_usage(prefix, seconds)
     except BadRequest:
@@ -85,10 +85,10 @@ async def info(client: RedisClient, *sections: bytes) -> Reply:
 
 
 def _may_be_ioredis(client: RedisClient) -> bool:
-    """Return whether a client may compare the role in a plain INFO with the one that a sentinel has named.
+    """Return whether a client may compare the role in a plain INFO with the role that a sentinel reported.
 
-    ioredis and iovalkey reconnect for ever if the two differ, and their older versions send no name. For all other
-    clients each listener is a master: some do not write to a replica, and those for Sentinel use ROLE.
+    ioredis and iovalkey reconnect forever if the two differ, and their older versions send no library name. All other
+    clients see every listener as a master, because some refuse to write to a replica and Sentinel clients use ROLE.
     """
     return client.names.get(b"lib-name", b"io").startswith(b"io")
 

@@ -17,7 +17,7 @@ from twisted_kv.redis.replies import NO_SUCH_KEY, OK, SYNTAX, RedisError, Reply,
 from twisted_kv.redis_values.stored_keys import DATABASES, PREFIXES, name_of
 
 TIME_OPTIONS: Final = {b"EX": (1000, True), b"PX": (1, True), b"EXAT": (1000, False), b"PXAT": (1, False)}
-"""Kind of a time → ms of its unit, and whether it counts from now."""
+"""Maps each time option to its unit in ms, and whether it is relative to now."""
 
 
 def invalid_time(command: str) -> RedisError:
@@ -26,7 +26,7 @@ def invalid_time(command: str) -> RedisError:
 
 
 def deadline_of(view: View, command: str, kind: bytes, time: bytes) -> int:
-    """Return a time of one of the TIME_OPTIONS in ms since 1970."""
+    """Convert the argument of one of the TIME_OPTIONS to ms since 1970."""
     unit, is_relative = TIME_OPTIONS[kind]
     milliseconds, base = unit * integer(time), view.now if is_relative else 0
     if not INTEGER_MIN <= milliseconds <= INTEGER_MAX - base:
@@ -35,7 +35,7 @@ def deadline_of(view: View, command: str, kind: bytes, time: bytes) -> int:
 
 
 def database_of(word: bytes) -> int:
-    """Return the number of a database."""
+    """Parse and validate a database number."""
     number = integer(word)
     if not 0 <= number < DATABASES:
         raise RedisError("ERR DB index is out of range")

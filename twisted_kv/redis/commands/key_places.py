@@ -1,4 +1,4 @@
-"""Where the keys of a request are. Clients for clusters ask for that with COMMAND, to choose a node.
+"""The positions of the keys in a request. Cluster clients get them from COMMAND to choose a node.
 
 Source: https://redis.io/docs/latest/commands/command/ and command-getkeys.
 """
@@ -15,11 +15,11 @@ _COUNT_AT: Final = {
     **dict.fromkeys(b"lmpop zmpop sintercard zunion zinter zdiff zintercard".split(), 1),
     **dict.fromkeys(b"blmpop bzmpop zunionstore zinterstore zdiffstore eval eval_ro evalsha evalsha_ro".split(), 2),
 }
-"""Command → the place of the number of the keys that follow it."""
+"""The position of each command's key count, which the keys follow."""
 _STORING: Final = {b"sort": 2, b"georadius": 6, b"georadiusbymember": 5}
-"""Command → the place of its options, of which one can name a further key."""
+"""The position of each command's options, one of which can name a destination key."""
 _OF_STREAMS: Final = {b"xread": 1, b"xreadgroup": 4}
-"""Command → the first place at which STREAMS can be."""
+"""The first position at which STREAMS can appear in each command."""
 _NO_KEYS: Final = (0, 0, 0)
 
 
@@ -31,7 +31,7 @@ def flags_of(name: bytes) -> list[str]:
 
 
 def fixed_places(name: bytes, command: Command | None) -> tuple[int, int, int]:
-    """Return the places of the first and the last key, and the step. ``command``: None if it runs on no view."""
+    """Return the positions of the first and last key, and the step. ``command`` is None if it uses no view."""
     if command is None:
         return (1, -1, 1) if name in (b"watch", b"ssubscribe", b"sunsubscribe") else _NO_KEYS
     keys = command.keys

@@ -56,7 +56,7 @@ def _increment_present(view: View, key: str, by: bytes) -> Reply:
 
 
 def _count_in_window(view: View, key: str, seconds: bytes, by: bytes) -> Reply:
-    """Add to a counter; its window begins with the first hit."""
+    """Add to a counter, whose window starts with the first hit."""
     total = incrby(view, key, by)
     if total == int(by):
         expire("expire", b"EX", view, key, seconds)
@@ -76,7 +76,7 @@ def _read_windows(view: View, previous: str, current: str, seconds: bytes) -> li
 
 
 def _count_in_windows(view: View, previous: str, current: str, limit: bytes, seconds: bytes, by: bytes) -> Reply:
-    """Add to the current counter if that keeps within the limit. The previous one counts less and less."""
+    """Add to the current counter if the limit allows it. The previous counter's weight decreases over time."""
     window_ms, room = 1000 * integer(seconds), integer(limit) - integer(by)
     if room < 0 or window_ms <= 0:
         return None
@@ -106,4 +106,4 @@ SCRIPTS: Final[Mapping[bytes, Script]] = {
     b"f4a7da3e5d8ea3b46642af08427151cae0190400": Script(_increment_present, 1, 1),
     b"4d15273b16b10c15e1d9202cbe93c959ab7d250b": Script(incrby, 1, 1),
 }
-"""By SHA-1, in hexadecimal."""
+"""The known scripts, by hexadecimal SHA-1."""

@@ -16,7 +16,7 @@ from twisted_kv.redis.replies import NO_ARRAY, NO_SUCH_KEY, OK, SYNTAX, RedisErr
 from twisted_kv.redis_values.stored_keys import name_of
 
 SEARCHED_MAX: Final = 1_000_000
-"""Members that LREM, LPOS and LINSERT compare."""
+"""The maximum number of members that LREM, LPOS and LINSERT compare."""
 
 _ENDS: Final = (b"LEFT", b"RIGHT")
 _RANK_ZERO: Final = (
@@ -29,7 +29,7 @@ def push(is_right: bool, view: View, key: str, *values: bytes) -> int:
     """LPUSH and RPUSH key value…"""
     check_count(len(values))
     members = ListValue(view, key)
-    # A waiting client takes a member before the store can refuse it. The margin lets Celery record a task in a hash.
+    # Check now, or a blocked client could take the member first. The margin lets Celery record a task in a hash.
     size, limit = max(map(len, values)), view.source.value_bytes_max() * 1023 // 1024
     if size > limit:
         raise RedisError(f"ERR the member has {size} bytes, the limit for a list is {limit}")
@@ -147,7 +147,7 @@ def lrem(view: View, key: str, number: bytes, value: bytes) -> Reply:
     count, members = integer(number), ListValue(view, key)
     places = sorted(islice(_search(members, value, count < 0), min(abs(count), INTEGER_MAX) or None))
     check_count(len(places))
-    if len(places) * 100 > len(members):  # it is faster to replace all between the first and the last
+    if len(places) * 100 > len(members):  # faster: rewrite everything between the first and last match
         kept = [each for each in members.tree.slice(places[0], places[-1] + 1)[1] if each != value]
         members.splice(places[0], places[-1] + 1, kept)
     else:
@@ -200,12 +200,12 @@ def _pop(view: View, key: str, is_right: bool, count: int) -> list[bytes]:
 
 
 def _search(members: ListValue, value: bytes, is_reverse: bool, length: int = 0) -> Iterator[int]:
-    """Yield the positions of a value among so many members from one end; 0: among all."""
+    """Yield the positions of a value among the first or last ``length`` members, or among all if it is 0."""
     size, done = len(members), 0
     while done < min(size, length or size):
         if done >= SEARCHED_MAX:
             raise RedisError(f"ERR a command can search {SEARCHED_MAX} members of a list")
-        # The command begins again after each read, so the parts grow.
+        # The command restarts after each read, so search ever larger ranges.
         end = min(4 * done + 16, size, length or size, SEARCHED_MAX)
         start, stop = (size - end, size - done) if is_reverse else (done, end)
         spend((stop - start) // 50)

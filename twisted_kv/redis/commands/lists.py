@@ -30,16 +30,16 @@ class ListValue(Container):
         super().save(self._first.to_bytes(_KEY_BYTES) if self._first and self.tree.root.keys else b"")
 
     def push(self, is_right: bool, values: Sequence[bytes]) -> None:
-        """Add values at an end, one after the other."""
+        """Push values onto one end, one at a time."""
         place = len(self) if is_right else 0
-        if self._first and len(values) == 1:  # as below, faster
+        if self._first and len(values) == 1:  # fast path for the splice below
             self._first -= not is_right
             self.tree = self.tree.update({(self._first + place).to_bytes(_KEY_BYTES): values[0]}, ())
         else:
             self.splice(place, place, values if is_right else values[::-1])
 
     def pop(self, is_right: bool, count: int) -> list[bytes]:
-        """Remove and return up to so many values from an end."""
+        """Remove and return up to ``count`` values from one end."""
         size = len(self)
         start, stop = (max(0, size - count), size) if is_right else (0, min(count, size))
         is_single = self._first and stop - start == 1  # a slice would apply the whole patch
@@ -48,7 +48,7 @@ class ListValue(Container):
         return values[::-1] if is_right else values
 
     def splice(self, start: int, stop: int, values: Sequence[bytes] = ()) -> None:
-        """Put other values in place of those at some positions."""
+        """Replace the members in a range of positions with ``values``."""
         size, removed = len(self), stop - start
         if not self._first and not self.tree.root.height:
             self._first = _FIRST

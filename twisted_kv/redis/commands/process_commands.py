@@ -1,7 +1,7 @@
 """Executes the commands of a long script in its own process, on a copy of the listener's view.
 
-A command that crosses to the listener costs several times as much, and costs it in the reactor of a server.
-redis/commands/script_runs answers the messages of this module.
+Sending a command to the listener costs several times as much, and uses the server's reactor. redis/commands/script_runs
+responds to this module's messages.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ _LOCAL: Final = {
     if not command.can_block and name not in _WITHOUT_KEYS + _WITH_CURSORS
 }
 _GUESSED_STRING: Final = Item(b"0")
-"""In a trial, GET returns this for an unread key. Most scripts can go on with it."""
+"""The value that GET returns for an unread key in a speculative run. Most scripts can continue with it."""
 
 
 def decode_item(fields: dict[str, Any] | None) -> Item | None:
-    """Return a value that has crossed between the processes. Its trees can have nodes that are not stored yet."""
+    """Decode an Item sent by the other process. Its trees can contain nodes that are not stored yet."""
     return None if fields is None else Item(**{**fields, "roots": tuple(map(_decode_node, fields["roots"]))})
 
 
@@ -44,7 +44,7 @@ def _decode_node(fields: list[Any]) -> TreeNode:
 
 
 class ProcessCommands:
-    """The commands of one run. It is the source of its view, as far as commands ask one.
+    """Executes the commands of one script run. It implements the part of IViewSource that commands use.
 
     Args:
         ask: sends a message to the listener, and returns the answer.
@@ -61,13 +61,13 @@ class ProcessCommands:
         self._wanted: list[str] = []
 
     def guess_key(self, key: str, now: int) -> None:
-        """As in IViewSource."""
+        """Return None, since this process guesses no keys."""
 
     def cached_page(self, key: str) -> None:
-        """As in IViewSource."""
+        """Return None, since this process has no page cache."""
 
     def value_bytes_max(self) -> int:
-        """As in IViewSource."""
+        """Return the cluster's value size limit."""
         return cast(int, self._value_bytes_max)
 
     def call(self, request: Request, protocol: int) -> bytes:
@@ -93,12 +93,12 @@ class ProcessCommands:
         return encode(reply, protocol)
 
     def take_wanted(self) -> list[str]:
-        """Return the keys that a trial has missed since the last time."""
+        """Return the keys that a speculative run has found unread since the last call."""
         wanted, self._wanted = self._wanted, []
         return wanted
 
     def send_changes(self) -> None:
-        """Bring the view of the listener up to date."""
+        """Send the used keys and the changes to the listener's view."""
         view = self._view
         if self._is_trial:
             return

@@ -87,7 +87,7 @@ def _digest_of(text: bytes) -> bytes:
 
 
 async def _compile(client: RedisClient, digest: bytes, text: bytes) -> bool:
-    """Check a script, unless it is stored already. Return whether it is new."""
+    """Compile a script to check it, unless it is already stored. Return whether it is new."""
     if client.listener.scripts.get(client.caller, digest) is not None:
         return False
     if not HAS_LUA:
@@ -135,4 +135,4 @@ SUBCOMMANDS: Final[Mapping[bytes, tuple[Callable[..., Reply], int]]] = {
     b"flush": (flush, -2),
     b"kill": (kill, 2),
 }
-"""Of SCRIPT."""
+"""The subcommands of SCRIPT."""

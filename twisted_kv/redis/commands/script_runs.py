@@ -34,12 +34,15 @@ from twisted_kv.redis.state import RedisClient
 from twisted_kv.redis_values.stored_keys import PAGE_MARK
 
 LOCAL_AFTER = 300
-"""So many commands of a script come to the listener. Most scripts have fewer, and need no copy of their keys."""
+"""This many of a script's commands are sent to the listener.
+
+Most scripts have fewer, and need no copy of their keys.
+"""
 TRIAL_AFTER: Final = 16
-"""So many reads of keys lead to a trial; twice as many to each further one."""
+"""A trial starts after this many key reads. The threshold doubles after each trial."""
 FURTHER_MAX: Final = 256
 FURTHER_BYTES_MAX: Final = 1 * MIB
-"""With the keys or pages that a process asks for, it gets so many others that were read."""
+"""The limits on the additional, already read keys or pages that are sent along with the requested ones."""
 
 _NOT_IN_SCRIPTS: Final = frozenset(
     b"auth client cluster command config discard eval eval_ro evalsha evalsha_ro exec function hello multi psubscribe "
@@ -48,11 +51,11 @@ _NOT_IN_SCRIPTS: Final = frozenset(
 
 
 class _TrialEnded(Exception):
-    """A trial finds no more keys."""
+    """A trial has stopped finding unread keys, or has found too many."""
 
 
 async def run_script(client: RedisClient, view: View, script: ScriptCall, only_reads: bool) -> Reply:
-    """Return the reply of a script."""
+    """Run a script and return its reply."""
     changes, message_count = {**view.changes}, len(view.messages)
     local_after, trial_after, may_be_evicted = LOCAL_AFTER, float(TRIAL_AFTER), True
     while True:
@@ -75,13 +78,13 @@ async def run_script(client: RedisClient, view: View, script: ScriptCall, only_r
             continue
         if run.wanted is None or type(stopped) is ScriptStopped:
             return RedisError(f"ERR {stopped}; it has changed nothing")
-        # What a trial has run into may come from its wrong values.
+        # A trial's errors may be caused by its guessed values, so read its keys and run the script again.
         is_read = await _read_ahead(view, run.wanted)
         local_after, trial_after = 0, 2 * trial_after if is_read and type(stopped) is not LimitExceeded else math.inf
 
 
 async def _read_ahead(view: View, keys: Iterable[str]) -> bool:
-    """Read the keys of a trial; return False if that is refused."""
+    """Read the keys that a trial found. Return False if the read is refused."""
     unread = [key for key in keys if key not in view.found]
     view.wanted_keys.update(dict.fromkeys(unread[: KEYS_MAX - len(view.found)]))
     try:
@@ -92,10 +95,10 @@ async def _read_ahead(view: View, keys: Iterable[str]) -> bool:
 
 
 class _Run:
-    """An IScriptHost for one run. The messages of the process are named after the methods that answer them.
+    """The IScriptHost for one run. Each message from the process is named after the method that handles it.
 
     Attributes:
-        wanted: the keys that the trial has found; None: this run is no trial.
+        wanted: the unread keys that the trial has found, or None if this run is not a trial.
     """
 
     def __init__(
@@ -127,7 +130,7 @@ class _Run:
         return []
 
     async def _call(self, request: Request, protocol: int) -> list[Any]:
-        """Return the encoded reply to a command, and the database that is selected then."""
+        """Execute a command. Return its encoded reply and the database that is selected afterwards."""
         view = self._view
         view.count_bytes(sum(map(len, request)))
         changes, message_count = {**view.changes} if self._only_reads else {}, len(view.messages)
@@ -197,7 +200,7 @@ class _Run:
 
 
 def _some(values: Iterable[Any]) -> Iterator[msgspec.Raw]:
-    """Yield the first values, encoded."""
+    """Yield encoded values until FURTHER_MAX or FURTHER_BYTES_MAX is reached."""
     size = 0
     for value in islice(values, FURTHER_MAX):
         data = msgspec.msgpack.encode(value)

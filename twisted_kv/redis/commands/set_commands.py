@@ -16,7 +16,7 @@ from twisted_kv.redis_values.tree import each
 
 SET: Final = "set"
 NUMBERS_MAX: Final = 512
-"""Redis returns a set of so many integers in their order, and some programs count on it."""
+"""Redis returns a set of up to this many integers in numeric order, and some programs rely on that."""
 
 Combination = Callable[[Sequence[Container]], list[bytes]]
 
@@ -104,7 +104,7 @@ def limit_in(options: Sequence[bytes]) -> int:
 
 
 def union(containers: Sequence[Container]) -> list[bytes]:
-    """Return the members that some of the collections have."""
+    """Return the members that are in any of the collections."""
     check_count(sum(map(len, containers)))
     return [*dict.fromkeys([member for members, _ in each(Container.entries, containers) for member in members])]
 

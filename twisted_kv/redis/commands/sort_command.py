@@ -45,7 +45,7 @@ def sort(may_store: bool, client: RedisClient, view: View, name: bytes, *words: 
     else:
         members = Container(view, key, SET if kind == SET else LIST).entries()[kind != SET]
     if options.by:
-        # Two sorts of plain values. One of pairs would keep the reactor waiting for the interpreter's lock.
+        # Sort twice by plain values. Sorting pairs once would hold the GIL long enough to delay the reactor.
         members = sorted(members)
         members = sorted(members, key=_ranks(client, view, options, members).__getitem__)
     start = max(0, options.offset)
@@ -97,7 +97,7 @@ def _parse(words: Sequence[bytes], may_store: bool) -> _SortOptions:
 
 
 def _finder(client: RedisClient, view: View, pattern: bytes) -> Callable[[bytes], bytes | None]:
-    """Return a function that reads ``key*`` or ``key*->field``, with a member as the star; ``#`` is the member."""
+    """Return a function that looks up ``key*`` or ``key*->field`` for a member. ``#`` returns the member itself."""
     before, star, after = pattern.partition(b"*")
     end, _, field = after.partition(b"->")
 

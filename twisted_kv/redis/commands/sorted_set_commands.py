@@ -1,7 +1,7 @@
 """The commands on sorted sets (https://redis.io/docs/latest/commands/?group=sorted-set).
 
-A sorted set is two trees. One has the members with their scores. The keys of the other one are score and member. A
-score is stored as eight bytes that have the order of the numbers.
+A sorted set consists of two trees. One maps members to scores, and the other is keyed by score and member. A score is
+stored as eight bytes that sort in numeric order.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ RANK: Final = b"BYRANK"
 SCORE: Final = b"BYSCORE"
 LEX: Final = b"BYLEX"
 REMOVED_MAX = 400_000
-"""By one transaction. Tests lower it."""
+"""The maximum number of members that one transaction removes. Tests lower it."""
 REMOVAL_BYTES: Final = 320
-"""The memory that the removal of a member needs for a while."""
+"""The temporary memory needed to remove one member."""
 COPIED_MAX: Final = 10_000
-"""If a removal leaves fewer members than this, and than it removes, they are copied to a new set."""
+"""If fewer than this many members remain, and fewer than are removed, the rest is copied to a new set instead."""
 
 _DOUBLE: Final = struct.Struct(">d")
 _SIGN: Final = 1 << 63
@@ -70,7 +70,7 @@ def pack(score: float) -> bytes:
 
 
 def unpack(stored: bytes) -> float:
-    """Return the score with which some bytes begin."""
+    """Decode the score in the first eight bytes."""
     bits = int.from_bytes(stored[:8])
     score: float = _DOUBLE.unpack((bits ^ (_SIGN if bits & _SIGN else _ALL_BITS)).to_bytes(8))[0]
     return score
@@ -92,7 +92,7 @@ class SortedSet(Container):
         return [None if stored is None else unpack(stored) for stored in self.get_all(members)]
 
     def between(self, start: int, stop: int) -> Scored:
-        """Return the members at some positions."""
+        """Return the members and scores in a range of positions."""
         return [(key[8:], unpack(key)) for key in entries_of(self.order, start, stop)[0]]
 
     def update(self, changes: Mapping[bytes, bytes | None]) -> dict[bytes, bytes]:
@@ -103,7 +103,7 @@ class SortedSet(Container):
         return old
 
     def remove_between(self, start: int, stop: int) -> int:
-        """Remove the members at some positions, and save the set; return their number."""
+        """Remove the members in a range of positions, and save the set. Return the number removed."""
         count = stop - start
         if count <= 0:
             return 0
@@ -149,7 +149,7 @@ def zadd(view: View, key: str, *words: bytes) -> Reply:
 
 
 def leading_options(words: tuple[bytes, ...], known: Sequence[bytes]) -> tuple[set[bytes], tuple[bytes, ...]]:
-    """Return the options with which some arguments begin, and the other arguments."""
+    """Split arguments into the leading options and the rest."""
     count = 0
     while count < len(words) and words[count].upper() in known:
         count += 1
@@ -223,8 +223,8 @@ class RangeRemoval(Divisible):
 
     Attributes:
         part_max: the most members that a part removes; 0: the command is not divided.
-        removed, left: how many members the parts so far have removed, and how many the range had besides.
-        ends: the keys in ``order`` of the first and the last of these.
+        removed, left: the number of members that earlier parts removed, and the number that remain in the range.
+        ends: the keys in ``order`` of the first and last remaining member.
     """
 
     by: bytes
@@ -255,7 +255,7 @@ def zrange(fixed: tuple[bytes, bool] | None, view: View, key: str, *words: bytes
     """ZRANGE key first last [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES], and its older forms.
 
     Args:
-        fixed: of an older form, the kind of its range and whether it is reversed.
+        fixed: the range type and direction that an older form of the command implies, or None for ZRANGE.
     """
     return _reply(*_select(fixed, view, key, words, allows_scores=True))
 
@@ -325,13 +325,13 @@ def _bounds(by: bytes, lowest: bytes, highest: bytes) -> Bounds:
 
 
 def _key_at_score(word: bytes, is_highest: bool) -> bytes | None:
-    """Return the lowest key that is within a range of scores, or after it."""
+    """Convert a score bound to a key of ``order``: the range's first key, or the first key after the range."""
     stored = pack(double(word.removeprefix(b"(") or b"0", "ERR min or max is not a float"))
     return (int.from_bytes(stored) + (is_highest != word.startswith(b"("))).to_bytes(8)
 
 
 def _key_at_member(word: bytes, is_highest: bool) -> bytes | None:
-    """Return the lowest member that is within a range, or after it; None: it is above all."""
+    """Convert a lexicographic bound to the range's first member, or the first after it. None means infinity."""
     if word in (b"-", b"+"):
         return b"" if word == b"-" else None
     if word[:1] not in (b"(", b"["):

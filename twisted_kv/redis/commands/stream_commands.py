@@ -36,7 +36,7 @@ from twisted_kv.redis.state import RedisClient
 from twisted_kv.redis_values.tree import each
 
 TRIM_STEP: Final = 100
-"""With ``~``, entries are removed only by so many. Most additions then change a single page."""
+"""With ``~``, entries are removed in multiples of this number, so that most additions change a single page."""
 
 
 class _Trim(NamedTuple):

@@ -49,7 +49,7 @@ def xinfo(view: View, subcommand: bytes, *arguments: Any) -> Reply:
 
 
 def _describe_stream(stream: Stream) -> dict[bytes, Reply]:
-    """There is no radix tree, but some clients require its two fields."""
+    """Return a stream's XINFO fields. There is no radix tree, but some clients require its two fields."""
     return {
         b"length": len(stream),
         b"radix-tree-keys": 0,

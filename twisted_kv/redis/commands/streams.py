@@ -38,11 +38,11 @@ _INVALID_ID: Final = "ERR Invalid stream ID specified as stream command argument
 
 
 class Stream(Container):
-    """The stream at a key. It exists also without entries.
+    """The stream at a key. Unlike other collections, it continues to exist when it is empty.
 
     Attributes:
-        last_id: the highest id that it has had.
-        added: how many entries it has had.
+        last_id: the highest ID ever added.
+        added: the number of entries ever added.
         deleted_id: the highest id that XDEL has removed.
         groups: its second tree, with the consumer groups (redis/commands/consumer_groups).
     """
@@ -57,7 +57,7 @@ class Stream(Container):
         return (self.tree.root, self.groups.root) if self.groups else (self.tree.root,)
 
     def store(self) -> None:
-        """Store it in the view."""
+        """Store the stream in the view."""
         self.save(counters=b"".join(map(stored_id, (self.last_id, self.added, self.deleted_id))))
 
     def rank(self, id_: int) -> int:
@@ -82,10 +82,10 @@ class ReadOptions(NamedTuple):
     """The arguments of XREAD and XREADGROUP.
 
     Attributes:
-        keys, ids: the stored keys, and the word for each.
-        entries_max: of each stream; 0: all.
-        seconds: of BLOCK; None: it does not block.
-        names: of the group and the consumer.
+        keys, ids: the stored keys, and the ID argument for each.
+        entries_max: the maximum number of entries per stream, or 0 for all.
+        seconds: the BLOCK timeout, or None if the command does not block.
+        names: the group name and the consumer name.
     """
 
     keys: list[str]
@@ -139,7 +139,7 @@ def read_reply(found: Iterable[tuple[str, Sequence[bytes], Sequence[bytes | None
 
 
 def parse_id(word: bytes, default_sequence: int = 0) -> int:
-    """Return the id that a client has written."""
+    """Parse a stream ID."""
     found = _ID.fullmatch(word)
     if found is None or max(parts := (int(found[1]), int(found[2] or default_sequence))) > _PART_MAX:
         raise RedisError(_INVALID_ID)
@@ -171,5 +171,5 @@ def stored_id(id_: int) -> bytes:
 
 
 def id_text(id_: int) -> bytes:
-    """Return an id as it is replied."""
+    """Convert an ID to reply format."""
     return b"%d-%d" % divmod(id_, 1 << 64)

@@ -187,7 +187,7 @@ def lcs(view: View, key: str, other: str, *words: bytes) -> Reply:
 
 
 def _common_runs(first: bytes, second: bytes) -> list[tuple[int, int, int]]:
-    """Return the parts of a longest common subsequence, the last one first: its two starts, and its length.
+    """Return the runs of a longest common subsequence, last first, each as its two offsets and its length.
 
     A row of the usual table is one number, with a zero bit wherever the length grows (Crochemore and others, "A fast
     and practical bit-vector algorithm for the longest common subsequence problem", 2001).
@@ -204,7 +204,7 @@ def _common_runs(first: bytes, second: bytes) -> list[tuple[int, int, int]]:
             length = runs.pop()[2] if runs and runs[-1][:2] == (one, two) else 0
             one, two = one - 1, two - 1
             runs.append((one, two, length + 1))
-        elif rows[one] >> two - 1 & 1:  # it is as long without this byte of the second string
+        elif rows[one] >> two - 1 & 1:  # the subsequence is equally long without this byte
             two -= 1
         else:
             one -= 1
@@ -218,7 +218,7 @@ def check_length(length: int) -> None:
 
 
 def slice_of(first: int, last: int, length: int) -> slice:
-    """Return the slice for two positions, both included; negative ones count from the end."""
+    """Convert an inclusive range of indexes to a slice. Negative indexes count from the end."""
     if last < first < 0:
         return slice(0)
     first, last = (max(0, place + length) if place < 0 else place for place in (first, last))
@@ -226,7 +226,7 @@ def slice_of(first: int, last: int, length: int) -> slice:
 
 
 def _parse_options(words: Sequence[bytes], groups: Sequence[Collection[bytes]]) -> dict[bytes, bytes]:
-    """Return option → its argument, or b"". The options of each group exclude each other."""
+    """Return each option's argument, or b"" if it has none. Options in the same group are mutually exclusive."""
     options: dict[bytes, bytes] = {}
     rest = iter(words)
     for word in rest:

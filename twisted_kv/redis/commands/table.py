@@ -1,4 +1,4 @@
-"""The table of the commands that run on a view, but for scripts, and the errors for commands that are not served."""
+"""The table of commands that run on a view, except scripts, and the errors for unsupported commands."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ DATA_COMMANDS: Final[Mapping[bytes, Command]] = {
     **channel_commands.COMMANDS,
 }
 NESTED_COMMANDS: Final[Mapping[bytes, Command]] = {**DATA_COMMANDS, **database_commands.NESTED_COMMANDS}
-"""Those that a script can call."""
+"""The commands that a script can call."""
 
 
 def check_arity(request: Request, arity: int) -> None:
@@ -75,7 +75,7 @@ def make_job(command: Command, request: Request, client: RedisClient) -> QueuedC
         check_arity(request, arity)
     prefix = client.prefix
     arguments: list[Any] = request[1:]
-    if places is ONE_KEY:  # as below, faster
+    if places is ONE_KEY:  # fast path for the general case below
         key = arguments[0] = prefix + request[1].decode("latin-1")
         return QueuedCommand(run, arguments, [key])
     if places is None:

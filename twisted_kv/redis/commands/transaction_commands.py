@@ -49,7 +49,7 @@ async def exec_(client: RedisClient) -> Reply:
             [QueuedCommand(_begin, (watched, queued.jobs, keys), [*keys] or [client.prefix])],
             queued.size <= SHARED_BYTES_MAX,
         )
-        # Divided, as one DEL of too many keys is: django-redis deletes all keys of a pattern so.
+        # Split the transaction like an oversized DEL, because django-redis deletes all keys of a pattern this way.
         is_refused = type(reply) is RedisError and (reply.code == "ERR" or reason_of(reply) is Reason.OLD_SERVERS)
         if is_refused and len(keys) > BATCH_KEYS and not watched and all(job.run is delete for job in queued.jobs):
             replies = await store.execute(queued.jobs)

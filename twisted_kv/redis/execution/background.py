@@ -1,4 +1,4 @@
-"""The tasks of a listener that no command waits for."""
+"""A listener's background tasks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RETRY_SECONDS: Final = 0.5
 
 
 class ListenerTasks:
-    """Runs tasks, and ends them with the listener.
+    """Runs background tasks, and cancels them when the listener closes.
 
     Args:
         now: returns the ms since 1970.
@@ -53,12 +53,12 @@ class ListenerTasks:
         return self._clerk
 
     def start(self, task: Callable[..., Coroutine[Any, Any, None]], *arguments: Any) -> None:
-        """Run a task. After an error of the store, it begins again."""
+        """Run a task, restarting it after any store error."""
         if not self._is_closed:
             self._tasks.add(ensureDeferred(self._repeat(task, arguments))).addErrback(self._on_failed)
 
     async def sleep(self, seconds: float) -> None:
-        """Wait for so long."""
+        """Wait for ``seconds``."""
         if self._is_closed:  # a call of the Clerk can turn a cancellation into another error
             raise CancelledError
         await deferLater(self.clock, seconds)

@@ -1,8 +1,8 @@
 """Executes a batch of commands as one transaction.
 
 The commands run on one view. The keys that they need are read or guessed, and their changes are written by one
-transaction. If somebody else has changed one of these keys meanwhile, all of this is repeated. After a few such
-conflicts the batch takes a turn (client/calls/turns), so that the other writers of its keys wait for it.
+transaction. If another client has changed one of these keys in the meantime, the batch is retried. After a few
+conflicts, the batch takes a turn (client/calls/turns), so that other writers of its keys wait for it.
 """
 
 from __future__ import annotations
@@ -36,18 +36,20 @@ from twisted_kv.state_machine.transactions import Condition, Step
 CONFLICTS_BEFORE_TURN: Final = 4
 """A turn costs further requests, and delays the listener that is winning."""
 LONG_SECONDS: Final = 0.1
-"""A batch that has used so much processor time takes a turn after its first conflict. By the clock, all scripts would
-seem long on a busy machine, and would then run one at a time."""
+"""A batch that has used this much CPU time takes a turn after its first conflict.
+
+By elapsed time, all scripts would seem long on a busy machine, and would then run one at a time.
+"""
 LONG_KEYS: Final = 300
-"""So does a single client that has used more keys, as RQ's scheduler does."""
+"""A single client's batch also counts as long if it uses more keys than this, as RQ's scheduler does."""
 ATTEMPTS_MIN: Final = CONFLICTS_BEFORE_TURN + 2
-"""A batch has so many attempts however long they take."""
+"""A batch gets this many attempts, however long they take."""
 SHARED_POLL_SECONDS: Final = 0.1
-"""A leader holds the write of several clients for so long at a time, so that it can be withdrawn and divided."""
+"""The long poll timeout for a write shared by several clients, so that it can be withdrawn and divided."""
 
 
 class CommandBatch:
-    """The attempts of some commands.
+    """Runs a batch of commands, one attempt at a time.
 
     Args:
         groups: the leaders that all of the commands need.
@@ -55,12 +57,12 @@ class CommandBatch:
         is_given_up: returns whether the attempt must not be committed, since some of its clients have gone.
 
     Attributes:
-        view: of the present attempt.
-        committing: its write, while that is under way.
-        contender_groups: those of the queue whose batch has made the last attempt fail, if that is known.
+        view: the current attempt's view.
+        committing: the attempt's write, while it is in flight.
+        contender_groups: the groups of the queue whose batch made the last attempt fail, if known.
         is_large: whether servers of an earlier version would refuse that write for its size.
         is_withdrawn: whether ``withdraw`` was called during a write.
-        has_company: whether the commands are those of several clients.
+        has_company: whether the commands come from several clients.
         conflicts: how many attempts have failed.
     """
 
@@ -84,7 +86,7 @@ class CommandBatch:
         self._clock = shared.background.clock
         self._began = self._attempt_began = self._clock.seconds()
         self._replies: list[Reply] = []
-        # Gid → error, of the groups that have refused the batch because they are full.
+        # The error of each group that has refused the batch because it is full, by gid.
         self._full: dict[int, GroupFull] = {}
         self._turn: Turn | None = None
         self._renewal: IDelayedCall | None = None
@@ -98,22 +100,22 @@ class CommandBatch:
 
     @property
     def progress(self) -> object:
-        """Changes with each attempt, each command that has run, and the write."""
+        """A value that changes with each attempt, each completed command, and the start or end of the write."""
         return self.conflicts, len(self._replies), self.committing is None
 
     @property
     def is_shared(self) -> bool:
-        """Whether several clients wait for it."""
+        """Whether several clients are waiting for the batch."""
         return self.has_company or bool(self.view.served)
 
     @property
     def is_long(self) -> bool:
-        """Whether the present attempt has done much work."""
+        """Whether the current attempt has used much CPU time or many keys."""
         keys_max = BATCH_KEYS if self.has_company else LONG_KEYS
         return self.view.processor_seconds > LONG_SECONDS or len(self.view.used) > keys_max
 
     async def attempt(self, jobs: Sequence[QueuedCommand]) -> list[Reply] | None:
-        """Run the commands and write their changes; return their replies, or None if that must be repeated."""
+        """Run the commands and write their changes. Return their replies, or None if a retry is needed."""
         last = self.view
         if self.conflicts >= ATTEMPTS_MIN and self._clock.seconds() >= self._began + CALL_TIMEOUT_SECONDS:
             raise Unavailable("others changed these keys all the time")
@@ -122,7 +124,7 @@ class CommandBatch:
                 await self._take_turn(last)
             last.check_abandoned()
             self._attempt_began = self._clock.seconds()
-            # The time of a view is before its reads, so that no key expires between two commands of a MULTI.
+            # The view's time is taken before its reads, so that no key expires between two commands of a MULTI.
             self.view = view = View(self._reader, self._shared.background.now())
             view.is_shared, self._replies = last.is_shared, []
             if last.used:
@@ -141,7 +143,7 @@ class CommandBatch:
         return None
 
     def abandon(self) -> None:
-        """Let the present attempt end without an effect. Its write must not be under way."""
+        """End the current attempt without any effect. Its write must not be in flight."""
         assert self.committing is None
         self.view.is_abandoned = True
         self._shared.waiters.note_stall(self.view.served)
@@ -189,7 +191,7 @@ class CommandBatch:
         return True
 
     async def _know_edits(self, view: View) -> bool:
-        """Return whether all groups of a write have answered with EDITS_LEVEL."""
+        """Return whether every group that a write involves has reported at least EDITS_LEVEL."""
         keys = [*view.used, *view.changes, *([CHANNELS] if view.messages else [])]
         leaders = map(self._clerk.router.leader_of, {*shards_of(keys, await self._reader.count_shards())})
         return all(leader is not None and leader.feature_level >= EDITS_LEVEL for leader in leaders)
@@ -198,7 +200,7 @@ class CommandBatch:
         return self._full.get(self._clerk.router.gid_of(key))
 
     async def _is_unchanged(self, view: View) -> bool:
-        """Return whether the keys that were used have had their revisions at one moment."""
+        """Return whether the revisions of the used keys form a consistent snapshot."""
         if view.is_snapshot or len(view.used) < 2:
             return True
         revisions, is_snapshot = await self._reader.read_revisions([*view.used], view.now)
@@ -257,7 +259,7 @@ class CommandBatch:
                 timer.cancel()
 
     async def _wait_for_other_groups(self, view: View, commit: Commit, shard_count: int) -> None:
-        """Read from each group that only some commands need. While it is down, the batch can then still be divided."""
+        """Read from each group that only some commands need, so that the batch can still be divided if one is down."""
         leader_of = self._clerk.router.leader_of
         keys = {leader_of(shard): key for shard, key in commit.shards.items()}
         if len(keys) > 1 and not all(leader in self._groups for leader in keys):
@@ -273,7 +275,7 @@ class CommandBatch:
         await self._take(turn, wanted, seconds / 3 if self.is_long else 0)
 
     async def _take(self, turn: Turn, wanted: Wanted, renewal_seconds: float) -> None:
-        """Take a turn, and again while the attempt works: a script can run for longer than a leader grants at once."""
+        """Take a turn and renew it while the attempt makes progress, since a script can outlast a single grant."""
         await turn.take(wanted, self._clock.seconds() + CALL_TIMEOUT_SECONDS)
         if self._turn is not turn:
             turn.end()

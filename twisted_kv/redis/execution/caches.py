@@ -17,17 +17,19 @@ from twisted_kv.redis_values.stored_keys import to_stored
 from twisted_kv.state_machine.rows import Value
 
 PAGE_BYTES_MAX: Final = 16 * MIB
-"""Of the stored form. The nodes take several times as much memory."""
+"""The limit on the stored size of cached pages. The decoded nodes take several times as much memory."""
 KEY_BYTES_MAX: Final = 8 * MIB
 GUESS_BYTES_MAX: Final = 32 * KIB
 """A guess is confirmed by a condition that contains it, so a larger value is read."""
 REMEMBERED_MAX: Final = 256
-"""The keys of a transaction that has read and written more are not remembered: many commands share its read."""
+"""A transaction that reads and writes more keys than this is not cached, because many commands share its read."""
 STREAK_MIN: Final = 2
-"""A key is guessed after so many transactions in a row have found it as the one before had left it. A wrong guess costs
-a write, so keys that other listeners change too are read."""
+"""A key is guessed after this many consecutive transactions have found it as the previous one left it.
+
+A wrong guess costs a write, so keys that other listeners also change are read instead.
+"""
 ALONE_STREAK_MIN: Final = 32
-"""After so many keys in a row were found unchanged, new keys are guessed too, such as those of a single job."""
+"""After this many consecutive keys were found unchanged, new keys are guessed too, such as a single job's keys."""
 
 _DOUBTED: Final = -1
 _ENTRY_BYTES: Final = 200
@@ -36,7 +38,7 @@ T = TypeVar("T")
 
 
 class SizedCache(Generic[T]):
-    """The values that were used last, up to a total size."""
+    """An LRU cache with a limit on the total size of its values."""
 
     def __init__(self, bytes_max: int) -> None:
         self._entries: OrderedDict[str, tuple[T, int]] = OrderedDict()
@@ -68,14 +70,14 @@ class SizedCache(Generic[T]):
 
 
 class KeyState(NamedTuple):
-    """A key as a transaction has left it: its stored value (None: absent), and a count as for STREAK_MIN."""
+    """A key's stored value after a transaction (None if absent), and its streak (see STREAK_MIN)."""
 
     value: bytes | None
     streak: int
 
 
 class Guesses:
-    """The keys that the transactions of one user have used. Nobody gets a guess from another user."""
+    """The cached keys of one user's transactions. Guesses are never shared between users."""
 
     def __init__(self, cache: SizedCache[KeyState], caller: str) -> None:
         self._cache = cache
@@ -89,7 +91,7 @@ class Guesses:
         return state if state is not None and state.streak >= streak_min else None
 
     def remember(self, view: View, written: Mapping[str, Value | None]) -> None:
-        """The transaction of a view has succeeded, and has stored these values."""
+        """Cache the keys of a view whose transaction has succeeded and stored the ``written`` values."""
         if not view.found or len(view.found) + len(written) > REMEMBERED_MAX:
             self.forget(view.guessed)
             return
@@ -102,7 +104,7 @@ class Guesses:
             self._store(name, KeyState(_to_bytes(written[key]) if key in written else before, streak))
 
     def forget(self, keys: Iterable[str]) -> None:
-        """Read these keys the next time."""
+        """Stop guessing these keys, so that they are read next time."""
         for key in keys:
             if (state := self._cache.get(self._prefix + key)) is not None:
                 self._store(self._prefix + key, KeyState(state.value, _DOUBTED))

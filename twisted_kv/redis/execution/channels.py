@@ -4,9 +4,9 @@ A message is written by the transaction of its command, to a key for its channel
 with the rest of a MULTI, and needs the right to write this key. The listener of the publisher delivers the message
 after the transaction. Every other listener with subscribers watches these keys.
 
-A subscriber can miss messages of another listener that are on their way when it unsubscribes, and one whose outcome
-remains unknown to its own listener, which then disconnects the publisher. A listener that was cut off for longer than
-the history of changes reaches disconnects all its subscribers.
+A subscriber can miss another listener's messages that are in flight when it unsubscribes. It can also miss a message
+whose outcome is unknown to its own listener, which then disconnects the publisher. A listener that was partitioned for
+longer than the change history is retained disconnects all its subscribers.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ from twisted_kv.state_machine.key_shards import shard_of
 PREFIX: Final = "{redis:channels}"
 MESSAGE_TTL_MS: Final = 1000
 PAUSE_SECONDS: Final = 0.03
-"""The watch pauses for so long when it has caught up and has found only messages of this listener. Otherwise each of
-them would cost a request."""
+"""The watch pauses this long when it has caught up and found only this listener's own messages.
+
+Otherwise each of them would cost a request.
+"""
 PLAIN: Final = ""
 PATTERN: Final = "p"
 SHARDED: Final = "s"
@@ -40,7 +42,7 @@ SWITCH_CHANNEL: Final = b"+switch-master"
 """The channel of Sentinel's announcements, which needs no permission."""
 
 _ROWS: Final = msgspec.msgpack.Decoder(tuple[bytes, list[tuple[int, str, bytes]]])
-"""The listener that has published, and for each message its number in the transaction, its kind and its content."""
+"""Decodes the publishing listener, and each message's index in the transaction, kind and content."""
 
 
 class ISubscriber(Protocol):
@@ -48,11 +50,11 @@ class ISubscriber(Protocol):
 
     @property
     def push(self) -> Callable[[Reply], None]:
-        """Sends it a reply that it has not asked for."""
+        """The function that sends the client an unsolicited reply."""
 
     @property
     def cut(self) -> Callable[[], None]:
-        """Closes its connection."""
+        """The function that aborts the client's connection."""
 
     def may_read(self, key: str) -> bool:
         """Return whether its user may read a stored key."""
@@ -88,7 +90,7 @@ class Channels:
         self.subscribers: dict[str, dict[bytes, dict[ISubscriber, None]]] = {PLAIN: {}, PATTERN: {}, SHARDED: {}}
 
     async def listen(self) -> None:
-        """Return when no later message of another listener can be missed. ``add`` must follow at once."""
+        """Start watching for other listeners' messages, so that none is missed. Call ``add`` immediately afterwards."""
         if self._position is None:
             position = await self._present_position()
             if self._position is None:
@@ -161,7 +163,7 @@ class Channels:
             try:
                 sender, messages = _ROWS.decode(change.new.value) if change.new else (self.sender, [])
                 channel = change.key.removeprefix(PREFIX).encode("latin-1")
-            except (msgspec.DecodeError, TypeError, UnicodeEncodeError):  # a Clerk has put this
+            except (msgspec.DecodeError, TypeError, UnicodeEncodeError):  # a Clerk wrote this key
                 continue
             if sender != self.sender:
                 known = [message for message in messages if message[1] in (PLAIN, SHARDED)]

@@ -1,8 +1,8 @@
-"""Executes commands of one user in their order, many at a time (redis/execution/batches).
+"""Executes one user's commands in order, in batches (redis/execution/batches).
 
-The commands that have arrived, from all connections, form a batch. So one of them can delay all others: by its own
-work, or by waiting for a locked key or for a group that is down. Therefore a batch that makes no progress is *set
-aside*: each of its clients continues in a queue of its own, and a new queue takes the other commands.
+The commands that have arrived on all connections form a batch. One of them can therefore delay the others, by its own
+work or by waiting for a locked key or a group that is down. A batch that makes no progress is *set aside*: each of its
+clients continues in a separate queue, and a new queue takes the other commands.
 
 Batches that use the same keys would conflict. So the commands of the one that loses go into a shared queue.
 """
@@ -29,17 +29,19 @@ from twisted_kv.redis.replies import Reply, translated
 from twisted_kv.scheduling.twisted_internals import FastDeferred
 
 MOVES_MAX: Final = 4
-"""Commands go into another queue after so many conflicts. One that is too slow to share a batch must take a turn."""
+"""Commands change queues after at most this many conflicts. A command too slow to share a batch must take a turn."""
 FINISHED_SECONDS: Final = 1.0
-"""A command that has worked for so long is finished even if its client leaves. Otherwise a script that takes longer
-than the client's timeout would never succeed."""
+"""A command that has run this long is finished even if its client leaves.
+
+Otherwise a script that takes longer than the client's timeout would never succeed.
+"""
 
 QueueName = frozenset[object] | int
 """The leaders of the groups that the commands of a queue need; or a shard, while servers are being upgraded."""
 
 
 class Replies:
-    """Collects the replies of several jobs. In place of a reply there can be an exception that is no RedisError.
+    """Collects the replies of several jobs. A reply can also be an exception other than a RedisError.
 
     Args:
         on_cancelled: called when ``done`` is cancelled. Then the jobs are not executed, unless it is too late.
@@ -47,8 +49,8 @@ class Replies:
 
     Attributes:
         done: fires with the list when it is complete.
-        deadline: the jobs must begin before this time of the clock.
-        moves: how often the jobs have gone into another queue after a conflict.
+        deadline: the clock time before which the jobs must start.
+        moves: how often the jobs have moved to another queue after a conflict.
     """
 
     def __init__(
@@ -74,11 +76,11 @@ class Replies:
         return self._is_cancelled and not self._is_begun if self._whole is None else self._whole.is_cancelled
 
     def is_late(self, now: float) -> bool:
-        """Return whether the jobs may not begin any more. Those that have had a conflict have begun."""
+        """Return whether it is too late to start the jobs. Jobs that have had a conflict count as started."""
         return now >= self.deadline and not self.whole._is_begun and not self.whole.moves
 
     def finish_anyway(self) -> None:
-        """Execute the remaining jobs also if the client leaves, and after the deadline."""
+        """Execute the remaining jobs even if the client leaves or the deadline passes."""
         self.whole._is_begun = True
 
     def set(self, place: int, reply: Reply) -> None:
@@ -94,7 +96,7 @@ class Replies:
 
 
 Queued = tuple[QueuedCommand, Replies, int]
-"""A job, and the place of its reply."""
+"""A job, the collector of its reply, and the reply's index."""
 
 
 class IQueueOwner(IUserStore, Protocol):
@@ -106,23 +108,23 @@ class IQueueOwner(IUserStore, Protocol):
         """Return the shared queue with a name, or a new one for a single client."""
 
     def start_soon(self, queue: CommandQueue) -> None:
-        """Jobs wait; ``start`` must follow."""
+        """Schedule a call to ``start`` on a queue that has waiting jobs."""
 
     def on_stalled(self, queue: CommandQueue) -> None:
-        """A shared queue takes no further jobs."""
+        """Stop routing new jobs to a shared queue."""
 
     def on_idle(self, queue: CommandQueue) -> None:
-        """A queue has no jobs."""
+        """Discard a queue that has no jobs."""
 
     def on_conflict(self, name: QueueName, batch: CommandBatch, keys: Iterable[str]) -> QueueName:
-        """Return the name of the queue in which a batch should be repeated. ``keys``: those of its jobs."""
+        """Return the name of the queue in which to retry a batch. ``keys`` are the keys of its jobs."""
 
     def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued], is_large: bool) -> bool:
-        """A group is too old for a transaction. Queue the jobs again and return True, if that can help."""
+        """Handle a group that is too old for a transaction. Requeue the jobs and return True if that can help."""
 
 
 class CommandQueue:
-    """The waiting commands of one or all clients of a user, which it executes batch by batch.
+    """Queues the commands of one or all of a user's clients, and executes them in batches.
 
     Attributes:
         is_shared: whether it takes the jobs of all clients.
@@ -147,7 +149,7 @@ class CommandQueue:
         self.is_shared = is_shared
 
     def add(self, job: QueuedCommand, replies: Replies, place: int) -> None:
-        """Queue a job whose reply belongs at this place."""
+        """Queue a job whose reply belongs at index ``place``."""
         self._waiting.append((job, replies, place))
         if not self._is_running:
             self._is_running = True
@@ -167,7 +169,7 @@ class CommandQueue:
         self._watch(batch, None)
 
     def withdraw_cancelled(self) -> None:
-        """Take back a write that still waits for a leader, if some of its clients have gone.
+        """Withdraw a write that is still waiting for a leader, if any of its clients has left.
 
         A write that may have been executed is sent again to learn its outcome, unless nobody waits for that.
         """
@@ -239,9 +241,9 @@ class CommandQueue:
         self._repeat_batch()
 
     def _on_conflict(self, batch: CommandBatch) -> bool:
-        """Return whether the batch is repeated here.
+        """Return whether to retry the batch in this queue. Otherwise its jobs are moved to other queues.
 
-        Clients that were set aside together, as in an election, may write the same keys. One batch does so faster.
+        Clients that were set aside together, as in an election, may write the same keys, which is faster in one batch.
         """
         name = self._store.on_conflict(self.name, batch, [key for job, _, _ in self._jobs for key in job.keys])
         if not self._jobs or self._jobs_max == 1 or (name == self.name if self.is_shared else self._waiting):
@@ -332,12 +334,12 @@ class CommandQueue:
         self._end_batch()
 
     def _take_all(self) -> list[Queued]:
-        """End the batch; remove and return its jobs and those that wait."""
+        """End the batch, and remove and return both its jobs and the waiting ones."""
         waiting, self._waiting = self._waiting, deque()
         return [*self._end_batch(), *waiting]
 
     def _end_batch(self) -> list[Queued]:
-        """Return the jobs of the batch, and go on with those that wait."""
+        """End the batch and return its jobs. The queue then continues with the waiting jobs."""
         jobs, self._jobs, self._batch = self._jobs, [], None
         if self._timer is not None and self._timer.active():
             self._timer.cancel()

@@ -40,7 +40,7 @@ from twisted_kv.state_machine.transactions import (
 )
 
 NESTED_STEPS_MAX: Final = LEVEL_0_STEPS_MAX * LEVEL_0_STEPS_MAX
-"""Keys and pages that servers of every version can change in one shard."""
+"""The number of keys and pages in one shard that servers of every version can change in a transaction."""
 
 
 class Commit:
@@ -48,11 +48,11 @@ class Commit:
 
     Args:
         uses_reserve: whether a full group may execute it from its reserve.
-        turn: the number of the turn in which it is sent; 0: none.
+        turn: the number of the turn in which it is sent, or 0 for none.
         gates: further conditions, which only groups of LARGE_LEVEL accept.
 
     Attributes:
-        shards: each of its shards → one of its keys there.
+        shards: one of its keys in each of its shards, by shard.
         is_cross_shard: whether it has keys of several shards.
         is_large: whether it is too large for groups below LARGE_LEVEL.
         has_edits: whether it needs EDITS_LEVEL.
@@ -95,7 +95,7 @@ class Commit:
         self.is_large = bool(gates) or (is_long and not is_nested)
 
     def send(self, clerk: Clerk) -> Deferred[bool]:
-        """Fires with whether all keys had their versions. The Clerk can withdraw this Deferred."""
+        """Send the transaction. Fires with whether all versions matched. The Clerk can withdraw this Deferred."""
         sent = clerk.router.begin(self._verb, self._key, self._argument, None, None)
         return sent.addCallbacks(self._has_succeeded, _on_refused)
 
@@ -124,7 +124,7 @@ class Commit:
 
 
 def _on_refused(failure: Failure) -> bool:
-    failure.trap(Conflict)  # of an edit
+    failure.trap(Conflict)  # an edit did not match the stored value
     return False
 
 
@@ -139,7 +139,7 @@ def _has_groups(item: Item | None) -> bool:
 
 
 def _gates_for(key: str) -> list[Condition]:
-    """Return a condition that always holds, in the shard of a key; none for a key with stray braces."""
+    """Return an always-true condition in a key's shard, which older groups refuse, or none for stray braces."""
     start = prefix_of_pages(key) + "x"
     return [Condition(start, "count", ">", -1, end=start + "x")] if has_whole_tag(key) or not {*key} & {*"{}"} else []
 
@@ -152,11 +152,11 @@ class ViewChanges:
         may_edit: whether the root of a collection is written as an edit (state_machine/edits).
 
     Attributes:
-        size: about how many bytes the steps have.
+        size: the approximate size of the steps, in bytes.
         paged: keys that get a new generation of pages.
         abandoned: keys that leave a generation of pages behind.
-        expiring: key → deadline, of the collections that have pages and expire.
-        gates: one for each stream that gets its first consumer group. An older listener would drop the groups.
+        expiring: the deadline of each expiring collection that has pages, by key.
+        gates: a condition for each stream that gets its first consumer group, which an older listener would drop.
     """
 
     def __init__(self, view: View, sender: bytes, may_edit: bool = False) -> None:
@@ -176,7 +176,7 @@ class ViewChanges:
         for key, item in view.changes.items():
             if item is None or item.roots or item.deadline or key in view.used:
                 others.append(key)
-            else:  # as ``_add_key``, faster: most writes are a plain SET
+            else:  # fast path for ``_add_key``, since most writes are a plain SET
                 stored = self._stored[key] = to_stored(key, item)
                 self._put(key, stored, 0)
         each(self._add_key, others)
@@ -185,7 +185,7 @@ class ViewChanges:
                 self._put(key, data, MESSAGE_TTL_MS)
 
     def remember(self, cache: SizedCache[TreeNode], guesses: Guesses) -> None:
-        """Bring the caches up to date; the steps were executed."""
+        """Update the caches after the steps have been executed."""
         guesses.remember(self._view, self._stored)
         for key in self._deleted:
             cache.remove(key)

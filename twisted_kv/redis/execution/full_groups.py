@@ -1,11 +1,11 @@
-"""Runs commands while groups are full (docs/operate/memory.md): those that add data get OOM, and the others go on.
+"""Runs commands while groups are full (docs/operate/memory.md). Only commands that add data fail, with OOM.
 
-The store refuses a transaction that needs more room. But many commands share a transaction, and even the removal of a
-member can make a page larger. So after a refusal each command is judged by its effect on the view, and the changes
-of those that remain are written from the group's reserve.
+The store refuses a transaction that needs more memory. However, many commands share a transaction, and even removing a
+member can enlarge a page. After a refusal, each command is therefore judged by its effect on the view, and the changes
+of the accepted commands are written from the group's reserve.
 
-Commands that remove or move members or change a time to live go on, and so do those of consumer groups. As in Redis,
-``SET NX`` is refused. So is a ``SET`` that gives a key its first time to live, unless the value gets shorter.
+Commands that remove or move members or change a TTL still succeed, as do consumer group commands. As in Redis, ``SET
+NX`` is refused. So is a ``SET`` that gives a key its first TTL, unless the value gets shorter.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ def _former(view: View, before: Mapping[str, Item | None], key: str) -> Item | N
 
 
 def _adds_data(changes: Sequence[tuple[Item | None, Item | None]]) -> bool:
-    """Return whether these changes, each from one value to another, do more than remove, move or renew something.
+    """Return whether these (old, new) value pairs do more than remove, move or renew something.
 
-    The size of a member is not known without its page. So a collection may change only if some key loses members.
-    Only its first tree counts, so that consumer groups can work off a stream.
+    A member's size is unknown without its page, so a collection may change only if some key loses members. Only the
+    first tree counts, so that consumer groups can drain a stream.
     """
     added = [_count(new) - _count(old) for old, new in changes]
     if sum(added) > 0 or sum([_string_bytes(new) - _string_bytes(old) for old, new in changes]) > 0:

@@ -30,7 +30,7 @@ class NeedsThread(Exception):
 
 
 class _Allowance(threading.local):
-    """How many members the running command can still handle; only ``run_all`` and ``try_all`` limit it."""
+    """The number of members that the running command can still handle. Only ``run_all`` and ``try_all`` limit it."""
 
     left = math.inf
 
@@ -39,7 +39,7 @@ _work: Final = _Allowance()
 
 
 def spend(members: int) -> None:
-    """Count the work that a command is about to do."""
+    """Count the work that a command is about to do. Raises NeedsThread if it is too much for the reactor."""
     _work.left -= members
     if _work.left < 0:
         raise NeedsThread
@@ -49,8 +49,8 @@ class Command(NamedTuple):
     """The definition of a command: its function, and the form of its arguments.
 
     Attributes:
-        run: function of a view and the arguments.
-        arity: the number of words, with the name; negative: at least so many.
+        run: the function, which takes a view and the arguments.
+        arity: the number of words, including the name. A negative number is a minimum.
         keys: which arguments are keys; ``run`` gets them in their stored form. None: ``run`` finds the keys itself, and
             takes the client before the view.
         can_block: whether its reply can be Blocked.
@@ -67,8 +67,8 @@ class Blocked(NamedTuple):
 
     Attributes:
         kind: the type for which it waits at these keys.
-        take: function of a view and a key that has this type; returns the reply, or None if there is still nothing.
-        seconds: its timeout; 0: none.
+        take: called with a view and a key of this type. Returns the reply, or None if there is still nothing.
+        seconds: the timeout, or 0 for none.
         in_multi: its reply within a MULTI, where no command waits.
         needs_keys: whether ``take`` is also called for a key that is gone or has another type.
         only_reads: whether the command needs no write permission.
@@ -89,7 +89,7 @@ class QueuedCommand:
     It can run several times, so it may change nothing but the view.
 
     Attributes:
-        keys: those that it probably uses, which select its queue; none: it needs no store.
+        keys: the keys that it probably uses, which select its queue. If there are none, it needs no store.
     """
 
     __slots__ = ("arguments", "keys", "run")
@@ -100,7 +100,7 @@ class QueuedCommand:
         self.keys = keys
 
     def reply(self, view: View) -> Reply:
-        """Run it; a RedisError is returned."""
+        """Run the command and return its reply. A RedisError is returned, not raised."""
         try:
             return self.run(view, *self.arguments)
         except RedisError as error:
@@ -112,7 +112,7 @@ class Divisible(ABC):
 
     @abstractmethod
     def __call__(self, view: View, *arguments: Any) -> Reply:
-        """Execute the next part. The reply of each but the last is the Divisible for the others."""
+        """Execute the next part. Return the final reply, or a Divisible for the remaining parts."""
 
     @abstractmethod
     def smaller(self) -> Divisible | None:
@@ -144,7 +144,7 @@ def _items_of(reply: Reply) -> Collection[Reply]:
 
 
 def try_all(trial: View, jobs: Sequence[QueuedCommand]) -> None:
-    """Run the first jobs on a trial view, so that one read gets what all of them need first."""
+    """Run the first jobs speculatively, so that one read fetches the first keys that all of them need."""
     for job in jobs[:BATCH_KEYS]:
         try:
             reply = _reply_soon(job, trial)
@@ -162,11 +162,11 @@ async def run_all(
     on_filled: Callable[[View], Any] | None = None,
     replies: list[Reply] | None = None,
 ) -> list[Reply]:
-    """Return the replies of jobs.
+    """Run jobs in order, reading the keys and pages that they need, and return their replies.
 
     Args:
         on_filled: is awaited after each job that has stored a collection.
-        replies: an empty list that gets them one by one.
+        replies: an empty list to which each reply is appended as it becomes available.
     """
     replies = [] if replies is None else replies
     while len(replies) < len(jobs):

@@ -32,7 +32,7 @@ from twisted_kv.state_machine.transactions import Step
 
 PAGES_PER_READ: Final = 128
 ITERATION_SECONDS: Final = 0.02
-"""Commands that need not wait for the store let the reactor run after so long."""
+"""Commands that do not wait for the store yield to the reactor after this long."""
 
 
 class KeyReader:
@@ -49,7 +49,7 @@ class KeyReader:
         self.guesses = Guesses(shared.keys, clerk.router.caller)
 
     def flush(self) -> None:
-        """Send the reads that wait."""
+        """Send the queued reads."""
         self._values.flush()
         self._entries.flush()
 
@@ -58,7 +58,7 @@ class KeyReader:
         return await self._clerk.router.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
 
     async def read_strings(self, keys: Sequence[str], now: int) -> list[bytes | None] | None:
-        """Return the values of keys at one moment, faster than ``read_keys``; None if that must be used."""
+        """Return a snapshot of the keys' string values, or None if the slower ``read_keys`` is needed."""
         stored, is_snapshot = await self._values.read(keys)
         return values_of(stored, now) if stored is not None and is_snapshot else None
 
@@ -128,7 +128,7 @@ class KeyReader:
         return await self._background.run_in_thread(work)
 
     async def scan(self, prefix: str, start: str | None, count: int, now: int) -> tuple[dict[str, str], str | None]:
-        """Return up to ``count`` keys with a prefix, each with its kind, and the next ``start``; None: this is the end.
+        """Return up to ``count`` keys with a prefix, with their types, and the next ``start`` (None at the end).
 
         Keys that have expired at ``now`` are deleted and left out.
         """
@@ -149,7 +149,7 @@ class KeyReader:
         return {key: item.kind for key, item in items.items()}, start
 
     async def _delete_if_unchanged(self, expired: dict[str, int]) -> None:
-        """The server does this, since the user may have only the right to read."""
+        """Delete expired keys as the server, because the user may have only read permission."""
         shard_count = await self.count_shards()
         by_shard: dict[int, dict[str, int]] = {}
         for key, shard in zip(expired, shards_of([*expired], shard_count), strict=True):

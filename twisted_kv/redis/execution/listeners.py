@@ -1,14 +1,14 @@
-"""The register of the listeners of a cluster, from which clients learn where to connect.
+"""The registry of a cluster's listeners, from which clients learn where to connect.
 
-Each listener keeps a key with its address under a lease, so the key is gone soon after the listener has died or was cut
-off from the cluster. The listener with the oldest key is the *preferred* one. So all listeners name the same one, and
-a listener that returns does not draw new clients away from those that are connected. If it had only stalled, it
-closes its connections, so that its clients join the others. Clients of two listeners would conflict for ever.
+Each listener stores its address in a leased key, which disappears soon after the listener dies or is partitioned. The
+listener with the oldest key is *preferred*. All listeners therefore name the same one, and a returning listener does
+not separate new clients from connected ones. If it had only stalled, it closes its connections so that its clients join
+the others, because the clients of two listeners would keep conflicting.
 
-While the group of the register is down, a listener that reaches another group names itself.
+While the registry's group is down, a listener that can reach another group names itself.
 
-A listener that cannot read the register for 2 s names no master, so that its client asks the next one; only after
-another 2 s does it name itself. When it can read the register again and is not preferred, it closes its connections.
+A listener that cannot read the registry for 2 s names no master, so that its client asks the next one. Only after
+another 2 s does it name itself. If it is not preferred once it can read the registry again, it closes its connections.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ PREFIX: Final = REDIS_LISTENERS
 LEASE_SECONDS: Final = 3.0
 LEAVE_SECONDS: Final = 1.0
 READ_SECONDS: Final = 2.0
-"""A listener that cannot read the register for so long sends its client to another one."""
+"""A listener that cannot read the registry for this long sends its client to another one."""
 _PROBED_PREFIX: Final = "redis-listeners/"
 
 
@@ -52,12 +52,12 @@ _ADDRESSES: Final = msgspec.json.Decoder(ListenerAddress)
 
 
 class Listeners:
-    """The register, and the entry of this listener.
+    """The listener registry, and this listener's entry in it.
 
     Attributes:
-        own: the address of this listener; None: it is not in the register.
-        is_followed: whether a task reads the register for subscribers (redis/commands/discovery_commands).
-        on_replaced: called when it may have clients, although another listener has been preferred for some time.
+        own: this listener's address, or None if it is not registered.
+        is_followed: whether a task is polling the registry for subscribers (redis/commands/discovery_commands).
+        on_replaced: called when this listener may have clients although another has been preferred for some time.
     """
 
     def __init__(self, background: ListenerTasks) -> None:
@@ -65,7 +65,7 @@ class Listeners:
         self._key = PREFIX + secrets.token_hex(8)
         self._lease: Lease | None = None
         self._created = 0
-        # The entries up to that of this listener, by the last scan.
+        # The entries from the last scan, up to and including this listener's.
         self._elders: list[Entry] = []
         self._is_unreadable = self._names_itself = self._has_named_itself = False
         self.own: ListenerAddress | None = None
@@ -73,12 +73,12 @@ class Listeners:
         self.on_replaced: Callable[[], None] = lambda: None
 
     def enter(self, address: ListenerAddress) -> None:
-        """Keep this listener in the register, until ``leave``."""
+        """Keep this listener registered until ``leave`` is called."""
         self.own = address
         self._background.start(self._stay)
 
     async def leave(self) -> None:
-        """Remove this listener from the register."""
+        """Remove this listener from the registry."""
         self.own = None
         if self._lease is not None:
             with suppress(KVError, TimeoutError):  # the lease expires
@@ -88,8 +88,8 @@ class Listeners:
         """Return the live listeners, the preferred one first. Raises the errors of a Clerk.
 
         Args:
-            needs_newer: whether those that came after this one count. Otherwise it usually needs no scan, for which the
-                group would have to keep its keys sorted.
+            needs_newer: whether listeners that registered after this one are needed. If not, it can usually avoid a
+                scan, which would make the group keep its keys sorted.
         """
         if self._names_itself and self.own is not None:
             return [self.own]
@@ -104,7 +104,7 @@ class Listeners:
             raise
         addresses: dict[ListenerAddress, None] = {}
         for entry in entries:
-            with suppress(msgspec.DecodeError):  # a Clerk has put this
+            with suppress(msgspec.DecodeError):  # a Clerk wrote this key
                 addresses[_ADDRESSES.decode(entry.value)] = None
         return [*addresses]
 
@@ -125,7 +125,11 @@ class Listeners:
         return is_same and bool(self._elders)
 
     async def _bridge_outage(self) -> None:
-        """Is repeated until the register can be read. Its first read, which is the second one, outlasts an election."""
+        """Retry reading the registry, naming this listener meanwhile if another group is reachable.
+
+        This task restarts until the read succeeds. Together with the read that started it, its first read outlasts an
+        election.
+        """
         try:
             entries = await self._read_entries()
         except Unavailable:
@@ -158,7 +162,7 @@ class Listeners:
             self._lease = lease = await clerk.lease(LEASE_SECONDS)
             try:
                 await lease.include(self._key, clock.seconds() + CALL_TIMEOUT_SECONDS)
-                # Also in a full group, whose clients must connect to make room.
+                # Register even in a full group, because clients must connect to free memory.
                 step = Step(PUT, self._key, msgspec.json.encode(address).decode(), lease=lease.number)
                 await Commit({}, [step], shard_count=1, uses_reserve=True).send(clerk)
                 await self._check_age()

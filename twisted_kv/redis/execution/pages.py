@@ -18,20 +18,20 @@ from twisted_kv.redis_values.stored_keys import GENERATION_LENGTH, Item, garbage
 from twisted_kv.redis_values.tree import EMPTY, NUMBER_BYTES, Tree, TreeNode, each
 
 PAGE_WORK: Final = 4
-"""To write a page takes as long as to handle so many members."""
+"""Writing a page takes as long as handling this many members."""
 READ_TOGETHER: Final = 32
 DELETED_MAX = 2000
 """If a collection loses more pages, the sweeper deletes the others. Tests lower it."""
 
 
 class PageChanges:
-    """The changes of pages for the new value of a key. Raises NotRead if pages must be read to find them.
+    """The page changes for a key's new value. Raises NotRead if pages must be read to find them.
 
     Attributes:
         item: the value as it is stored: its roots refer only to pages.
-        written: key of a page → its node.
-        deleted: keys of pages.
-        is_copy: whether it keeps no page of the old value, and deletes none: its pages begin a new generation.
+        written: the node of each new page, by key.
+        deleted: the keys of the pages to delete.
+        is_copy: whether the pages start a new generation, neither keeping nor deleting any of the old value's pages.
         leaves_pages: whether pages of the old value remain for the sweeper.
     """
 
@@ -47,7 +47,7 @@ class PageChanges:
         self._prefix = item.pages if before else prefix_of_pages(key) + secrets.token_hex(GENERATION_LENGTH // 2)
         roots = tuple(each(lambda root: self._save(Tree(root, self._load).flush().root), item.roots))
         self.leaves_pages = self.is_copy and old is not None and bool(old.pages)
-        # As many as are written in any case, so that a full group gets its room back.
+        # Always delete at least as many pages as are written, so that a full group regains its memory.
         if not self._delete_below(before, DELETED_MAX + len(self.written)):
             self.leaves_pages = True
             self.written[garbage_mark(key)] = EMPTY

@@ -1,4 +1,4 @@
-"""The latest writes of the batches of one user, from which a batch learns that another one is ahead of it.
+"""The latest writes of one user's batches, from which a batch learns that another one is ahead of it.
 
 A transaction that is certain to fail is then not sent. It would lock its keys in several groups for as long as one that
 succeeds, and so would delay the next batches until they are set aside, and conflict too.
@@ -18,7 +18,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted_kv.scheduling.tasks import Occurrence
 
 STALL_SECONDS: Final = 0.1
-"""A batch has stalled if it makes no progress for so long, and for twice the usual time of a write."""
+"""A batch has stalled if it makes no progress for this long plus twice the usual write time."""
 WRITES_MAX: Final = 16
 """A conflict with an earlier write is found by the store."""
 
@@ -27,8 +27,8 @@ class BatchWrite:
     """The write of a batch.
 
     Attributes:
-        groups: those of its queue.
-        ended_at: infinite while it is under way.
+        groups: the groups of the batch's queue.
+        ended_at: when it succeeded; infinity while it is in flight, and minus infinity if it failed.
         end: happens when it ends.
     """
 
@@ -44,7 +44,7 @@ class RecentWrites:
     """Remembers the latest writes of batches, and finds those that conflict with another batch.
 
     Attributes:
-        stall_seconds: as described at STALL_SECONDS.
+        stall_seconds: the current stall timeout (see STALL_SECONDS).
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -61,13 +61,13 @@ class RecentWrites:
         """End a write."""
         now = self._clock.seconds()
         write.ended_at = now if has_succeeded else -math.inf
-        if has_succeeded:  # one that has waited for an election must count little
+        if has_succeeded:  # cap the sample, because a write may have waited for an election
             seconds = min(now - write.began_at, self.stall_seconds)
             self.stall_seconds += (STALL_SECONDS + 2 * seconds - self.stall_seconds) / 4
         write.end.happen()
 
     def contender(self, keys: KeysView[str], since: float) -> BatchWrite | None:
-        """Return the latest write of one of these keys that has succeeded since some time, or is under way.
+        """Return the latest write to any of these keys that succeeded after ``since`` or is still in flight.
 
         One that has stalled does not count, since it may wait for a group that these keys do not need.
         """
@@ -79,7 +79,7 @@ class RecentWrites:
         return None
 
     async def has_lost(self, keys: KeysView[str], since: float) -> bool:
-        """Return whether a contender has written one of these keys since some time; wait for one that is under way."""
+        """Return whether another batch wrote any of these keys after ``since``, waiting for a write in flight."""
         write = self.contender(keys, since)
         if write is not None and write.ended_at == math.inf:
             seconds = max(0.0, write.began_at + self.stall_seconds - self._clock.seconds())

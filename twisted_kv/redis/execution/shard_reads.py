@@ -1,8 +1,8 @@
 """Reads the keys that all connections of a user need in one reactor iteration, with one request to each group.
 
-This is faster than a call of the Clerk for each key, and the keys of a group are of one moment. Nothing is repeated:
-after any failure the caller uses the Clerk, which also finds the new leader or group. If the member in this process
-can answer without waiting, there is nothing to collect, so it is asked at once.
+This is faster than one Clerk call per key, and each group's keys form a snapshot. Nothing is retried: after any failure
+the caller uses the Clerk, which also finds the new leader or group. If the replica in this process can respond without
+waiting, it is asked immediately, without batching.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from twisted_kv.state_machine.operations import check_key
 from twisted_kv.transport.protocol import KV_READ, Outcomes
 
 BATCH_KEYS: Final = 1000
-"""So many keys are sent without waiting for the end of the iteration."""
+"""This many queued keys are sent without waiting for the end of the iteration."""
 AT_ONCE_KEYS_MAX: Final = 100
-"""More keys always take a request. A large command makes many such reads, and the reactor must run between them."""
+"""Larger reads always use a request. A large command makes many such reads, and the reactor must run between them."""
 
 ATTEMPT_SECONDS: Final = 2.0
 """After this time, a read continues as ordinary calls of the Clerk, which have their own timeout."""
 _FAILED: Final = object()
 
 Results = tuple[list[Any] | None, bool]
-"""The result of each key, None for an absent one, or None if some key was not read; and whether one group had all."""
+"""Each key's result (None if absent), or None if any key was not read; and whether all keys were in one group."""
 
 
 class _Read:
@@ -51,7 +51,7 @@ class ShardReads:
     """The reads of one Clerk.
 
     Args:
-        reads_entries: whether the result of a key is its Entry in place of its value.
+        reads_entries: whether to return each key's Entry instead of its value.
         on_waited: called when a reactor iteration has passed during a read.
     """
 
@@ -95,7 +95,7 @@ class ShardReads:
         return done
 
     def flush(self) -> None:
-        """Send the reads that wait."""
+        """Send the queued reads."""
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
         keys, shards, waiting = self._keys, self._shards, self._waiting
@@ -142,7 +142,7 @@ def _deliver(results: list[Any], waiting: list[tuple[Deferred[Results], int]]) -
 
 
 def _results_of(answer: Any, count: int) -> list[Any]:
-    """Return the results in an answer. A long answer lacks the last ones."""
+    """Return the results in a response. Keys that a truncated response omits are marked as failed."""
     outcomes = answer.outcomes if type(answer) is Outcomes else ()
     results = [outcome.value if type(outcome) is Done else _FAILED for outcome in outcomes]
     return results + [_FAILED] * (count - len(results))

@@ -17,7 +17,7 @@ class SharedParts:
     """The parts that all connections of a listener share. They end when ``background`` is closed.
 
     Attributes:
-        read_at_once: that of the group's member in this process (replica/member), if there is one.
+        read_at_once: the method of that name of the replica in this process (replica/member), if there is one.
     """
 
     def __init__(self, background: ListenerTasks) -> None:

@@ -1,10 +1,10 @@
-"""Deletes the pages that no collection has any more, after DEL, SET, an expiry or the removal of a large range.
+"""Deletes pages that no collection refers to, after DEL, SET, an expiry or the removal of a large range.
 
 The listener that removes a collection sweeps it immediately. Pages have no time to live, so the listener that writes a
 collection with a deadline schedules a sweep for that time.
 
-Before a key gets pages, it is also entered in a register. Every listener goes through the register from time to time,
-so pages are deleted even if their key was removed without being read, or if a server has died.
+Before a key gets pages, it is also added to a registry. Every listener scans the registry periodically, so pages are
+deleted even if their key was removed without being read, or if a server has died.
 """
 
 from __future__ import annotations
@@ -33,23 +33,23 @@ from twisted_kv.state_machine.operations import PUT
 from twisted_kv.state_machine.transactions import Step
 
 REGISTER: Final = REDIS_REGISTER
-"""The prefix of its entries. The key of a collection follows; the value is the time of the entry."""
+"""The prefix of registry entries. The collection's key follows it, and the value is the registration time."""
 PAUSE_SECONDS: Final = 10.0
-"""Between two passes through the register."""
+"""The delay between two passes through the registry."""
 STEP_SECONDS: Final = 1.0
-"""Between two steps of a pass that find nothing to delete."""
+"""The delay after a step of a pass that found nothing to delete."""
 EXPIRY_LAG_MS: Final = 2000
 """The store has usually deleted a key this long after its deadline."""
 KEYS_MAX: Final = 100_000
-"""The limit of queued sweeps, and of scheduled ones. Other keys are left to the register."""
+"""The limit on queued sweeps, and separately on scheduled ones. Other keys are left to the registry scan."""
 WORKERS_MAX: Final = 64
 """Keys are swept concurrently, so that the Clerk batches the deletions just as it batches the writes."""
 ENTRY_MS_MIN: Final = 120_000
-"""An entry stays for so long without pages, since the transaction that writes them may still be under way."""
+"""An entry without pages is kept this long, because the transaction that writes them may still be in flight."""
 KEYS_PER_STEP: Final = 50
 PAGES_PER_STEP: Final = 500
 REGISTER_SECONDS: Final = 0.5
-"""A command waits so long for its entry. The register is in one group, which the command may not need otherwise."""
+"""A command waits this long for its entry. The registry is in one group, which the command may not otherwise need."""
 
 
 class Sweeper:
@@ -73,7 +73,7 @@ class Sweeper:
         background.start(self._sweep_register)
 
     async def register(self, keys: Iterable[str]) -> None:
-        """Enter keys in the register. If that takes long, it goes on in the background."""
+        """Add keys to the registry. If that takes too long, it continues in the background."""
         oldest, is_idle = self._background.now() - ENTRY_MS_MIN // 4, not self._unregistered
         new = [key for key in keys if self._registered.get(key, 0) < oldest]
         if not new:
@@ -95,7 +95,7 @@ class Sweeper:
         while keys := [*islice(self._unregistered, PAGES_PER_STEP)]:
             now = self._background.now()
             steps = [Step(PUT, REGISTER + key, str(now)) for key in keys]
-            # Also in a full group, since the removal of many members can begin a generation.
+            # Register even in a full group, because removing many members can start a new generation.
             await Commit({}, steps, shard_count=1, uses_reserve=True).send(self._background.clerk())
             for key in keys:
                 self._registered[key] = now
@@ -134,7 +134,7 @@ class Sweeper:
             self._schedule(key, deadline + EXPIRY_LAG_MS)
 
     def _schedule(self, key: str, due_at: int) -> None:
-        """Set the time of a key's next sweep. If too many are scheduled, the latest is left to the register."""
+        """Set the time of a key's next sweep. If too many are scheduled, the latest is left to the registry scan."""
         if (previous := self._due_at.get(key)) is not None:
             self._schedule_order.remove((previous, key))
         self._due_at[key] = due_at
@@ -186,7 +186,7 @@ class Sweeper:
     async def _sweep_key(self, key: str) -> bool:
         """Sweep a key, and remove its entry if it has no pages. Return whether anything was deleted.
 
-        After an error, the register leads to the key again.
+        After an error, the next registry scan finds the key again.
         """
         started_at, has_pages, has_deleted = self._background.now(), True, False
         with self._using_group_of(key) as is_up:
@@ -218,8 +218,10 @@ class Sweeper:
                 self._skipped_until[router.gid_of(key)] = clock.seconds() + min(waited, PAUSE_SECONDS)
 
     async def _sweep(self, key: str) -> tuple[bool, bool]:
-        """Delete the pages of former generations of a key. Return whether it still has pages, and whether any were
-        deleted."""
+        """Delete the pages of a key's earlier generations.
+
+        Return whether it still has pages, and whether any were deleted.
+        """
         clerk, prefix = self._background.clerk(), prefix_of_pages(key)
         start, count, has_pages, has_deleted = "", 1, False, False
         while pages := await self._first_keys(prefix, start, count):
@@ -264,7 +266,7 @@ class Sweeper:
                 await clerk.delete(mark.key, if_revision=mark.revision)
 
     async def _mark(self, prefix: str, nodes: Sequence[TreeNode], reached: set[str]) -> bool:
-        """Add the numbers of the pages below some nodes, each after those below it. Return False if a page is gone."""
+        """Add the page numbers below these nodes to ``reached``, children first. Return False if a page is missing."""
         for node in [node for node in nodes if node.height]:
             new = [number for child in node.values if (number := child[:NUMBER_BYTES].hex()) not in reached]
             if node.height == 1:

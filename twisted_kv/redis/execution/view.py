@@ -22,24 +22,24 @@ from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.transactions import STEPS_MAX
 
 KEYS_MAX: Final = STEPS_MAX
-"""Keys that are read for one transaction; each is a condition."""
+"""The maximum number of keys read for one transaction. Each becomes a condition."""
 BATCH_KEYS: Final = 896
-"""Keys of one read, and of the commands that share a transaction. Servers of every version accept so many."""
+"""The maximum number of keys in one read or one shared transaction. Servers of every version accept this many."""
 HANDLED_BYTES_MAX: Final = 128 * MIB
-"""Of all values and pages that the commands get and put; it limits their time and memory."""
+"""The limit on all values and pages that the commands read and write, which bounds their time and memory."""
 AHEAD_BYTES_MAX: Final = HANDLED_BYTES_MAX // 4
-"""Pages are read ahead only until so many bytes of them were read."""
+"""Read-ahead stops after this many bytes of pages."""
 COLLECTION_KEY_BYTES_MAX: Final = 2000
-"""Of the stored key. The key of a page contains it twice."""
+"""The maximum length of a collection's stored key, which each page's key contains twice."""
 CHANGED: Final = -1
-"""In place of the revision of a key that a command has changed."""
+"""Replaces the revision of a key that a command has changed."""
 
 Version = int | bytes
 """The revision of a key, 0 if it is absent. A guess has no revision, so its version is its stored value."""
 Found = dict[str, tuple[Version, Item | None]]
-"""Stored key → its version and its value (None: absent)."""
+"""Maps each stored key to its version and its value, which is None if it is absent."""
 Pages = dict[str, tuple[TreeNode, int]]
-"""Key of a page → its node and its stored size."""
+"""Maps each page's key to its node and its stored size."""
 Message = tuple[str, bytes, bytes]
 """The kind of a channel (redis/execution/channels), its name, and what is published."""
 
@@ -56,19 +56,19 @@ class IViewSource(Protocol):
     """Reads for a view (redis/execution/key_reader)."""
 
     async def read_keys(self, keys: Sequence[str], now: int) -> tuple[Found, bool]:
-        """Return keys, none of which has expired at this time, and whether they are of one moment."""
+        """Return keys that have not expired at ``now``, and whether they form a snapshot."""
 
     async def read_pages(self, keys: Sequence[str]) -> Pages:
         """Return at least the first of these pages. Raises PageMissing."""
 
     def guess_key(self, key: str, now: int) -> tuple[Version, Item | None] | None:
-        """Return a key as in Found, if it is probably still so (redis/execution/caches)."""
+        """Return a key's cached version and value if they are probably still current (redis/execution/caches)."""
 
     def cached_page(self, key: str) -> TreeNode | None:
-        """Return a page if it need not be read."""
+        """Return a page if it is cached."""
 
     def value_bytes_max(self) -> int:
-        """Return the limit of the cluster for a value. It is known after the first read."""
+        """Return the cluster's value size limit, which is known after the first read."""
 
     def is_iteration_over(self) -> bool:
         """Return whether commands have run for so long that they must yield to the reactor."""
@@ -77,31 +77,31 @@ class IViewSource(Protocol):
         """Yield to the reactor for one iteration."""
 
     async def run_in_thread(self, work: Callable[[], Any]) -> Any:
-        """Return the result of a function."""
+        """Call a function in a thread, and return its result."""
 
 
 class View:
-    """Keys at one time. To use a key or a page that was not read raises NotRead; ``load`` then reads it.
+    """The keys at one point in time. Using an unread key or page raises NotRead, and ``load`` then reads it.
 
     So a command must not change the view before it has read all that it needs.
 
     Attributes:
-        now: the one time of all commands, in ms since 1970. No key that was read has expired at this time.
+        now: the time that all commands see, in ms since 1970. No key that was read has expired at this time.
         found: the keys that were read or guessed.
-        guessed: those that were guessed, and can be outdated.
-        used: key → version, of those on whose stored state the commands depend.
-        changes: key → new value; None: deleted.
+        guessed: the keys that were guessed, and may be outdated.
+        used: the version of each key whose stored state the commands depend on.
+        changes: each changed key's new value, or None if it was deleted.
         messages: what the commands have published.
-        filled: keys that have got a collection, for which clients may wait.
+        filled: the keys in which a collection was stored, for which clients may be waiting.
         served: the waiting clients that get a reply if the changes are written (redis/execution/waiters).
-        seed: for the next random choice of a command.
-        is_snapshot: whether all keys that were read are of one moment.
+        seed: the seed for a command's next random choice.
+        is_snapshot: whether the keys that were read form a consistent snapshot.
         is_trial: whether commands run on it only to learn what they need.
         is_shared: whether the commands of several clients may run on it.
-        work_seconds: for how long scripts, and commands in threads, have run on it.
-        processor_seconds: the processor time of these.
+        work_seconds: the elapsed time of the scripts and threaded commands that have run on it.
+        processor_seconds: their CPU time.
         is_abandoned: whether its commands are repeated on other views. They then get Outdated.
-        pages: those that the commands have used, or that were read.
+        pages: the pages that were used or read.
         wanted_keys, wanted_pages: what the next ``load`` reads.
     """
 
@@ -127,7 +127,7 @@ class View:
 
     @property
     def must_load(self) -> bool:
-        """Whether commands have missed keys or pages."""
+        """Whether commands need keys or pages that have not been read."""
         return bool(self.wanted_keys or self.wanted_pages)
 
     def trial(self) -> View:
@@ -223,7 +223,7 @@ class View:
         self.changes[key] = None
 
     async def load(self) -> None:
-        """Read the keys and pages that commands have missed. Raises BadRequest after a limit or damage."""
+        """Read the keys and pages that commands need. Raises BadRequest if a limit is exceeded or a page is lost."""
         keys, pages = [*self.wanted_keys], [*self.wanted_pages]
         self.wanted_keys.clear()
         self.wanted_pages.clear()
@@ -239,7 +239,7 @@ class View:
                 self.used[key] = found[key][0]
             self.guessed.difference_update(found)
             self.found.update(found)
-            # The commands count a value when they use it, which is too late for the memory of many keys.
+            # Commands count a value only when they use it, which is too late to limit the memory of many keys.
             self._read_bytes += sum([len(item.value) for _, item in found.values() if item is not None])
             self.check_size(self._read_bytes)
         while pages:
@@ -256,7 +256,7 @@ class View:
                 self.count_bytes(size)
 
     def want_further_pages(self, keys: Iterable[str], count: int) -> None:
-        """Let ``pages`` have up to so many further pages of some collections after the next ``load``."""
+        """Make the next ``load`` read ahead up to ``count`` more pages of these collections."""
         page_bytes = self._page_bytes // self._page_count + 1 if self._page_count else 1
         end = len(self.pages) + len(self.wanted_pages) + min(count, (AHEAD_BYTES_MAX - self._page_bytes) // page_bytes)
         for key in self.found.keys() & keys:
@@ -271,12 +271,12 @@ class View:
                         nodes.append(self.pages[page])
 
     def check_abandoned(self) -> None:
-        """Raise Outdated if it is abandoned."""
+        """Raise Outdated if the view is abandoned."""
         if self.is_abandoned:
             raise Outdated
 
     async def _explain(self, missing: PageMissing) -> Exception:
-        """Return Outdated if the collection has changed. Otherwise it has lost a page, and no repetition can help."""
+        """Return Outdated if the collection has changed, or else BadRequest, since a retry cannot find a lost page."""
         key = missing.args[0].partition(PAGE_MARK)[0]
         found, _ = await self.source.read_keys([key], self.now)
         if key not in self.found or found[key][1] != self.found[key][1]:
@@ -291,7 +291,7 @@ class View:
 
     @staticmethod
     def check_size(size: int) -> None:
-        """Raise ValueTooLarge if commands may not hold so many bytes."""
+        """Raise ValueTooLarge if commands may not hold ``size`` bytes."""
         if size > HANDLED_BYTES_MAX:
             raise ValueTooLarge(f"the values that are read and written have more than {HANDLED_BYTES_MAX} bytes")
         if request_memory.exceeds(size, HANDLED_BYTES_MAX):

@@ -1,9 +1,9 @@
 """The clients that wait in a blocking command, and the order in which they are served.
 
-A command that fills a key serves the clients that wait for it at the same listener, in its own transaction. A watch of
-the key reports what other listeners write. Each listener also announces since when its clients wait, and leaves one
+A command that fills a key serves the clients waiting for it at the same listener, in its own transaction. A watch on
+the key reports other listeners' writes. Each listener also announces when its clients started waiting, and leaves one
 member for each client that has waited longer elsewhere. An announcement only delays a pop, so a lost or stale one
-harms the order but no data.
+affects the order but not the data.
 
 Between listeners, the order holds for clients that arrive more than about 0.2 s apart, as far as the wall clocks agree.
 The clients of a listener that has died delay the others for up to 3 s.
@@ -36,21 +36,21 @@ PREFIX: Final = "{redis:waiting}"
 TICK_SECONDS: Final = 0.05
 RENEWAL_MS: Final = 1000
 ANNOUNCEMENT_MS: Final = 3000
-"""An announcement counts for so long. The clients of a server that has died delay the others for this time."""
+"""An announcement is valid this long, so a dead server's clients delay the others for this time."""
 ANNOUNCED_MAX: Final = 32
-"""Of the clients that wait for one key."""
+"""The maximum number of waiting clients announced per key."""
 KEYS_MAX: Final = 2000
-"""For which the clients of a listener wait. Each has a request at its leader."""
+"""The maximum number of keys that a listener's clients wait for. Each key needs a long poll at its leader."""
 RESERVED_KEYS: Final = 500
 RESERVED_KEYS_PER_USER: Final = 16
 """Users who wait for few keys can exceed the limit by the reserve, so that one user cannot lock out the others."""
 SERVED_MAX: Final = 64
-"""By one transaction."""
+"""The maximum number of waiters served by one transaction."""
 RESERVED_MS: Final = 1000
-"""A member is left for so long for a waiter that has stalled a batch. The group of its destination may be down."""
+"""A member is reserved this long for a waiter that has stalled a batch. Its destination's group may be down."""
 
 _Arrivals = dict[str, list[int]]
-"""Type and key → since when clients wait for it, in ms since 1970, ascending."""
+"""Maps each type and key to the arrival times of its waiters, ascending, in ms since 1970."""
 _ANNOUNCEMENTS: Final = msgspec.msgpack.Decoder(tuple[int, _Arrivals])
 
 
@@ -61,18 +61,18 @@ class IUserStore(Protocol):
         """Return the replies to some jobs."""
 
     def withdraw_cancelled(self) -> None:
-        """Take back the writes for clients that have gone, if that is still possible."""
+        """Withdraw the writes of clients that have left, if that is still possible."""
 
 
 class Waiter:
-    """A client that waits.
+    """A blocked client.
 
     Attributes:
-        reply: what it gets if the transaction that is under way succeeds; None: no transaction serves it.
-        stalled_at: when its command has made a batch wait, so that no shared batch serves it again; 0: never.
+        reply: its reply if the current transaction succeeds, or None if no transaction is serving it.
+        stalled_at: when its command stalled a batch, or 0 if never. No shared batch serves it afterwards.
         has_access: returns whether its login is still valid. If not, it is skipped until its connection is closed.
         is_overdue: whether its timeout has passed.
-        is_gone: whether it waits no longer.
+        is_gone: whether it has stopped waiting.
         done: fires with a list of its reply, as ``RedisStore.execute``; it can be cancelled.
     """
 
@@ -95,7 +95,7 @@ class Waiters:
 
     Attributes:
         by_key: the waiters of each key, in the order of their arrival.
-        count: their number.
+        count: the number of waiters.
     """
 
     def __init__(self, background: ListenerTasks) -> None:
@@ -149,7 +149,7 @@ class Waiters:
         return waiter.is_gone
 
     async def serve(self, store: IUserStore, view: View, served_max: int = SERVED_MAX) -> None:
-        """Let the waiters of a store take from the keys that were filled, also from those that they fill themselves."""
+        """Serve a store's waiters from the filled keys, including keys that the waiters themselves fill."""
         while view.filled:
             key = next(iter(view.filled))
             del view.filled[key]
@@ -157,7 +157,7 @@ class Waiters:
                 await self._serve_key(store, view, key, served_max)
 
     def settle(self, served: Sequence[Waiter], has_succeeded: bool, error: Exception | None = None) -> None:
-        """End a transaction that has served waiters. ``error``: its outcome is unknown."""
+        """Complete or release the waiters that a transaction served. ``error`` is set if its outcome is unknown."""
         for waiter in served:
             if has_succeeded or error is not None:
                 self._end(waiter, error or waiter.reply)
@@ -166,7 +166,7 @@ class Waiters:
                 self._release(waiter)
 
     def note_stall(self, served: Sequence[Waiter]) -> None:
-        """A batch that serves these waiters makes no progress."""
+        """Record that the batch serving these waiters has stalled."""
         if served and served[-1].reply is NO_ARRAY:  # its command has not ended
             served[-1].stalled_at = self._background.now()
 
@@ -194,7 +194,7 @@ class Waiters:
             waiter.reply = NO_ARRAY  # no other transaction may serve it while this one reads
             view.served.append(waiter)
             reply = await run_one(view, waiter.blocked.take, key)
-            view.check_abandoned()  # then it has been released
+            view.check_abandoned()  # if so, the waiter was already released
             waiter.reply = reply
             if reply is None:
                 self._release(view.served.pop())
@@ -283,7 +283,7 @@ class Waiters:
         self._watched.remove(key)
 
     async def _tick(self) -> None:
-        """While clients wait: follow the announcements, and try again the keys whose members were left for others."""
+        """While clients are waiting, read the announcements and retry keys whose members were left for others."""
         while self._is_ticking:
             await self._background.sleep(TICK_SECONDS)
             held, self._held = self._held, set()
@@ -293,7 +293,7 @@ class Waiters:
     def _read_announcements(self) -> None:
         if self._announcements is None:
             self._announcements = self._background.clerk().live_dict(PREFIX)
-        with suppress(KVError, msgspec.DecodeError, TypeError):  # they are not read yet, or a Clerk has put one
+        with suppress(KVError, msgspec.DecodeError, TypeError):  # not loaded yet, or a Clerk wrote one
             present = self._announcements.copy()
             present.pop(self._name, None)
             if present != self._seen:

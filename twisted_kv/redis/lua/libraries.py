@@ -1,7 +1,7 @@
 """The libraries that scripts expect and that Lua lacks: cjson, cmsgpack, struct, bit, and ``redis.sha1hex``.
 
-Source: https://redis.io/docs/latest/develop/programmability/lua-api/#runtime-libraries. Strings of Lua are bytes here.
-The text of an exception becomes the error in the script.
+Source: https://redis.io/docs/latest/develop/programmability/lua-api/#runtime-libraries. Lua strings are bytes here. An
+exception's message becomes the error in the script.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import msgpack
 from lupa.lua51 import lua_type
 
 PACKED_DEPTH_MAX: Final = 16
-"""cmsgpack packs deeper tables as nil, so that it ends at a cycle."""
+"""cmsgpack packs deeper tables as nil, so that it terminates on a cycle."""
 
 _JSON_SETTINGS: Final = {
     "encode_max_depth": 1000,
@@ -48,7 +48,7 @@ class Libraries:
         self.null = lua.eval("newproxy()")
 
     def reset(self) -> None:
-        """Undo the settings of a script."""
+        """Reset the settings that a script has changed."""
         self._settings = {**_JSON_SETTINGS}
 
     def functions(self) -> dict[bytes, dict[bytes, Callable[..., Any]]]:
@@ -105,7 +105,7 @@ class Libraries:
         return self._to_lua(decoded, self.null, self._settings["decode_max_depth"])
 
     def _unpack(self, data: bytes, count: int, offset: int = 0) -> tuple[Any, ...]:
-        """Return the offset of the rest, -1 if there is none, and so many values; 0: all."""
+        """Return the next offset, or -1 at the end, followed by up to ``count`` values, or all if it is 0."""
         data = _text(data)
         unpacker = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=len(data) + 1)
         unpacker.feed(data[offset:])
@@ -149,8 +149,8 @@ def _sha1hex(*words: Any) -> bytes:
 def _text(value: Any) -> bytes:
     """Return a string or a number as a string, and raise a TypeError for any other value.
 
-    Every argument that is indexed must pass through it. A table would hand the index, an object of Python, to its
-    metamethod.
+    Every argument that is indexed must pass through this function. A table would pass the index, a Python object, to
+    its metamethod.
     """
     return value if type(value) is bytes else b"%.14g" % value
 
@@ -258,7 +258,7 @@ def _size_of_struct(text: bytes) -> int:
 
 
 def _on_bits(function: Callable[..., int]) -> Callable[..., int]:
-    """Return a function that gives another one unsigned arguments, and makes its result signed."""
+    """Wrap a function so that its arguments are unsigned and its result is signed."""
     return lambda *numbers: (function(*map(_unsigned, numbers)) + 2**31) % 2**32 - 2**31
 
 

@@ -34,13 +34,15 @@ from twisted_kv.scheduling.tasks import Timer
 
 HAS_LUA = find_spec("lupa") is not None
 SCRIPT_SECONDS_MAX = 4.0
-"""The time that a script has at its start, and the most that it ever has left. After 5 s, redis-py would send it again
-and never get the error."""
+"""A script's initial time budget, which is also its maximum.
+
+After 5 s, redis-py would resend the script and never get the error.
+"""
 CALL_SECONDS: Final = 0.0005
-"""Each command gives a script so much more time."""
+"""Each command adds this much to a script's time budget."""
 CALLS_MAX = 500_000
 TOTAL_SECONDS_MAX: Final = 120.0
-"""With the time for which it waits for the store."""
+"""The limit on a script's total time, including waits for the store."""
 SCRIPT_MEMORY_BYTES_MAX = 64 * MIB
 START_SECONDS_MAX: Final = 30.0
 PROCESSES_MAX: Final = 8
@@ -48,13 +50,18 @@ PROCESSES_MAX: Final = 8
 IDLE_SECONDS: Final = 60.0
 """Every process but one is stopped after it has been idle this long."""
 PROCESS_BYTES: Final = 96 * MIB
-"""A process may always have so much memory. A larger one ends with its script, or as soon as less is free than it has.
-Scripts run one at a time unless twice as much is free."""
+"""A process may always use this much memory.
+
+A larger one is stopped when its script ends, or as soon as it exceeds the free memory. Scripts run one at a time unless
+twice this amount is free.
+"""
 POLL_SECONDS: Final = 0.002
-"""The reactor waits so long for a process before it does other work. Most answers come much sooner."""
+"""The reactor blocks this long for a process before doing other work. Most responses arrive much sooner."""
 WAITED_SECONDS_MIN: Final = 0.25
-"""A command that takes longer has waited for the store, as in an election. That does not count for its script,
-which also gives up its process if another script needs one."""
+"""A command that takes longer has waited for the store, as in an election.
+
+The wait is not charged to its script, but the script gives up its process if another script needs one.
+"""
 ABORT_SECONDS: Final = 0.1
 LOADED_MAX = 10_000
 LOADED_BYTES_MAX = 64 * MIB
@@ -63,7 +70,7 @@ EVALUATED_BYTES_MAX = 16 * MIB
 
 
 class ScriptStopped(RedisError):
-    """A script has not ended by itself."""
+    """A script was stopped before it finished."""
 
 
 class LimitExceeded(ScriptStopped):
@@ -96,7 +103,7 @@ class IScriptHost(Protocol):
         """Answer a message of the process. An exception aborts the run."""
 
     def count_work(self, seconds: float, processor_seconds: float) -> None:
-        """The process has worked for so long."""
+        """Record the elapsed time and CPU time that the process has used."""
 
 
 def _out_of_memory() -> ScriptStopped:
@@ -143,9 +150,9 @@ class _Process:
     Attributes:
         caller: the user of its current or last script.
         idle_since: when that script ended, by the listener's clock.
-        stop_reason: why it was killed; "": it was not.
-        waits_since: when it has sent a message that the listener is still answering, by the listener's clock.
-        is_evicted: whether it was killed meanwhile, to make room.
+        stop_reason: why it was killed, or "" if it was not.
+        waits_since: when it sent the message that the listener is still handling, by the listener's clock.
+        is_evicted: whether it was killed during that wait, to make room for another script.
         size: its memory in bytes, as last measured while a script made the listener wait.
         processor_seconds: its processor time at its last message.
     """
@@ -176,11 +183,11 @@ class _Process:
 
     @property
     def is_alive(self) -> bool:
-        """Whether it still runs."""
+        """Whether the process is still running."""
         return self._child.poll() is None
 
     async def ask(self, message: list[Any] | None, deadline: float) -> list[Any]:
-        """Send a message, and return the answer. ``deadline``: by ``time.monotonic``."""
+        """Send a message and return the response. ``deadline`` is a ``time.monotonic`` value."""
         data = msgspec.msgpack.encode(message)
         unsent, received = memoryview(len(data).to_bytes(4) + data), bytearray()
         try:
@@ -201,7 +208,7 @@ class _Process:
         return answer
 
     def stop(self, reason: str) -> None:
-        """Kill it."""
+        """Kill the process."""
         self.stop_reason = self.stop_reason or reason
         self._child.kill()
         self._child.wait()
@@ -244,7 +251,7 @@ class LuaProcesses:
         self._is_closed = False
 
     async def compile(self, caller: str, digest: bytes, text: bytes) -> None:
-        """Raise a RedisError if a text is no valid Lua.
+        """Raise a RedisError if a script is not valid Lua.
 
         Texts are compiled one at a time. After a failover all clients load their scripts at once, and to start a
         process for each of them takes much longer.
@@ -256,7 +263,7 @@ class LuaProcesses:
 
         try:
             async with self._compiler:
-                if self._compiler.waiting:  # otherwise each would run within the release of the one before
+                if self._compiler.waiting:  # otherwise each would run inside the previous one's release
                     await deferLater(self._clock, 0)
                 error = await self._use(caller, talk)
         except ScriptStopped as stopped:
@@ -268,7 +275,7 @@ class LuaProcesses:
         """Run a script; return its reply, encoded in this protocol. Raises the exception of the host, if it has one.
 
         Args:
-            local_after: so many commands are sent to the host, before the process executes them itself.
+            local_after: the number of commands sent to the host before the process executes them itself.
         """
         failure: Exception | None = None
 
@@ -283,7 +290,7 @@ class LuaProcesses:
                 host.count_work(began - asked, process.processor_seconds - used)
                 if verb in ("reply", "memory"):
                     break
-                if verb == "import":  # the time for that is not the script's; the next message lowers the deadline
+                if verb == "import":  # not charged to the script; the next message lowers the deadline
                     message, deadline = [], began + START_SECONDS_MAX
                     continue
                 new_calls = words.pop() - calls if verb == "progress" else 0
@@ -292,7 +299,7 @@ class LuaProcesses:
                 process.waits_since = self._clock.seconds() if host.may_be_evicted else math.inf
                 try:
                     message = await host.answer(verb, *words)
-                except Exception as error:  # most scripts end at the error that they get, which keeps their process
+                except Exception as error:  # most scripts exit on this error, so the process can be reused
                     failure, message, deadline = error, None, min(deadline, time.monotonic() + ABORT_SECONDS)
                 process.waits_since, now = math.inf, time.monotonic()
                 if process.is_evicted:
@@ -358,7 +365,7 @@ class LuaProcesses:
                 self._freed.callback(None)
 
     async def _wait_for_room(self) -> None:
-        """Wait until fewer scripts run. Those that wait for a group that is down must not stop all others."""
+        """Wait for a free process slot. Evict a script that is waiting for the store, since its group may be down."""
         while len(self._busy) >= PROCESSES_MAX or (self._busy and request_memory.has_less_free(2 * PROCESS_BYTES)):
             process = min(self._busy, key=lambda each: each.waits_since)
             if self._clock.seconds() - process.waits_since > WAITED_SECONDS_MIN:
