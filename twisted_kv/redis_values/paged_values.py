@@ -1,7 +1,7 @@
 """Finds the pages that belong to one value of a collection.
 
-A page never changes. So a key together with all pages that it refers to is the collection as it was at one moment,
-whenever each page was read.
+A page never changes, so a key and the pages that it refers to form a consistent snapshot of the collection, regardless
+of when each page was read.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ def damage_text(key: str) -> str:
 
 
 class PagedValue:
-    """Collects the pages of a stored value. Any other value than a large collection has none.
+    """Collects the pages of a stored value. Only large collections have pages.
 
     Attributes:
-        pages: key → value, of the pages that were found.
-        missing: keys of the pages that the value and these pages refer to, and that were not found yet.
+        pages: the pages found so far, by key.
+        missing: the keys of the pages that are referred to but have not been found yet.
     """
 
     def __init__(self, key: str, value: Value) -> None:
@@ -62,7 +62,7 @@ class PagedValue:
         self.missing = {page for root in item.roots for page in self._children(root)}
 
     def take(self, keys: Iterable[str], available: Mapping[str, Value]) -> None:
-        """Take those of these pages that are missing and available, and the available pages below them."""
+        """Collect the given pages that are missing and in ``available``, and their available descendants."""
         wanted = [key for key in keys if key in self.missing]
         while wanted:
             key = wanted.pop()

@@ -1,7 +1,7 @@
 """The stored form of Redis' keys and values.
 
-A key is the prefix of its database, and its bytes decoded by Latin-1. From database 1 on the prefix is a tag, so all
-keys of a database are in one shard. Those of database 0 are spread over all shards.
+A stored key is its database's prefix followed by its bytes decoded as Latin-1. Except in database 0, the prefix is a
+hash tag, so all keys of a database are in one shard. Database 0 is spread over all shards.
 
 A value is text if it is valid UTF-8, else bytes. The store deletes a key up to a second after its time to live, and
 knows the remaining time only roughly, whereas Redis' clients count on milliseconds. So the value of a key that expires
@@ -27,7 +27,7 @@ from twisted_kv.state_machine.key_shards import has_whole_tag
 from twisted_kv.state_machine.rows import Value
 
 PREFIXES: Final = REDIS_PREFIXES
-"""By the number of the database."""
+"""The key prefix of each database, indexed by its number."""
 DATABASES: Final = len(PREFIXES)
 
 PAGE_MARK: Final = REDIS_PAGE_MARK
@@ -45,11 +45,11 @@ class Item(msgspec.Struct, frozen=True, gc=False):
     """A value of any type.
 
     Attributes:
-        value: of a string; a stream has its counters here.
-        deadline: when it expires, in ms since 1970; 0: never.
+        value: a string's content, or the counters of a stream or list.
+        deadline: when it expires, in ms since 1970, or 0 for never.
         kind: the reply to TYPE.
-        roots: of the trees of a collection.
-        pages: the prefix of the keys of its pages, with the generation; "": none is stored.
+        roots: the roots of a collection's trees.
+        pages: the key prefix of its pages, including the generation, or "" if none are stored.
     """
 
     value: bytes
@@ -75,7 +75,7 @@ def prefix_of_pages(key: str) -> str:
 
 
 def garbage_mark(key: str) -> str:
-    """Return the key that exists while a collection has pages in its generation to which it no longer refers.
+    """Return the marker key that exists while a collection's current generation has unreferenced pages.
 
     It has the form of a page of another generation, so older servers delete it, and a dump leaves it out.
     """
@@ -101,7 +101,7 @@ def to_stored(key: str, item: Item) -> Value:
 
 
 def from_stored(key: str, stored: Value, is_cut: bool = False) -> Item:
-    """Return a stored value. If it is cut after its first line, only its deadline and its kind are right."""
+    """Decode a stored value. With ``is_cut`` it may be truncated, and only its deadline and kind are valid."""
     value = stored.encode() if isinstance(stored, str) else stored
     line = _FIRST_LINE.match(value)
     if line is None:
@@ -110,13 +110,13 @@ def from_stored(key: str, stored: Value, is_cut: bool = False) -> Item:
         return Item(value[line.end() :], int(line[1]), STRING if line[2] is None else line[2].decode())
     try:
         counters, roots, generation = _COLLECTIONS.decode(value[line.end() :])
-    except msgspec.DecodeError:  # a Clerk has put this
+    except msgspec.DecodeError:  # a Clerk wrote this value
         return Item(value)
     return Item(counters, int(line[1]), line[2].decode(), roots, generation and prefix_of_pages(key) + generation)
 
 
 def values_of(found: Sequence[Value | None], now: int) -> list[bytes | None] | None:
-    """Return the values of ``from_stored``, faster, with None for absent keys; or None unless all are strings."""
+    """Quickly decode string values, with None for absent keys. Return None if any is expired or not a string."""
     values: list[bytes | None] = []
     for stored in found:
         if stored is None:
@@ -131,7 +131,7 @@ def values_of(found: Sequence[Value | None], now: int) -> list[bytes | None] | N
 
 
 def name_of(stored: str) -> bytes:
-    """Return a key without the prefix of its database. One that only a Clerk can have put is returned in UTF-8."""
+    """Return a key without its database prefix. A key outside Latin-1, written by a Clerk, is returned in UTF-8."""
     key = stored[stored.index("}") + 1 :] if stored[0] == "{" else stored[len(PREFIXES[0]) :]
     try:
         return key.encode("latin-1")

@@ -22,11 +22,13 @@ from twisted_kv.constants import KIB
 
 ENTRIES_MAX = 64
 NODE_BYTES_MAX = 8 * KIB
-"""A node with more entries or bytes is split. No constants: tests make them small."""
+"""A node with more entries or bytes is split. These are not Final, because tests lower them."""
 PATCH_CHANGES_MAX = 24
 PATCH_BYTES_MAX = 8 * KIB
-"""Of one patch, and of all patches of a node, when it is stored. Until then a patch can be twice as long, so that few
-commands must read a page."""
+"""The limits on the changes in one stored patch, and on the size of all patches of a stored node.
+
+Until it is stored, a patch can be twice as long, so that few commands must read a page.
+"""
 NUMBER_BYTES: Final = 8
 
 _Change = tuple[bytes | None, bool]
@@ -43,7 +45,7 @@ class NotRead(Exception):
 
 
 def each(function: Callable[[T], R], arguments: Iterable[T]) -> list[R]:
-    """Return the result of each argument. NotRead is raised only at the end, so that one read serves them all."""
+    """Call a function with each argument. NotRead is raised only at the end, so that one read serves all calls."""
     results, is_complete = [], True
     for argument in arguments:
         try:
@@ -60,9 +62,9 @@ class TreeNode(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         height: 0 for a leaf.
-        keys: in a leaf those of the entries, else a lower bound of each child; that of the first child is ignored.
-        values: in a leaf those of the entries, else the children. A child is a TreeNode, or a *reference*: the number
-            of a stored page, followed by its encoded patch if it has one.
+        keys: a leaf's entry keys, or a lower bound for each child. The first child's bound is ignored.
+        values: a leaf's entry values, or the children. A child is a TreeNode, or a *reference*: the number of a stored
+            page, followed by its encoded patch if it has one.
         counts: the number of entries below each child, with its patch.
     """
 
@@ -121,7 +123,7 @@ class Tree:
         return before + bisect_left(node.keys, key)
 
     def slice(self, start: int, stop: int) -> tuple[list[bytes], list[bytes]]:
-        """Return the keys and the values at the positions from ``start`` on and before ``stop``."""
+        """Return the keys and the values at positions ``start`` (inclusive) to ``stop`` (exclusive)."""
         keys: list[bytes] = []
         values: list[bytes] = []
 
@@ -140,7 +142,7 @@ class Tree:
         """Return the tree with these values for these keys; None removes a key.
 
         Args:
-            present: those of the keys that it has now; None: they are looked up.
+            present: the changed keys that are already in the tree, or None to look them up.
         """
         if present is None:
             present = {key for key, old in zip(changes, each(self.get, changes), strict=True) if old is not None}
@@ -149,7 +151,7 @@ class Tree:
         return self._with_root(self._update(self.root, patch)) if root is None else Tree(root, self._load)
 
     def splice(self, start: int, stop: int, values: Sequence[bytes] = (), keys: Sequence[bytes] = ()) -> Tree:
-        """Return the tree with other entries in place of those at some positions. By default they have empty keys."""
+        """Return a tree in which a range of positions is replaced with new entries, whose keys default to empty."""
         return self._with_root(self._splice(self.root, start, stop, keys or [b""] * len(values), values))
 
     def flush(self) -> Tree:
@@ -239,7 +241,7 @@ class Tree:
 
 
 def _overlaps(node: TreeNode, start: int, stop: int) -> list[tuple[int, int, int]]:
-    """Return the children that have some positions, at least one, each with the start and the stop within it."""
+    """Return the children that overlap a range of positions (at least one), each with the range within it."""
     offsets = [0, *accumulate(node.counts)]
     first = bisect_right(offsets, start, 1, len(node.counts)) - 1
     last = bisect_left(offsets, stop, first + 1, len(node.counts)) - 1
@@ -273,7 +275,7 @@ def _with_patch(reference: bytes, later: _Patch) -> bytes | None:
 
 
 def _with_children(node: TreeNode, places: list[int], child_at: Callable[[int], TreeNode]) -> TreeNode:
-    """Return a node with other children at some places. Large ones are split, and empty ones are left out."""
+    """Return a node with the children at ``places`` replaced. Large ones are split, and empty ones dropped."""
     if not places:
         return node
     places = sorted(places, reverse=True)
