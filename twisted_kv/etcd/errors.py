@@ -1,4 +1,4 @@
-"""Errors with etcd's codes and texts: its clients compare both."""
+"""Errors with etcd's codes and messages, since its clients compare both."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from twisted_kv.errors import (
 
 OK, CANCELLED, UNKNOWN, INVALID, DEADLINE, NOT_FOUND, DENIED, EXHAUSTED = 0, 1, 2, 3, 4, 5, 7, 8
 REFUSED, OUT_OF_RANGE, UNIMPLEMENTED, INTERNAL, UNAVAILABLE, UNAUTHENTICATED = 9, 11, 12, 13, 14, 16
-"""Codes of gRPC."""
+"""The gRPC status codes."""
 
 _STATUSES: Final[Mapping[int, int]] = {
     UNKNOWN: 500,
@@ -37,7 +37,7 @@ _STATUSES: Final[Mapping[int, int]] = {
     UNAVAILABLE: 503,
     UNAUTHENTICATED: 401,
 }
-"""Code → status of HTTP."""
+"""The HTTP status for each gRPC code."""
 
 EMPTY_KEY: Final = (INVALID, "etcdserver: key is not provided")
 NO_OPERATION: Final = (INVALID, "etcdserver: key not found")
@@ -75,8 +75,8 @@ class EtcdError(Exception):
     """The error of a request.
 
     Attributes:
-        code: of gRPC.
-        text: what happened, in the words of etcd if it has this error.
+        code: the gRPC status code.
+        text: the message, in etcd's wording if etcd has the same error.
     """
 
     def __init__(self, code: int, text: str) -> None:
@@ -86,19 +86,19 @@ class EtcdError(Exception):
 
     @property
     def status(self) -> int:
-        """The status of HTTP."""
+        """The HTTP status."""
         return _STATUSES[self.code]
 
 
 def unsupported(what: str) -> EtcdError:
-    """Return the error for a call of etcd that is refused here."""
+    """Return the error for an unsupported etcd call."""
     return EtcdError(UNIMPLEMENTED, f"etcdserver: {what} is not supported by twisted-kv")
 
 
 def translated(error: KVError) -> EtcdError:
-    """Return the error of etcd that corresponds to one of a Clerk.
+    """Return the etcd error that corresponds to a Clerk's error.
 
-    They repeat a request after code 14, and read first after code 4.
+    etcd clients retry a request after code 14, but read first after code 4.
 
     >>> translated(Unavailable("no leader")).text, translated(OutcomeUnknown("lost")).code
     ('etcdserver: request timed out', 4)

@@ -72,14 +72,14 @@ CLUSTER_VERSION: Final = "3.6.0"
 """etcd reports its cluster and storage versions without the patch number."""
 TTL_SECONDS_MIN: Final = 2
 TTL_SECONDS_MAX: Final = 9_000_000_000
-"""Of a request; what is granted can be less."""
+"""The largest TTL that can be requested. The granted TTL can be lower."""
 NAME: Final = "twisted-kv"
 RANGE: Final = "/v3/kv/range"
 KEEP_ALIVE: Final = "/v3/lease/keepalive"
 WATCH_HEALTH: Final = "/v3/maintenance/health/watch"
 """A stream that needs no authentication."""
 HASHED_KEYS: Final = 100
-"""So many keys are in memory at a time for a checksum."""
+"""The number of keys read at a time for a checksum."""
 NO_LOGIN: Final = Login(ANONYMOUS)
 """The login of a call that needs no authentication."""
 
@@ -88,10 +88,10 @@ class Asked(NamedTuple):
     """A request.
 
     Attributes:
-        fields: of its message.
+        fields: the fields of its message.
         login: the authenticated client.
         route: how the client has reached this server.
-        place: the address of the client, for limits.
+        place: the client's network address, for rate limits.
     """
 
     fields: Fields
@@ -115,14 +115,14 @@ class Gateway:
 
     Args:
         members: the listeners of the space, including this one.
-        admin_of: returns the ControllerClerk for a caller; None: this server may not change users.
+        admin_of: returns the ControllerClerk for a caller. It is None if this server may not change users.
 
     Attributes:
-        calls: path → function, for users.
-        streams: the same for calls that are answered by several messages.
-        two_way_streams: the same for calls that have several requests, too, if they are made by gRPC.
-        public_calls: the same for calls that need no authentication.
-        leader: for calls whose clients have asked for a leader.
+        calls: the handlers of unary calls that need authentication, by path.
+        streams: the handlers of calls that respond with a stream of messages.
+        two_way_streams: the handlers of calls that are bidirectional streams in gRPC.
+        public_calls: the handlers of calls that need no authentication.
+        leader: the probe used for calls whose clients require a leader.
     """
 
     def __init__(
@@ -185,10 +185,10 @@ class Gateway:
         self._store.close()
 
     def _header(self, revision: int) -> dict[str, int]:
-        """Return the header of an answer.
+        """Return a response header.
 
-        It has no term: clients refuse a server whose term is lower than one they have seen, and the terms of groups
-        have nothing to do with each other.
+        It has no Raft term, because clients reject a server whose term is lower than one they have seen, and the terms
+        of different groups are unrelated.
         """
         return message(cluster_id=self._id_of(), member_id=self._id_of(self._members.name), revision=revision)
 
@@ -248,7 +248,7 @@ class Gateway:
     async def _execute_keeping(
         self, translate: Callable[[Space, Fields, Present], EtcdOperation], asked: Asked
     ) -> dict[str, Any]:
-        """Execute a put or a transaction. Values and leases that it keeps are read before, and must not change."""
+        """Execute a put or a transaction. Values and leases that it keeps are read first, and must not change."""
         kept = operations.kept_keys(self._store.space, asked.fields)
         if not kept:
             return await self._execute(asked.caller, translate(self._store.space, asked.fields, NOTHING_KEPT))
@@ -277,7 +277,7 @@ class Gateway:
         return {"header": self._header(found.present)} | message(kvs=kvs, more=more, count=found.total)
 
     async def _compact(self, asked: Asked) -> dict[str, Any]:
-        """End the history that this listener serves. That concerns all keys, so the caller needs all permissions."""
+        """Compact the history that this listener serves. The caller needs write permission for the whole space."""
         revision, space = asked.fields.number("revision"), self._store.space
         if not self._access.users().may_write(asked.caller, space.prefix):
             raise EtcdError(*PERMISSION_DENIED)
@@ -310,7 +310,7 @@ class Gateway:
         return {"header": await self._known_header()} | message(ID=lease, TTL=ceil((ttl_ms or 0) / 1000))
 
     async def _renew_all(self, asked: Asked, receive: Receive, send: Send) -> None:
-        """Renew the leases of a client. Those that wait are renewed together: each needs an entry in the log."""
+        """Renew a client's leases. Queued renewals run concurrently, because each needs a log entry."""
         while requests := await receive():
             renewals = [Deferred.fromCoroutine(self._keep_alive(Asked(fields, asked.login))) for fields in requests]
             for answer in await gather(renewals):
@@ -341,7 +341,7 @@ class Gateway:
         return {"header": self._header(done.revision)} | message(leases=leases)
 
     async def _known_header(self) -> dict[str, int]:
-        """Return a header for an answer that does not contain the revision."""
+        """Return a header with the last known revision, for a call whose result has no revision."""
         return self._header(self._store.known_revision or await self._store.read_revision())
 
     # ── servers and users ──────────────────────────────────────────────────────────────────────────
@@ -389,7 +389,7 @@ class Gateway:
         return {"status": "SERVING"}
 
     async def _watch_health(self, asked: Asked, send: Send) -> None:
-        """Send the health, and again whenever it has changed."""
+        """Send the health status, and again whenever it changes."""
         sent = None
         while True:
             health = (
@@ -400,13 +400,13 @@ class Gateway:
             await deferLater(self._store.clock, PROBE_SECONDS)
 
     async def _alarm(self, asked: Asked) -> dict[str, Any]:
-        """Return that there is no alarm: servers with a full disk continue by themselves when there is space."""
+        """Report no alarms, since servers with a full disk resume automatically when there is space."""
         if asked.fields.choice("action", ("GET", "ACTIVATE", "DEACTIVATE")) == "ACTIVATE":
             raise unsupported("raising an alarm")
         return {"header": await self._known_header()}
 
     async def _defragment(self, _: Asked) -> dict[str, Any]:
-        """Succeed: the servers reuse free space by themselves."""
+        """Do nothing, since the servers reuse free space automatically."""
         return {"header": await self._known_header()}
 
     async def _hash(self, asked: Asked, names_revision: bool) -> dict[str, Any]:
@@ -432,7 +432,7 @@ class Gateway:
     async def _call_with_header(
         self, call: Callable[[str, Fields], Awaitable[dict[str, Any]]], asked: Asked
     ) -> dict[str, Any]:
-        # A new cluster has users before it has a group, and so a revision.
+        # Do not read the revision: a new cluster has users before it has a group, and thus before it has one.
         return await call(asked.caller, asked.fields) | {"header": self._header(self._store.known_revision)}
 
 
@@ -442,7 +442,7 @@ async def _call_as(call: Callable[[str, Fields], Awaitable[dict[str, Any]]], ask
 
 @lru_cache(maxsize=1024)
 def _number_of(text: str) -> int:
-    """Return a positive number of 63 bits for a text.
+    """Hash a string to a positive 63-bit number.
 
     >>> _number_of("a") == _number_of("a") != _number_of("b")
     True

@@ -1,7 +1,7 @@
 """The methods of etcd's gRPC services, and their messages in Protocol Buffers.
 
-The classes of the messages are built from a table when this module is imported, so they fit any version of the package
-protobuf. Only the numbers and types of fields are sent, so messages of the same form have one entry.
+The message classes are built from a table at import time, so they work with any version of the protobuf package. Only
+field numbers and types are sent, so messages with the same structure share one entry.
 
 Source of names and numbers: rpc.proto, kv.proto, auth.proto, v3lock.proto and v3election.proto of etcd 3.5.
 """
@@ -20,7 +20,7 @@ from twisted_kv.etcd.messages import Fields, Many, long_fields
 from twisted_kv.state_machine.slices import Work
 
 _WITH_LENGTH: Final = 2
-"""The wire type of a message within another one."""
+"""The wire type of a nested message."""
 
 _MESSAGES: Final = {
     "Empty": "",
@@ -88,7 +88,7 @@ _MESSAGES: Final = {
     "Users": "header:Header users:*string",
     "Roles": "header:Header roles:*string",
 }
-"""Name → fields, as ``NAME[:[*]TYPE][=NUMBER]``. The defaults are int64 and the place in the line; * is a list."""
+"""Each message's fields, as ``NAME[:[*]TYPE][=NUMBER]``. The defaults are int64 and the position; * means repeated."""
 
 _SERVICES: Final = {
     "etcdserverpb.KV": {
@@ -146,11 +146,11 @@ _SERVICES: Final = {
         "RoleRevokePermission": "auth/role/revoke Role Done",
     },
 }
-"""Service → method → its path in the JSON API after /v3/, its request, and its answer."""
+"""Maps service → method → its JSON API path after /v3/, its request message and its response message."""
 
 
 class ProtobufFields(Fields):
-    """The fields of a decoded message. Their types are right already."""
+    """The fields of a decoded protobuf message, whose types need no validation."""
 
     def __init__(self, decoded: Any) -> None:
         self._values = {field.name: value for field, value in decoded.ListFields()}
@@ -177,8 +177,8 @@ class Method(NamedTuple):
     """A method of a service.
 
     Attributes:
-        path: of the same call in the JSON API, by which the gateway knows it.
-        request, answer: classes of its messages.
+        path: the same call's path in the JSON API, by which the gateway identifies it.
+        request, answer: the classes of its request and response messages.
     """
 
     path: str
@@ -193,17 +193,17 @@ class Method(NamedTuple):
             raise EtcdError(INTERNAL, "grpc: the request is not a valid message") from None
 
     def encode(self, answer: Mapping[str, Any]) -> bytes:
-        """Return an answer in bytes."""
+        """Encode a response."""
         encoded: bytes = self.answer(**answer).SerializeToString()
         return encoded
 
     def append(self, answer: Mapping[str, Any], into: bytearray) -> Work[None]:
-        """Append an answer in bytes, also if it has a Many."""
+        """Encode a response, which may contain a Many, and append it to ``into``."""
         return _append(self.answer, answer, into)
 
 
 def _append(kind: Any, answer: Mapping[str, Any], into: bytearray) -> Work[None]:
-    """Append a message of this class. Messages that follow each other are read as one."""
+    """Encode and append a message of class ``kind``. Protobuf merges concatenated messages into one."""
     long = long_fields(answer)
     short = {name: value for name, value in answer.items() if name not in long} if long else answer
     into += kind(**short).SerializeToString()
@@ -252,7 +252,7 @@ def _make_methods() -> dict[bytes, Method]:
     file = descriptor_pb2.FileDescriptorProto(name="etcd", syntax="proto3")
     for name, fields in _MESSAGES.items():
         _describe(file.message_type.add(name=name), fields)
-    # Not the default pool: a client of etcd in the same process may have put the same names there.
+    # Avoid the default pool, in which an etcd client in the same process may have registered the same names.
     pool = descriptor_pool.DescriptorPool()
     pool.Add(file)
     methods = {}
@@ -265,4 +265,4 @@ def _make_methods() -> dict[bytes, Method]:
 
 
 METHODS: Final[Mapping[bytes, Method]] = _make_methods()
-"""Path in HTTP/2 → method."""
+"""The methods, by HTTP/2 path."""

@@ -59,14 +59,14 @@ from twisted_kv.scheduling.twisted_internals import early_writer
 from twisted_kv.transport.rate_limit import client_network
 
 CALLS_MAX: Final = 1000
-"""At the same time on one connection. Clients let further ones wait."""
+"""The maximum number of concurrent calls per connection. Clients queue additional ones."""
 MESSAGE_BYTES_MAX: Final = COMMAND_BYTES_MAX + MIB
 HEADERS_BYTES_MAX: Final = 48 * KIB
 CALL_BYTES: Final = 1 * KIB
-"""Counted for each call, besides its messages."""
+"""The memory charged for each call, in addition to its messages."""
 WINDOW_BYTES: Final = 1 * MIB
 ITERATION_BYTES_MAX: Final = 1 * MIB
-"""Of answers, written to one connection in one reactor iteration."""
+"""The limit on the response bytes written to one connection in one reactor iteration."""
 MESSAGES_AT_ONCE_MAX: Final = 128
 
 _PREFIX: Final = Struct(">BI")
@@ -80,7 +80,7 @@ _UNQUOTED: Final = "".join(map(chr, range(32, 127))).replace("%", "")
 
 
 class _GrpcFrames(H2Connection):
-    """The state of HTTP/2."""
+    """The HTTP/2 state of a connection."""
 
     MAX_CLOSED_STREAMS = 2 * CALLS_MAX  # the default needs megabytes for each connection
 
@@ -100,7 +100,7 @@ class _GrpcFrames(H2Connection):
         self.increment_flow_control_window(WINDOW_BYTES)
 
     def _receive_goaway_frame(self, frame: Any) -> tuple[list[Any], list[events.Event]]:
-        """Let the calls go on if the client only announces that it makes no new ones; h2 would end them."""
+        """Ignore a graceful GOAWAY, so that running calls continue. h2 would end them."""
         return ([], []) if frame.error_code == ErrorCodes.NO_ERROR else super()._receive_goaway_frame(frame)
 
 
@@ -109,11 +109,11 @@ class GrpcConnection(protocol.Protocol):
     """A connection. All frames of one reactor iteration are written together.
 
     Attributes:
-        held_bytes: size of its calls in progress.
+        held_bytes: the total size of its running calls.
         is_paused: whether the client does not read fast enough.
-        iteration_bytes: size of the answers that are written at the end of this iteration.
-        calls: stream → call in progress.
-        blocked: the calls that have more to send than the client takes.
+        iteration_bytes: the size of the responses to be written at the end of this iteration.
+        calls: the running calls, by stream ID.
+        blocked: the calls that are waiting to send more data.
     """
 
     transport: Any
@@ -181,12 +181,12 @@ class GrpcConnection(protocol.Protocol):
             self._writing.start(0, self._write)
 
     def count_handlers(self, change: int) -> None:
-        """Count the calls that are executed. Without any, a new connection can replace this one."""
+        """Update the number of running handlers. While there are none, a new connection can replace this one."""
         self._handler_count += change
         self.transport.is_idle = self._handler_count == 0
 
     def route_for(self, authority: str) -> ClientRoute:
-        """Return how a client has reached this server. Some send a text of their own as the authority."""
+        """Return how a client reached this server. Some clients send an arbitrary string as the authority."""
         local, is_secure = self.transport.getHost(), ISSLTransport.providedBy(self.transport)
         host, port = getattr(local, "host", ""), getattr(local, "port", 0)
         if _AUTHORITY.fullmatch(authority) is None:
@@ -194,7 +194,7 @@ class GrpcConnection(protocol.Protocol):
         return ClientRoute(f"{'https' if is_secure else 'http'}://{authority}", host, port, is_exact=False)
 
     def pauseProducing(self) -> None:
-        """The client does not read fast enough. Its frames are not read either, since many need an answer."""
+        """Stop reading from a client that reads too slowly, since many of its frames need a response."""
         self.is_paused = True
         self.transport.pauseProducing()
 
@@ -222,7 +222,7 @@ class GrpcConnection(protocol.Protocol):
             self._unblock()
 
     def _close(self) -> None:
-        """Close the connection after the frame that says why; after that h2 refuses all others."""
+        """Send the frame that gives the reason, and close the connection. h2 refuses all later frames."""
         self.connectionLost()
         self._write()
         self.transport.unregisterProducer()
@@ -254,12 +254,12 @@ class GrpcCall:
         self._is_over = False
 
     def start(self, headers: Mapping[bytes, bytes]) -> None:
-        """Execute the call; its requests follow."""
+        """Start the call. Its request messages arrive later."""
         self._connection.calls[self._stream] = self
         self._running = Deferred.fromCoroutine(self._run(headers))
 
     def data_received(self, data: bytes) -> None:
-        """Keep a part of the requests."""
+        """Buffer received request data."""
         self._received += data
         try:
             self._admit(len(data))
@@ -269,7 +269,7 @@ class GrpcCall:
             self._wake_receiver()
 
     def requests_ended(self) -> None:
-        """The client sends no more."""
+        """Record that the client has finished sending."""
         self._has_all_requests = True
         self._wake_receiver()
 
@@ -280,7 +280,7 @@ class GrpcCall:
             self._running.cancel()
 
     async def receive(self, count_max: int = MESSAGES_AT_ONCE_MAX) -> list[Fields]:
-        """Return the next requests, as many as have arrived; none if the client sends no more."""
+        """Wait for requests and return up to ``count_max``, or an empty list if the client has finished sending."""
         self._hold(-self._taken_bytes)
         self._taken_bytes = 0
         requests: list[Fields] = []
@@ -312,7 +312,7 @@ class GrpcCall:
         await self._wait_until_sent()
 
     def send_unsent(self) -> None:
-        """Send as much as the client takes."""
+        """Send as much buffered data as flow control allows."""
         connection, frames = self._connection, self._frames
         connection.blocked.pop(self, None)
         connection.write_soon()
@@ -369,7 +369,7 @@ class GrpcCall:
                 raise EtcdError(*INVALID_TOKEN)
             if path not in gateway.streams:
                 call = gateway.calls.get(path) or gateway.public_calls[path]
-                # A write goes on, since it may take effect.
+                # Only a read is cancelled when the leader is lost, since a write may still take effect.
                 answer = gateway.leader.run_with_leader(call(asked)) if needs_leader and path == RANGE else call(asked)
                 await self.send(await self._handle(answer))
                 return
@@ -377,7 +377,7 @@ class GrpcCall:
         await self._handle(gateway.leader.run_with_leader(stream) if needs_leader else stream)
 
     async def _receive_rate_limited(self, caller: str) -> list[Fields]:
-        """Return the next requests of a stream, which count as one. An error would end its watches, so they wait."""
+        """Return a stream's next requests, counted as one. Wait at the rate limit, since an error ends watches."""
         if requests := await self.receive():
             await self._connection.listener.access.wait_for_rate_limit(caller)
         return requests
@@ -399,7 +399,7 @@ class GrpcCall:
         self._deadline.start(seconds, self._abort, *DEADLINE_EXCEEDED)
 
     def _accept(self, headers: Mapping[bytes, bytes]) -> tuple[Gateway, Asked]:
-        """Find method and user; return the gateway, and a request without fields."""
+        """Look up the method and authenticate the user. Return the gateway, and a request without fields."""
         connection, gateway = self._connection, self._connection.listener.gateway
         if headers.get(b":method") != b"POST" or not headers.get(b"content-type", b"").startswith(_GRPC):
             self._has_begun = True
@@ -428,7 +428,7 @@ class GrpcCall:
             self._connection.count_handlers(-1)
 
     def _take_message(self) -> bytes | None:
-        """Remove the next message from what was received; None: it is not complete."""
+        """Remove and return the next buffered message, or None if it is incomplete."""
         if len(self._received) < _PREFIX.size:
             return None
         is_compressed, size = _PREFIX.unpack_from(self._received)
@@ -454,7 +454,7 @@ class GrpcCall:
             await self._sent.wait()
 
     def _admit(self, size: int) -> None:
-        """Count bytes that the client has sent. Each connection may hold a few; more need a user, and free memory."""
+        """Count received bytes. Beyond a small allowance per connection, they require a login and free memory."""
         self._hold(size)
         connection = self._connection
         if connection.held_bytes > UNAUTHENTICATED_BODY_BYTES_MAX and (
@@ -469,7 +469,7 @@ class GrpcCall:
             self._connection.listener.held_bytes += size
 
     def _abort(self, code: int, text: str) -> None:
-        """End the call at once. The status must not follow half a message, so then the stream is only reset."""
+        """End the call immediately. If a message is partly sent, reset the stream instead of sending the status."""
         if self._unsent:
             self._frames.reset_stream(self._stream, ErrorCodes.CANCEL)
             self._connection.write_soon()
@@ -485,7 +485,7 @@ class GrpcCall:
         if text:
             status.append((b"grpc-message", quote(text, _UNQUOTED, errors="replace").encode()))
         self._frames.send_headers(self._stream, status if self._has_begun else _FIRST_HEADERS + status, end_stream=True)
-        # Else the client would go on sending. If its last frame was read already, the stream is closed.
+        # Otherwise the client would keep sending. The stream is already closed if its last frame has been read.
         if self._frames.streams[self._stream].open:
             self._frames.reset_stream(self._stream, ErrorCodes.NO_ERROR)
         self._connection.write_soon()

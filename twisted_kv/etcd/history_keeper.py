@@ -1,7 +1,7 @@
-"""Lets the servers keep the history of a space, so that its clients can watch from any revision that they have seen.
+"""Makes the servers retain a space's history, so that its clients can watch from any revision they have seen.
 
-Servers record the changes of a shard only while it is watched (replica/handlers/watch_handlers). So each listener that
-is used watches a key that never changes.
+Servers record a shard's changes only while it is watched (replica/handlers/watch_handlers), so each listener in use
+watches a key that never changes.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from twisted_kv.state_machine.configuration import shard_of
 
 
 class HistoryKeeper:
-    """Watches a key from the first ``start`` on.
+    """Watches a key continuously after the first call to ``start``.
 
     Args:
-        router: returns that of a Clerk.
-        key: in the shard; it is never changed.
+        router: returns a Clerk's router.
+        key: a key in the shard that never changes.
     """
 
     log = Logger()
@@ -41,7 +41,7 @@ class HistoryKeeper:
         self._watching: Deferred[None] | None = None
 
     async def start(self) -> None:
-        """Return when all later changes are recorded.
+        """Start watching if necessary, and return once all later changes will be recorded.
 
         Raises:
             Unavailable: no server has answered.
@@ -70,7 +70,7 @@ class HistoryKeeper:
         return await next_changes(self._router(), self._clock, self._bounds, (position,))
 
     def _on_ended(self, result: Any) -> None:
-        """The next ``start`` begins again."""
+        """Clear the ended watch, so that the next ``start`` creates a new one."""
         self._watching = None
         if isinstance(result, Failure) and not result.check(CancelledError, KVError):
             self.log.failure("Bug: the watch of a space has failed", result, event="etcd_broke")

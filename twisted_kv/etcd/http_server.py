@@ -1,8 +1,8 @@
-"""The HTTP server for etcd's clients. A connection that begins as one of HTTP/2 is handed to that for gRPC.
+"""The HTTP server for etcd clients. HTTP/2 connections are handed to the gRPC server.
 
-A request has a limited body, which is kept in memory. A watch is answered by a stream of messages, of which each is one
-chunk that ends with a newline: some clients parse every chunk as one message. Requests of web pages are refused, since
-a browser on this machine can reach a server that has no authentication.
+Request bodies are limited in size and kept in memory. A watch responds with a stream of messages, each sent as one
+newline-terminated chunk, because some clients parse every chunk as one message. Requests from web pages are refused,
+since a browser on this machine can reach a server that has no authentication.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ from twisted_kv.web.restricted_http import (
 )
 
 IDLE_SECONDS: Final = 120
-"""Between two requests on a connection, and between two parts of a request."""
+"""The timeout between two requests on a connection, and between two parts of a request."""
 BODY_BYTES_MAX: Final = 4 * COMMAND_BYTES_MAX // 3 + MIB
 """A transaction of the largest size, in base64."""
 UNAUTHENTICATED_BODY_BYTES_MAX: Final = 64 * KIB
@@ -75,7 +75,7 @@ class IListener(Protocol):
     """What the connections of a listener share.
 
     Attributes:
-        held_bytes: size of all calls in progress.
+        held_bytes: the total size of all running calls.
     """
 
     held_bytes: int
@@ -83,16 +83,16 @@ class IListener(Protocol):
 
     @property
     def gateway(self) -> Gateway | None:
-        """The handlers of the calls; None unless the server runs."""
+        """The call handlers, or None if the server is not running."""
 
     def login_of(self, token: str, transport: Any) -> Login:
         """Return the login of a call; raises EtcdError."""
 
     def admit(self, token: str, transport: Any) -> Login:
-        """As ``login_of``, for a call that counts towards the limit of its user."""
+        """Return the login like ``login_of``, and count the call towards its user's rate limit."""
 
     def count_call(self, api: str, code: int) -> None:
-        """Count a call that has ended, with its code of gRPC."""
+        """Count a finished call by its gRPC status code."""
 
 
 class EtcdRequest(PlainRequest):
@@ -159,7 +159,7 @@ class EtcdSite(QuietSite):
 
 
 class EtcdConnection(HttpConnection):
-    """A connection. It is one of HTTP/1.1, with its timeout, unless its first bytes or ALPN select HTTP/2."""
+    """A connection that uses HTTP/1.1, with its timeout, unless its first bytes or ALPN select HTTP/2."""
 
     _first_bytes: bytes | None = b""
 
@@ -187,7 +187,7 @@ class EtcdFactory(BoundedFactory):
     """Makes the connections.
 
     Attributes:
-        make_grpc: returns the protocol for a connection of HTTP/2; None: its libraries are not installed.
+        make_grpc: returns the protocol for an HTTP/2 connection. It is None if the libraries are not installed.
     """
 
     protocol: Any = EtcdConnection
@@ -207,12 +207,12 @@ class EtcdFactory(BoundedFactory):
         super().close_excess()
 
     def acceptableProtocols(self) -> list[bytes]:
-        """Return the protocols for ALPN. Clients of gRPC offer only the second one; those of JSON may offer both."""
+        """Return the protocols for ALPN. gRPC clients offer only h2, while JSON clients may offer both."""
         return [b"http/1.1"] if self.make_grpc is None else [b"http/1.1", b"h2"]
 
 
 class Calls(Resource):
-    """All paths."""
+    """The resource that serves all paths."""
 
     isLeaf = True
     log = Logger()
@@ -228,7 +228,7 @@ class Calls(Resource):
         answering = ensureDeferred(self._answer(request))
 
         def on_gone(failure: Failure) -> None:
-            # The client will send the request again, so nothing may be retried for this one.
+            # The client will resend the request, so stop retrying this one.
             gone.append(failure)
             answering.cancel()
 
@@ -238,7 +238,7 @@ class Calls(Resource):
         return NOT_DONE_YET
 
     async def _answer(self, request: Request) -> HttpAnswer | None:
-        """Return the answer; None: it was sent already."""
+        """Return the response, or None if it has already been sent."""
         try:
             return await self._find_answer(request)
         except (EtcdError, KVError) as raised:

@@ -1,7 +1,7 @@
 """Executes requests whose results are too large for a transaction, such as a large deletion with ``prev_kv``.
 
-The transaction is executed without these results. They are then read from the history: what a step has seen are the
-keys before the transaction, with the changes of the steps before it.
+The transaction is executed without these results, which are then read from the history. Each step saw the keys as they
+were before the transaction, plus the changes of the preceding steps.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ async def execute(store: EtcdStore, caller: str, operation: EtcdOperation) -> Tr
         return TransactionResult(*await reader.complete(operation.transaction, astuple(done)))
     except (KVError, EtcdError) as error:
         if has_changed:
-            # Clients do not repeat a request after this code.
+            # Clients do not retry after this code.
             text = f"etcdserver: the request was executed, but its results could not be read: {error.text}"
             raise EtcdError(UNKNOWN, text) from error
         raise
@@ -61,7 +61,7 @@ class _ResultReader:
         self._writes: list[Step] = []
 
     async def complete(self, transaction: Transaction, done: Any) -> tuple[bool, tuple[Any, ...], int]:
-        """Return the fields of the result of a transaction, given those without entries."""
+        """Fill in the entries that were omitted from a transaction's result, and return its fields."""
         succeeded, results, revision = done
         steps = zip(transaction.then if succeeded else transaction.otherwise, results, strict=True)
         return succeeded, tuple([await self._complete_step(step, result) for step, result in steps]), revision
@@ -77,7 +77,7 @@ class _ResultReader:
         return result
 
     async def _seen_by(self, step: Step) -> tuple[int, list[Any]]:
-        """Return the number of keys in the range of a step, and those that it returns."""
+        """Return the number of keys in a step's range, and the entries that the step returns."""
         start, end = _bounds(step)
         writes = [write for write in self._writes if write.key < end and start < _bounds(write)[1]]
         keys_max = ALL_KEYS if writes or step.keys_max is None else step.keys_max

@@ -1,7 +1,7 @@
-"""Finds out whether the group of a space has a leader. Clients of etcd can ask to be told at once if it has none.
+"""Detects whether a space's group has a leader. etcd clients can ask to fail immediately if it has none.
 
-The probe is a read in each second. With it the Clerk also finds a new leader if the one that holds the requests of its
-watches does not answer any more.
+The probe is one read per second. It also makes the Clerk find a new leader if the one that holds its watches' long
+polls stops responding.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ T = TypeVar("T")
 
 PROBE_SECONDS: Final = 1.0
 NO_LEADER_SECONDS: Final = 3.0
-"""After so long without an answer there is no leader. An election takes less time."""
+"""The leader counts as lost after this long without a response. An election takes less time."""
 
 
 class LeaderProbe:
-    """Reads regularly from the first ``start`` on.
+    """Reads periodically after the first call to ``start``.
 
     Args:
-        read: reads from the leader, with this timeout; None: the usual one, in which a server can also start.
+        read: reads from the leader with the given timeout. None is the default, which allows for a server's startup.
 
     Attributes:
         is_lost: whether the last read has failed.
@@ -43,7 +43,7 @@ class LeaderProbe:
         self.is_lost = False
 
     def start(self) -> None:
-        """Begin to read, unless that was done before."""
+        """Start probing, unless already started."""
         if self._may_start:
             self._may_start = False
             self._probing.start(self._probe())

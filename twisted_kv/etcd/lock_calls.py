@@ -1,7 +1,7 @@
-"""etcd's locks and elections: queues of keys NAME/LEASE, of which the oldest one belongs to the holder or leader.
+"""etcd's locks and elections. Each is a queue of NAME/LEASE keys, whose oldest key is the holder's or leader's.
 
-Who waits watches the key before its own. Answers and errors are those of etcd 3.5, whose server uses the same keys. So
-its clients can also look at them, and a key disappears with its lease.
+Each waiter watches the key before its own. Responses and errors match etcd 3.5, whose server uses the same keys.
+Clients can therefore also read the keys, and a key disappears with its lease.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from twisted_kv.state_machine.transactions import (
 from twisted_kv.state_machine.users import Users
 
 LEASE_SECONDS: Final = 60
-"""Of who brings no lease. It is not renewed."""
+"""The TTL of the lease created for a request that has none. It is not renewed."""
 
 WAITING_CALLS: Final = ("/v3/lock/lock", "/v3/election/campaign")
 
@@ -55,14 +55,14 @@ Header = Callable[[int], dict[str, int]]
 
 
 class LockPlace(NamedTuple):
-    """A place in a queue.
+    """A client's position in a lock or election queue.
 
     Attributes:
-        key: as stored.
-        created: revision at which it was created.
-        revision: of the space when it was entered.
-        changed: revision of the last change of the key. Each request that enters the place changes it.
-        is_new: whether this request has created it.
+        key: its stored key.
+        created: the revision at which the key was created.
+        revision: the space's revision when this request entered the queue.
+        changed: the key's last modification revision. Each request that enters the queue with it changes it.
+        is_new: whether this request created the key.
     """
 
     key: str
@@ -79,7 +79,7 @@ class LockCalls:
         header: returns the header for a revision.
 
     Attributes:
-        calls: path → function of caller and request.
+        calls: the handlers by path, each taking the caller and the request.
     """
 
     def __init__(self, store: EtcdStore, header: Header) -> None:
@@ -96,7 +96,7 @@ class LockCalls:
         self.calls = {path: partial(_with_errors, call) for path, call in calls.items()}
 
     async def observe(self, caller: str, asked: Fields, send: Send) -> None:
-        """Send each value of each leader, from the present one on."""
+        """Send the current leader's value, and then every new value and new leader."""
         await _with_errors(partial(self._observe, send=send), caller, asked)
 
     def may_wait(self, users: Users, caller: str, asked: Fields) -> bool:
@@ -156,7 +156,7 @@ class LockCalls:
             following, key, has_ended = revision + 1, "", False
             while not has_ended:
                 page = await self._store.next_changes(caller, watched, following, key)
-                # Without a leader, any change can bring one. Lost changes are replaced by the present state.
+                # Without a leader, any change can elect one. After lost changes, read the current state again.
                 has_ended = bool(page.lost) or (leader is None and bool(page.changes))
                 for change in page.changes if leader is not None else ():
                     if change.new is None:
@@ -192,7 +192,7 @@ class LockCalls:
         return lease
 
     async def _enter(self, caller: str, bounds: KeyRange, lease: int, value: bytes) -> LockPlace:
-        """Create the key of a lease, or take the one that it has and put its value again."""
+        """Enter a queue by creating the lease's key, or by rewriting its value if it exists."""
         if lease < 0:
             raise EtcdError(UNKNOWN, "etcdserver: requested lease not found")
         key = f"{bounds[0]}{lease:x}"
@@ -203,10 +203,10 @@ class LockCalls:
         return LockPlace(key, entry.created, done.revision, entry.revision, entry.version == 1)
 
     async def _wait(self, caller: str, bounds: KeyRange, place: LockPlace) -> int:
-        """Wait until this is the first place; return the revision at which that was so.
+        """Wait until ``place`` is first in the queue, and return the revision at which that was observed.
 
-        If the client goes away, or no server answers, the place is given up, unless the client may hold it by another
-        request: it may have connected again and have got the lock before this server noticed that.
+        If the client disconnects or no server responds, its key is deleted, unless the client may hold the lock through
+        another request. It may have reconnected and acquired the lock before this server noticed.
         """
         before: Entry | None = None
         try:
@@ -229,12 +229,12 @@ class LockCalls:
                 is_free.append(Condition(before.key, "created", "=", before.created))
             if place.is_new or before is not None:
                 leaving = ensureDeferred(self._transact(caller, is_free, (Step(DELETE, place.key),)))
-                # Else the key disappears with its lease.
+                # If this fails, the key disappears with its lease.
                 leaving.addErrback(lambda failure: failure.trap(KVError, CancelledError))
             raise
 
     async def _wait_until_deleted(self, caller: str, key: str, revision: int) -> None:
-        """Return when a key that existed at a revision was deleted, or perhaps earlier if changes were lost."""
+        """Wait until a key that existed at ``revision`` is deleted. May return early if changes were lost."""
         following, after = revision + 1, ""
         while True:
             page = await self._store.next_changes(caller, _only(key), following, after)
@@ -243,7 +243,7 @@ class LockCalls:
             following, after = page.positions[0].revision, page.positions[0].key
 
     async def _read_first(self, caller: str, bounds: KeyRange) -> tuple[Entry | None, int]:
-        """Return the oldest entry of a queue, None if it is empty, and the revision."""
+        """Return a queue's oldest entry, or None if it is empty, and the current revision."""
         read = await self._store.read(caller, Step(READ_STEP, bounds[0], end=bounds[1], by_age=ByAge(keys_max=1)))
         return (Entry(*read.results[0][0]) if read.results[0] else None), read.revision
 
@@ -256,7 +256,7 @@ class LockCalls:
 async def _with_errors(
     call: Callable[[str, Fields], Awaitable[dict[str, Any]]], caller: str, asked: Fields
 ) -> dict[str, Any]:
-    """Make a call. These two services of etcd return the code UNKNOWN with most of its errors."""
+    """Make a call, converting most error codes to UNKNOWN as etcd's lock and election services do."""
     try:
         return await call(caller, asked)
     except (EtcdError, KVError) as raised:

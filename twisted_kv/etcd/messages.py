@@ -1,7 +1,7 @@
-"""etcd's messages as the handlers use them, and their JSON form, which is that of Protocol Buffers.
+"""etcd's messages as the handlers use them, and their encoding in the Protocol Buffers JSON format.
 
-In JSON, numbers of 64 bits are written as text, and bytes in base64. Fields that are zero, false or empty are left out.
-Requests may have numbers as numbers too, names of fields in camel case, and unknown fields, which are ignored.
+In JSON, 64-bit numbers are written as strings, and bytes in base64. Fields that are zero, false or empty are omitted.
+Requests may also contain plain numbers, camel-case field names, and unknown fields, which are ignored.
 
 Source: https://protobuf.dev/programming-guides/json.
 """
@@ -25,7 +25,7 @@ ANSWER_BYTES_MAX: Final = 2000 * MIB
 """A request for a larger range fails with code 8, because Protocol Buffers end at 2 GiB."""
 PART_BYTES: Final = 1 * MIB
 _KEY_BYTES: Final = 512
-"""To convert a key takes about as long as so many bytes of its value."""
+"""Converting a key takes about as long as converting this many bytes of its value."""
 
 T = TypeVar("T")
 
@@ -89,11 +89,11 @@ class Fields:
         return _choose(name, self._value(name, 0), choices)
 
     def choices(self, name: str, choices: Sequence[str]) -> list[str]:
-        """Return a list of such names."""
+        """Return a list of names, like ``choice``."""
         return [_choose(name, value, choices) for value in self._list(name)]
 
     def message(self, name: str) -> Fields | None:
-        """Return a message within this one; None: it is absent."""
+        """Return a nested message, or None if it is absent."""
         value = self._value(name, None)
         if not isinstance(value, dict | None):
             raise _wrong(name, "an object")
@@ -122,7 +122,7 @@ class Fields:
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 """Sends a message of a stream; returns when the client can take another one."""
 Receive = Callable[[], Awaitable[list[Fields]]]
-"""Returns the next requests of a stream, as many as have arrived; none if the client sends no more."""
+"""Returns the requests that have arrived on a stream, or an empty list if the client has finished sending."""
 
 
 def parse(body: bytes) -> Fields:
@@ -137,7 +137,7 @@ def parse(body: bytes) -> Fields:
 
 
 def message(**fields: Any) -> dict[str, Any]:
-    """Return a message for an answer.
+    """Return a response message, omitting fields that have their default value.
 
     >>> message(count=2, more=False, kvs=[], value=b"a")
     {'count': 2, 'value': b'a'}
@@ -146,7 +146,7 @@ def message(**fields: Any) -> dict[str, Any]:
 
 
 class Many:
-    """A repeated field of an answer, which may be very long. Its messages are made and encoded in slices, once.
+    """A repeated response field that may be very long. It is built and encoded in slices, and only once.
 
     Attributes:
         is_encoded: whether the last message was encoded.
@@ -174,7 +174,7 @@ class Many:
 
 
 def many(items: list[T], convert: Callable[[T], dict[str, Any]]) -> Many | list[dict[str, Any]]:
-    """Return a repeated field. The list is emptied while it is encoded: to free it at once could take long."""
+    """Return a repeated field. The list is emptied during encoding, because freeing it in one go could be slow."""
     return Many(map(convert, _take_all(items))) if len(items) > 1 else [*map(convert, items)]
 
 
@@ -202,7 +202,7 @@ def _is_long(value: Any) -> bool:
 
 
 def append_json(answer: dict[str, Any], into: bytearray) -> Work[None]:
-    """Append an answer as JSON, also if it has a Many."""
+    """Encode a response, which may contain a Many, as JSON and append it to ``into``."""
     long = long_fields(answer)
     short = {name: value for name, value in answer.items() if name not in long} if long else answer
     into += to_json(short)[:-1] + (b"," if short else b"")
@@ -257,7 +257,7 @@ def to_octets(value: str | bytes) -> bytes:
 def _plain(value: Any) -> Any:
     kind = type(value)
     if kind is dict:
-        # A hash is the only number of 32 bits.
+        # The hash is the only 32-bit number, so it stays a JSON number.
         return {name: each if name == "hash" else _plain(each) for name, each in value.items()}
     if kind is list:
         return [*map(_plain, value)]

@@ -1,4 +1,4 @@
-"""Reads a range at a revision while the leader of the space has a version that does not know that request."""
+"""Reads a range at a revision when the space's leader is too old to support that request."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ async def read_from_older_server(
     read_step: Callable[[Step], Awaitable[TransactionResult]],
     next_changes: Callable[[KeyRange, int, str], Awaitable[ChangesPage]],
 ) -> PageAt:
-    """Read up to 16 MiB at once, and undo the later changes. The functions are those of the store, for one caller."""
+    """Read up to 16 MiB in one request, and undo later changes. The functions are the store's, for one caller."""
     limit = None if query.revision or query.reverse else query.keys_max
     step = Step(READ_STEP, query.start, end=query.end, keys_max=limit, lacks_values=query.lacks_values)
     read = await read_step(step)

@@ -1,4 +1,4 @@
-"""Translates etcd's requests on keys into steps of a transaction, and the results of these into answers."""
+"""Translates etcd's key requests into transaction steps, and their results into responses."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Header = dict[str, int]
 Relation = Literal["=", "!=", "<", ">"]
 
 Present = Mapping[str, Entry | None]
-"""Key → its entry; None: it is absent."""
+"""Maps each key to its current entry, or None if it is absent."""
 NOTHING_KEPT: Final[Present] = {}
 
 ALL_KEYS: Final = 2**63 - 1
@@ -57,7 +57,7 @@ _NUMBERS: Final[Mapping[str, tuple[Literal["version", "created", "revision", "le
     "MOD": ("revision", "mod_revision"),
     "LEASE": ("lease", "lease"),
 }
-"""Target of a comparison → what is compared, and the field with the number."""
+"""Maps each comparison target to the attribute that is compared, and the request field with the number."""
 _COMPARE_TARGETS: Final = ("VERSION", "CREATE", "MOD", "VALUE", "LEASE")
 
 
@@ -65,7 +65,7 @@ class EtcdOperation(NamedTuple):
     """A request on keys.
 
     Attributes:
-        name: of its answer within that of a transaction.
+        name: the field name of its response within a transaction's response.
         step: what is executed.
         answer: returns the answer for a header and the result of the step.
     """
@@ -76,7 +76,7 @@ class EtcdOperation(NamedTuple):
 
     @property
     def transaction(self) -> Transaction:
-        """The transaction that executes only this."""
+        """A transaction that executes only this operation."""
         return self.step.steps or Transaction((), (self.step,))
 
     @property
@@ -86,7 +86,7 @@ class EtcdOperation(NamedTuple):
 
 
 def put(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> EtcdOperation:
-    """Translate a PutRequest. ``present``: of the ``kept_keys``."""
+    """Translate a PutRequest. ``present`` has the current entries of the ``kept_keys``."""
     key, _ = space.bounds(asked.octets("key"), b"")
     value, lease, keeps_end = asked.octets("value"), asked.number("lease"), asked.flag("ignore_lease")
     tells_old = asked.flag("prev_kv")
@@ -112,7 +112,7 @@ def put(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> EtcdOpe
 
 
 def kept_keys(space: Space, asked: Fields) -> set[str]:
-    """Return the keys whose value or lease is kept by a PutRequest, or by those of a TxnRequest."""
+    """Return the keys whose value or lease is kept by a PutRequest, or by the puts in a TxnRequest."""
     if asked.flag("ignore_value") or asked.flag("ignore_lease"):
         key = asked.octets("key")
         return {space.bounds(key, b"")[0]} if key else set()
@@ -156,10 +156,10 @@ class RangeRequest:
     """A RangeRequest.
 
     Attributes:
-        revision: at which the keys are read; 0: the present one.
+        revision: the revision at which to read, or 0 for the current one.
         lacks_values: whether no values need to be read.
         is_reversed: whether the last keys are wanted.
-        chooses_by_numbers: whether only some keys are returned, chosen by their revisions or versions among all.
+        chooses_by_numbers: whether all keys must be read to select some of them by revision or version.
     """
 
     def __init__(self, space: Space, asked: Fields) -> None:
@@ -188,7 +188,7 @@ class RangeRequest:
 
     @property
     def step(self) -> Step:
-        """Reads the keys within a transaction, and if only the first ones are wanted, no others."""
+        """The step that reads the keys in a transaction. If only the first ones are wanted, it reads no others."""
         limit = None if self._end is None else ALL_KEYS if self.is_reversed and self.keys_max else self.keys_max
         return Step(READ_STEP, self._key, end=self._end, keys_max=limit, lacks_values=self.lacks_values)
 
@@ -204,7 +204,7 @@ class RangeRequest:
         return {"header": header} | message(kvs=many(chosen, self.key_value), more=more, count=count)
 
     def choose(self, read: Sequence[Any]) -> Work[tuple[list[Entry], bool]]:
-        """Return the entries for the answer, given those that were read, and whether the limit has left some out."""
+        """Filter, sort and limit the entries that were read. Return them, and whether the limit omitted any."""
         entries = []
         for entry in map(_entry, reversed(read) if self.is_reversed else read):
             if not self._has_filters or self._is_wanted(entry):
@@ -232,7 +232,7 @@ class RangeRequest:
 
 
 def read_range(space: Space, asked: Fields) -> EtcdOperation:
-    """Translate a RangeRequest within a transaction, which reads the present revision only."""
+    """Translate a RangeRequest within a transaction, which can read only the current revision."""
     request = RangeRequest(space, asked)
     if request.revision:
         raise EtcdError(*COMPACTED)
@@ -240,7 +240,7 @@ def read_range(space: Space, asked: Fields) -> EtcdOperation:
 
 
 def transact(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> EtcdOperation:
-    """Translate a TxnRequest. ``present``: of the ``kept_keys``."""
+    """Translate a TxnRequest. ``present`` has the current entries of the ``kept_keys``."""
     operation = _transact(space, asked, present, LEVEL_0_STEPS_MAX)
     for steps in (operation.transaction.then, operation.transaction.otherwise):
         _check_changes(space, steps)
@@ -251,8 +251,8 @@ def _transact(space: Space, asked: Fields, present: Present, operations_max: int
     """Translate a TxnRequest, which can be within another one.
 
     Args:
-        present: of the ``kept_keys``.
-        operations_max: limit of its comparisons, and of the operations in each of its lists.
+        present: the current entries of the ``kept_keys``.
+        operations_max: the limit on its comparisons, and on the operations in each branch.
     """
     compare, *lists = (asked.messages(name) for name in ("compare", "success", "failure"))
     longest = max(map(len, (compare, *lists)))
@@ -300,10 +300,10 @@ def _compare(space: Space, asked: Fields) -> Condition:
 def _check_changes(space: Space, steps: Sequence[Step]) -> tuple[set[str], list[KeyRange]]:
     """Return the keys that are put, and the ranges that are deleted.
 
-    Ranges up to the end of the space are left out, as by etcd, whose clients so replace all keys.
+    As in etcd, ranges that extend to the end of the space are omitted, because clients use them to replace all keys.
 
     Raises:
-        EtcdError: a key would be put twice, or put and deleted. Of an inner transaction only one list is executed.
+        EtcdError: a key would be put twice, or both put and deleted. Only one branch of a nested transaction runs.
     """
     deleted: list[KeyRange] = [(step.key, step.end) for step in steps if step.verb == DELETE and step.end != space.end]
     keys: set[str] = set()
@@ -312,7 +312,7 @@ def _check_changes(space: Space, steps: Sequence[Step]) -> tuple[set[str], list[
         if any(key in keys or any(_contains(each, key) for each in deleted) for key in more):
             raise EtcdError(*DUPLICATE_KEY)
 
-    # Unlike that of a transaction, the key of a refused put is not the prefix.
+    # A refused put is also a TRANSACT step, but its key is not the space's prefix.
     puts = [step for step in steps if step.verb == PUT or (step.verb == TRANSACT and step.key != space.prefix)]
     for step in steps:
         if step.steps is not None and step not in puts:
@@ -334,12 +334,12 @@ def _contains(bounds: KeyRange, key: str) -> bool:
 
 
 def _is_within(number: int, least: int, most: int) -> bool:
-    """Return whether a number is within its limits, of which 0 is none."""
+    """Return whether a number is within its bounds. A bound of 0 is ignored."""
     return (not least or number >= least) and (not most or number <= most)
 
 
 def _entry(stored: Any) -> Entry:
-    """Return an entry in a result: its fields, unless it was read from the history (large_results)."""
+    """Return the Entry for a result, which is a list of fields unless it came from large_results."""
     return stored if type(stored) is Entry else Entry(*stored)
 
 

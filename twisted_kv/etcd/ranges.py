@@ -14,17 +14,17 @@ from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.state_machine.commands import ReadAt
 
 ENTRY_BYTES: Final = 64
-"""Of an answer, for each key beside its name and its value."""
+"""The response size of each key, in addition to its name and value."""
 
 
 class Found(NamedTuple):
     """Keys of a range.
 
     Attributes:
-        entries: in ascending order.
+        entries: the entries, in ascending order.
         total: number of all keys in the range.
-        revision: at which they were read.
-        present: the revision of the space when the first ones were read.
+        revision: the revision at which they were read.
+        present: the space's revision when the first page was read.
     """
 
     entries: list[Entry]
@@ -37,7 +37,7 @@ async def read_pages(store: EtcdStore, caller: str, query: ReadAt) -> Found:
     """Return all keys that a query asks for.
 
     Raises:
-        EtcdError: its revision is yet to come, the history begins later, or the keys do not fit into the memory.
+        EtcdError: the revision is in the future or compacted, or the keys do not fit in memory.
     """
     if 0 < query.revision < store.compacted:
         raise EtcdError(*COMPACTED)
@@ -63,9 +63,10 @@ async def read_pages(store: EtcdStore, caller: str, query: ReadAt) -> Found:
 
 
 async def read_request(store: EtcdStore, caller: str, request: RangeRequest) -> tuple[list[Entry], bool, Found]:
-    """Return the entries for the answer to a request, whether there are more, and what was read first.
+    """Return the entries for a range response, whether there are more, and the result of the first read.
 
-    If the keys are chosen by their numbers, these are read first, and then only the values of the chosen ones.
+    If keys are selected by revision or version, they are first read without values, and then only the selected values
+    are read.
     """
     start, end = request.bounds
     lacks_values = request.lacks_values or request.chooses_by_numbers

@@ -28,7 +28,7 @@ from twisted_kv.transport.endpoints import bind_option
 from twisted_kv.transport.network import ITlsContext
 
 CLOSING_SECONDS: Final = 0.1
-"""For the last answers."""
+"""The time allowed for sending the last responses."""
 GRPC_PACKAGES: Final = ("h2", "google")
 GRPC_MISSING: Final = "--etcd serves JSON only; gRPC needs h2 and protobuf: pip install 'twisted-kv[grpc]'"
 
@@ -39,14 +39,14 @@ class EtcdServer:
     Args:
         endpoint: server endpoint to bind.
         reactor: for connections, timers and threads.
-        security: certificate for HTTPS; None: plain HTTP.
+        security: the certificate for HTTPS, or None for plain HTTP.
         space: name of the space.
         connections_max: limit of connections.
 
     Attributes:
-        gateway: the handlers of the calls; None unless the server runs.
-        held_bytes: size of all calls in progress.
-        call_counts: ("json" or "grpc", code of gRPC) → number of calls that have ended so.
+        gateway: the call handlers, or None if the server is not running.
+        held_bytes: the total size of all running calls.
+        call_counts: the number of finished calls, by API ("json" or "grpc") and gRPC status code.
     """
 
     log = Logger()
@@ -86,8 +86,8 @@ class EtcdServer:
 
         Args:
             clerk_of: returns a Clerk that acts for a caller (state_machine/users).
-            admin_of: returns a ControllerClerk that acts for a caller; None: this server may not change users.
-            members: the listeners of the space; None: this is the only one.
+            admin_of: returns a ControllerClerk that acts for a caller. It is None if this server may not change users.
+            members: the space's listeners, or None if this is the only one.
         """
         store = EtcdStore(self._space, self._reactor, clerk_of, lambda: self.access.users())
         members = members or MemberList(self._reactor, self._space.name, str(self._port.getHost()))
@@ -131,7 +131,7 @@ class EtcdServer:
         return login
 
     def admit(self, token: str, transport: Any) -> Login:
-        """As ``login_of``, but count the call, and refuse it if its user has made too many."""
+        """Return the login like ``login_of``, but count the call and refuse it if its user is over the rate limit."""
         try:
             login = self.login_of(token, transport)
         except EtcdError:

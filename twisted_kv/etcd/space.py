@@ -1,8 +1,7 @@
 """Spaces: each holds the keys of one endpoint, in one shard.
 
-A key K of etcd, which is bytes, is stored as ``{etcd:NAME}`` and K decoded by Latin-1: one character for each byte,
-which keeps the order. The tag in braces puts all keys of a space into the same shard, so that transactions and
-revisions are possible over all of them.
+An etcd key is bytes. It is stored as ``{etcd:NAME}`` followed by the key decoded as Latin-1, which preserves the order.
+The hash tag puts all keys of a space into the same shard, so that transactions and revisions can cover all of them.
 """
 
 from __future__ import annotations
@@ -13,15 +12,15 @@ from twisted_kv.etcd.errors import EMPTY_KEY, EtcdError
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 
 FROM_KEY: Final = b"\0"
-"""The end of a range that contains all keys from its first one on."""
+"""The range end that means "all keys from the start key onward"."""
 
 
 class Space:
     """The keys of one space.
 
     Attributes:
-        prefix: with which all keys are stored. It is no key of etcd itself, since those have at least one byte.
-        end: the key before which a range ends that contains all keys from its first one on.
+        prefix: the prefix of all stored keys. It is not an etcd key itself, since those have at least one byte.
+        end: the exclusive upper bound of all stored keys.
 
     >>> space = Space("default")
     >>> space.bounds(b"job/", b"job0")
@@ -38,7 +37,7 @@ class Space:
         self.end = end
 
     def bounds(self, key: bytes, range_end: bytes) -> tuple[str, str | None]:
-        """Return the stored form of a key, and of the key before which the range ends; None: it is only this key."""
+        """Return the stored forms of a range's start and exclusive end. The end is None for a single key."""
         if not key:
             raise EtcdError(*EMPTY_KEY)
         start = self.prefix + key.decode("latin-1")
@@ -47,7 +46,7 @@ class Space:
         return start, self.end if range_end == FROM_KEY else self.prefix + range_end.decode("latin-1")
 
     def key_of(self, stored: str) -> bytes:
-        """Return the key of a stored one. One that no client of etcd has put is returned in UTF-8."""
+        """Return the etcd key for a stored key. A key outside Latin-1, written by a Clerk, is returned in UTF-8."""
         key = stored[len(self.prefix) :]
         try:
             return key.encode("latin-1")

@@ -87,7 +87,7 @@ class EtcdStore:
 
     @property
     def known_revision(self) -> int:
-        """The highest revision that an answer had, of this cluster; others may have changed the space since."""
+        """The highest revision seen in a response from this cluster. The space may have changed since."""
         cluster, revision = self._known_revision
         return revision if cluster == self.cluster else 0
 
@@ -102,7 +102,7 @@ class EtcdStore:
         self._compacted = (self.cluster, revision)
 
     async def execute(self, caller: str, operation: EtcdOperation) -> TransactionResult:
-        """Execute an operation; without an entry in the log if it only reads."""
+        """Execute an operation. A read-only one usually needs no log entry."""
         await self._start()
         clerk, transaction = self._clerk_of(caller), operation.transaction
         refused = check_parts(transaction, clerk.router.value_bytes_max)
@@ -151,7 +151,7 @@ class EtcdStore:
             return None
 
     async def read_revision(self, caller: str = INTERNAL, bounds: KeyRange | None = None) -> int:
-        """Return the present revision. With ``bounds`` the caller must have the right to read these keys."""
+        """Return the current revision. With ``bounds``, the caller must have permission to read that range."""
         steps = () if bounds is None else (Step(READ_STEP, bounds[0], end=bounds[1], keys_max=0),)
         return (await self.read(caller, *steps)).revision
 
@@ -174,9 +174,9 @@ class EtcdStore:
     async def next_changes(
         self, caller: str, bounds: KeyRange, revision: int, key: str = "", waits: bool = True
     ) -> ChangesPage:
-        """Return the next changes from a revision on; of this one only those of keys after ``key``.
+        """Return the next changes, starting at ``revision``. Within that revision, only keys after ``key`` count.
 
-        ``waits``: whether to wait for changes if there are none, also while there is no leader.
+        With ``waits``, wait for changes if there are none, even while there is no leader.
 
         Raises:
             NotAuthorized: the caller may no longer read all of these keys, so changes would be missing.
@@ -205,7 +205,7 @@ class EtcdStore:
                 readable = None if answer.readable is None else tuple(answer.readable)
                 return ChangesPage(tuple(answer.changes), tuple(answer.positions.values()), readable=readable)
             waits = False  # perhaps only changes for other watches are lost
-        # A request for present positions is always answered at once.
+        # Also asking for the current position makes the server respond immediately.
         return await next_changes(clerk.router, self.clock, bounds, (position, ShardPosition(shard, FROM_NOW_ON)))
 
     def close(self) -> None:
@@ -248,7 +248,7 @@ def _with_locks_from_reserve(transaction: Transaction) -> Transaction:
 
 
 def decode_result(encoded: bytes) -> Work[TransactionResult]:
-    """Return what TRANSACTION_RESULTS decodes, in slices: a result can have half a million entries."""
+    """Decode like TRANSACTION_RESULTS, but in slices, because a result can have half a million entries."""
     if len(encoded) <= DECODED_AT_ONCE:
         return TRANSACTION_RESULTS.decode(encoded)
     succeeded, results, revision = yield from _decode(_WHOLE.decode(encoded))

@@ -1,10 +1,11 @@
-"""etcd's calls for users and roles, on the table of users of the cluster (state_machine/users).
+"""etcd's user and role calls, implemented on the cluster's user table (state_machine/users).
 
-That table has no roles. So the role NAME is stored as the user ``NAME@role``, who has no secret. Its members get copies
-of its permissions, and the right to read ``{etcd-role}NAME``, by which they are found. The role root is ``User.admin``.
+That table has no roles, so the role NAME is stored as the user ``NAME@role``, which has no password. Its members get
+copies of its permissions, plus permission to read ``{etcd-role}NAME``, which marks them as members. The root role is
+``User.admin``.
 
-A change of a role is several changes of the table. Members lose permissions before the role does, and gain them after
-it, so a call that has failed can be repeated, and leaves no right that cannot be revoked.
+Changing a role takes several changes to the table. Members lose permissions before the role does, and gain them after
+it, so a failed call can be retried and leaves no permission that cannot be revoked.
 """
 
 from __future__ import annotations
@@ -49,10 +50,10 @@ class UserCalls:
     """The calls. All of them are for administrators.
 
     Args:
-        admin_of: returns the ControllerClerk for a caller; None: the controllers accept no changes from this server.
+        admin_of: returns the ControllerClerk for a caller. It is None if this server may not change users.
 
     Attributes:
-        calls: path → function of caller and request, which returns the answer without its header.
+        calls: the handlers by path. Each takes the caller and the request, and returns a response without a header.
     """
 
     def __init__(self, space: Space, access: AccessControl, admin_of: Callable[[str], ControllerClerk] | None) -> None:
@@ -98,7 +99,7 @@ class UserCalls:
         return {}
 
     async def _read_users(self, caller: str) -> Users:
-        """Return the table. With authentication the controllers do not show it to servers, which have a copy."""
+        """Return the user table. With authentication, servers may not query it, so use this server's copy."""
         if self._admin_of is not None and not self._access.is_enabled:
             return await self._admin_of(caller).users()
         users = self._access.users()
@@ -152,7 +153,7 @@ class UserCalls:
             raise EtcdError(*ROLE_NOT_GRANTED)
 
     async def _verifier(self, asked: Fields) -> Verifier | None:
-        """Return that of the password in a request. Without one, the user needs a certificate."""
+        """Return the verifier for a request's password, or None if the user must log in with a certificate."""
         if asked.text("hashedPassword"):
             raise EtcdError(INVALID, "etcdserver: twisted-kv needs the password, not its hash")
         options, secret = asked.message("options") or Fields({}), asked.text("password")
@@ -206,7 +207,7 @@ class UserCalls:
         await _set_permission(admin, users, role, prefix, "")
 
     def _prefix_of(self, asked: Fields) -> str | None:
-        """Return the stored prefix of all keys in a range; None: it is another range."""
+        """Return the stored prefix that a range covers, or None if it is not a prefix range."""
         key, end = asked.octets("key"), asked.octets("range_end")
         if key == end == FROM_KEY:
             key = b""
@@ -214,7 +215,7 @@ class UserCalls:
 
 
 async def _set_permission(admin: ControllerClerk, users: Users, role: User, prefix: str, kind: str) -> None:
-    """Let a role and its members read, write, or do neither with a prefix."""
+    """Set the permission of a role and its members for a prefix. An empty ``kind`` revokes it."""
     reads = {*role.reads} - {prefix} | ({prefix} if "READ" in kind else set())
     writes = {*role.writes} - {prefix} | ({prefix} if "WRITE" in kind else set())
     new = replace(role, reads=tuple(sorted(reads)), writes=tuple(sorted(writes)))

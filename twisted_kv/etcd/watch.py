@@ -1,4 +1,4 @@
-"""Serves watches: their changes as a stream of messages. By gRPC, many watches share a stream."""
+"""Serves watches as streams of messages. With gRPC, many watches share a stream."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from twisted_kv.state_machine.commands import ReadAt, ShardChange
 from twisted_kv.state_machine.users import INTERNAL
 
 WATCHES_MAX: Final = 10_000
-"""In one stream."""
+"""The maximum number of watches per stream."""
 FILTERS: Final = ("NOPUT", "NODELETE")
 SMALLEST_KEY: Final = b"\0"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 NOT_PERMITTED: Final = f"rpc error: code = PermissionDenied desc = {PERMISSION_DENIED[1]}"
 NO_WATCH: Final = -1
-"""The number of a watch that was refused, and of a message for all watches."""
+"""The watch ID of a refused watch, and of a message for all watches."""
 
 _CHANGES: Final = msgspec.msgpack.Decoder(list[ShardChange])
 
@@ -34,7 +34,7 @@ Header = Callable[[int], dict[str, int]]
 
 
 class EtcdWatch:
-    """A watch. ``run`` can be cancelled, and then continues with the next call.
+    """A watch. ``run`` can be cancelled, and the next call resumes where it stopped.
 
     Attributes:
         id: its number in the stream.
@@ -49,13 +49,13 @@ class EtcdWatch:
         self._caller = caller
         self._header = header
         self._send = send
-        # Unlike in other calls of etcd, the key may be missing.
+        # Unlike in other etcd calls, the key may be missing.
         start, end = store.space.bounds(request.octets("key") or SMALLEST_KEY, request.octets("range_end"))
         self._bounds = (start, f"{start}\0" if end is None else end)
         self._filters = request.choices("filters", FILTERS)
         self._tells_old, self._sends_progress = request.flag("prev_kv"), request.flag("progress_notify")
-        # The position after the changes that were read; the last ones wait for the rest of their revision. They
-        # wait encoded, since the garbage collector would visit a million objects at once.
+        # The position after the changes read so far. Changes of an incomplete revision are buffered in encoded form,
+        # because the garbage collector would otherwise visit a million objects in one pass.
         self._revision, self._key = request.number("start_revision"), ""
         self._begun: list[bytes] = []
 
@@ -64,7 +64,7 @@ class EtcdWatch:
         return self._revision > revision + 1
 
     async def create(self, refused: str = "") -> bool:
-        """Send the first message; return whether the watch begins. ``refused``: a reason why it does not."""
+        """Send the "created" message and return whether the watch starts. ``refused`` is a reason to reject it."""
         start, end = self._bounds
         refused = COMPACTED[1] if self._revision < 0 else EMPTY_RANGE if end <= start else refused
         try:
@@ -82,15 +82,15 @@ class EtcdWatch:
         return not refused
 
     async def run(self, last: int | None = None) -> bool:
-        """Send the changes up to a revision, or without an end; return False if the watch is cancelled.
+        """Send changes up to revision ``last``, or indefinitely. Return False if the server cancels the watch.
 
-        That happens if the history begins later, or the caller may no longer read all of the keys.
+        That happens if the history has been compacted, or the caller may no longer read all of the keys.
 
         Raises:
             KVError: no server has answered for a while.
         """
         while last is None or self._revision <= last:
-            # The rest of a revision may have no change of these keys, for which the watch would wait.
+            # Do not wait within a revision, because its remainder may have no change to these keys.
             waits = last is None and not self._key
             try:
                 page = await self._store.next_changes(self._caller, self._bounds, self._revision, self._key, waits)
@@ -113,7 +113,7 @@ class EtcdWatch:
             self._begun = [] if earlier else [*self._begun]
             if len(complete) < len(wanted):
                 self._begun.append(msgspec.msgpack.encode(wanted[len(complete) :]))
-            # Clients continue after the revision of a message if they lose the connection.
+            # Clients resume after the last message's revision if they lose the connection.
             if earlier:
                 events = Many(self._events(chain(chain.from_iterable(map(_CHANGES.decode, earlier)), complete)))
                 try:
@@ -153,7 +153,7 @@ class EtcdWatch:
 
 
 async def serve_watch(store: EtcdStore, caller: str, asked: Fields, header: Header, send: Send) -> None:
-    """Serve the only watch of a stream, until it is cancelled. ``asked``: the WatchRequest."""
+    """Serve a stream's only watch until it is cancelled. ``asked`` is the WatchRequest."""
     request = asked.message("create_request")
     if request is None:
         raise EtcdError(INVALID, "etcdserver: a watch begins with a create_request")
@@ -219,10 +219,10 @@ class WatchStream:
             await watch.send(self._store.known_revision, canceled=True)
 
     async def _send_progress(self) -> None:
-        """Send a revision up to which all watches have sent their changes, and after which none has.
+        """Bring all watches to exactly the current revision, and send it as a progress notification.
 
-        Clients continue from it if they lose the connection, so they would miss changes, or get them twice. Like etcd,
-        it sends nothing while a watch begins in the future.
+        Clients resume from it if they lose the connection, so any other revision would make them miss or repeat
+        changes. As in etcd, nothing is sent while a watch starts in the future.
         """
         self._stop_all()
         present = await self._store.read_revision()
