@@ -1,8 +1,8 @@
-"""Executes the steps of placement at the leader of the controllers, and lets it take the scheduled backups.
+"""Executes placement steps and runs scheduled backups on the controller leader.
 
-Each round asks the groups, confirms the leadership, derives the steps anew, and executes one. A controller that was
-deposed or paused can still send one outdated step. So each step names the state from which it was derived, and is
-refused if the table, the configuration or the members of the group have changed since.
+Each round queries the groups, confirms leadership, derives the steps again, and executes one. A deposed or paused
+controller can still send one outdated step. Each step therefore names the state from which it was derived, and is
+refused if the host table, the configuration or the group's membership has changed since.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS, ChangeMem
 
 STEP_SECONDS: Final = 3.0
 PAUSE_SECONDS_MIN: Final = 0.1
-"""Between two rounds after a step. The pause then grows, up to one of the next two."""
+"""The delay after a round that took a step. It then grows, up to one of the next two constants."""
 WAITING_PAUSE_SECONDS: Final = 1.0
 RESTING_PAUSE_SECONDS: Final = 3.0
 _FOREVER_SECONDS: Final = 1e9
@@ -74,15 +74,15 @@ class Arranger:
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler, for hosts and administrators."""
+        """The handlers for requests from hosts and administrators, by verb."""
         return self._registry.handlers
 
     def overview(self) -> Overview | None:
-        """Return the hosts as this controller sees them; None unless it leads a cluster of hosts."""
+        """Return this controller's view of the hosts, or None unless it leads a cluster of hosts."""
         return self._registry.overview() if self._is_in_charge() else None
 
     def add_to(self, status: Callable[[], dict[str, Any]]) -> Callable[[], dict[str, Any]]:
-        """Return a function for the status of this controller, which has ``placement`` while there is an overview."""
+        """Wrap a status function so that its result includes ``placement`` while there is an overview."""
 
         def with_placement() -> dict[str, Any]:
             overview = self.overview()
@@ -116,7 +116,7 @@ class Arranger:
         return lambda: self._machine.hosts.header.version != version
 
     async def _take_step(self) -> float:
-        """Execute the first step that succeeds. Return the longest pause until the next round."""
+        """Run one round, trying steps until one succeeds. Return the maximum delay before the next round."""
         await self._observer.observe()
         if await self._registry.confirm():
             return PAUSE_SECONDS_MIN
@@ -146,7 +146,7 @@ class Arranger:
         return WAITING_PAUSE_SECONDS if is_waiting else RESTING_PAUSE_SECONDS
 
     async def _execute(self, step: PlacementStep, layout: Layout) -> str | None:
-        """Return None if the step was taken; otherwise why not, or "" if it only has to be derived again."""
+        """Execute a step. Return None on success, or else the reason, which is "" if it must just be derived again."""
         if step.action not in MEMBER_ACTIONS:
             hosts, change = effect_of(step, layout)
             command = self._registry.command(hosts, "" if step.action is Action.READDRESS else step.text)
@@ -176,7 +176,7 @@ class Arranger:
         return None
 
     async def _record_silence(self, layout: Layout) -> None:
-        """Write into the history which hosts have fallen silent, and which have returned."""
+        """Record in the history which hosts have stopped reporting, and which have returned."""
         now, observer = self._member.parts.clock.seconds(), self._observer
         present = {host.name: host for host in layout.hosts if host.row.state != "removed"}
         silent = {name for name, host in present.items() if now - observer.heard_at(host.row.id) >= SILENT_SECONDS}
@@ -190,7 +190,7 @@ class Arranger:
                 await self._registry.commit(self._registry.command(HostsChange(self._machine.hosts.header), line))
 
     async def _advance_backups(self) -> None:
-        """A backup that cannot be recorded now is recorded in a later round."""
+        """Advance the backup schedule and record its result. If that fails, a later round records it."""
         header = self._machine.hosts.header
         if not self._is_closed and (after := self._backups.advance(header, self._observer.cluster)) != header:
             await self._registry.commit(self._registry.command(HostsChange(after), ""))

@@ -1,7 +1,7 @@
 """Takes a scheduled backup in a child process, so that neither its work nor the storage can block the controller.
 
-The child (cli/regular_backup) has the environment of the host, and connects with the host's certificate for
-administrators. It ends when its standard input is closed, so it does not outlive a controller that was killed.
+The child (cli/regular_backup) inherits the host's environment, and connects with the host's administrator certificate.
+It exits when its standard input is closed, so it does not outlive a controller that was killed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from twisted_kv.hosts.processes import ERROR_CHARACTERS_MAX
 from twisted_kv.state_machine.hosts import BackupSettings
 
 COMPLETE_PREFIX: Final = "COMPLETE="
-"""Begins the line in which the child reports where the complete backup is."""
+"""The prefix of the line in which the child reports the completed backup's location."""
 _OUTPUT_BYTES_MAX: Final = 1 << 16
 
 

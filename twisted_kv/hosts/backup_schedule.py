@@ -1,10 +1,10 @@
-"""Decides at the leader of the controllers when a scheduled backup is taken, and records the good ones.
+"""Decides on the controller leader when to take a scheduled backup, and records the successful ones.
 
-The table of hosts has the setting and the last good backup. So a new leader goes on where the last one stopped, and
-takes a backup at once if that one was interrupted. Failures are only in the memory of the leader.
+The host table stores the settings and the last successful backup. A new leader therefore continues where the previous
+one stopped, and immediately repeats an interrupted backup. Failures are kept only in the leader's memory.
 
-A failed backup is repeated after 10 s, and then ever more slowly. One that takes longer than an hour and than the
-interval is ended. Only the backups of this cluster are ever deleted from the target.
+A failed backup is retried after 10 s, with exponential backoff. A backup is cancelled once it has taken longer than
+both an hour and the interval. Only this cluster's backups are ever deleted from the target.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ from twisted_kv.state_machine.hosts import BackupSettings, HostsHeader, LastBack
 
 RETRY_SECONDS_MIN: Final = 10
 RETRY_SECONDS_MAX: Final = 3600
-"""The pause after a failure is doubled up to this time, or up to the interval if that is shorter."""
+"""The delay after a failure doubles up to this limit, or up to the interval if that is shorter."""
 LIMIT_SECONDS_MIN: Final = 3600
-"""A backup is ended when it has taken this long, and also as long as the interval."""
+"""A backup is cancelled after this long, or after the interval if that is longer."""
 TRIAL_SECONDS: Final = 30
-"""The trial of a target fails if the storage is silent for so long."""
+"""The test of a target fails if the storage does not respond for this long."""
 TRIAL_KEPT_SECONDS: Final = 3
-"""The outcome of a trial is forgotten if nobody asks for it, since the cause of a failure may have been corrected."""
+"""An uncollected test result is discarded after this long, since the cause of a failure may have been fixed."""
 
 
 class BackupOutcome(NamedTuple):
-    """Where the complete backup is; "" if there is none. With a complete one, an error concerns older backups."""
+    """The completed backup's location, or "" if it failed. An error with a location concerns older backups."""
 
     location: str
     error: str = ""
 
 
 TakeBackup = Callable[[BackupSettings, str], "Deferred[BackupOutcome]"]
-"""Takes a backup of the cluster with this id; with ``keep`` 0, it only tries the target. A cancellation ends it."""
+"""Backs up the cluster with this ID, or only tests the target if ``keep`` is 0. It can be cancelled."""
 
 
 class BackupSchedule:
@@ -54,12 +54,12 @@ class BackupSchedule:
         self._take = take
         self._wall = wall
         self._running: Deferred[BackupOutcome] | None = None
-        # Target → when its trial has ended, and its error; None while it runs.
+        # Each target's test end time and error, or None while the test is running.
         self._trials: dict[str, tuple[float, str] | None] = {}
         self.stop()
 
     def try_target(self, target: str, cluster: str) -> str | None:
-        """Return why this host cannot use a target, or "" if it can. None: the trial runs, so ask again."""
+        """Return why this host cannot use a target, "" if it can, or None if the test is still running."""
         trials, now = self._trials, self._wall()
         for old in [old for old, ended in trials.items() if ended and abs(now - ended[0]) > TRIAL_KEPT_SECONDS]:
             del trials[old]
@@ -73,16 +73,16 @@ class BackupSchedule:
         return ended[1]
 
     def stop(self) -> None:
-        """End the running backup, and forget what the table lacks."""
+        """Cancel the running backup, and discard all state that is not in the host table."""
         self._cancel()
         self._settings: BackupSettings | None = None
         self._taken: LastBackup | None = None
         self._error = ""
-        self._changed_at = 0.0  # when the last attempt began, or ended if it has
+        self._changed_at = 0.0  # when the last attempt ended, or started if it is running
         self._pause_seconds = 0
 
     def advance(self, header: HostsHeader, cluster: str) -> HostsHeader:
-        """Begin or end a backup if that is due. Return the header with the last good backup, which is to be stored."""
+        """Start or cancel a backup if due. Return the header to store, with the last successful backup."""
         settings, last, now = header.backups or None, header.last_backup, self._wall()
         if settings != self._settings:
             self.stop()
@@ -106,7 +106,7 @@ class BackupSchedule:
         return header
 
     def status(self, header: HostsHeader) -> BackupStatus | None:
-        """Return the state of the backups; None if there are no scheduled ones."""
+        """Return the backup status, or None if no backups are scheduled."""
         settings, last = header.backups, header.last_backup
         if not settings:
             return None

@@ -1,12 +1,12 @@
 """The certificates of a host: one for itself, one for each of its servers, and one for an administrator on it.
 
-All are for one key, which the host has made and which never leaves it. A host that runs a controller has the key of the
-authority, and signs for the others what the table gives to them. A host proves its id by its secret and not by a
-certificate, so it gets new ones also if the old ones have expired while it was off. Needs the extra ``tls``.
+All certify one key, which the host generates and which never leaves it. A host that runs a controller has the CA key,
+and signs the certificates to which the host table entitles the others. A host proves its ID with its secret rather than
+a certificate, so it gets new ones even if the old ones expired while it was off. Needs the ``tls`` extra.
 
-Each certificate names its host, so one id revokes them all. Hosts get the ids of removed hosts with their row, and
-store them, so the list is there before a port opens. A list of allowed servers would not do: a member that was down
-would refuse the new members from which it must catch up. A CRL needs the authority's key, which no server process has.
+Each certificate names its host, so one ID revokes them all. Hosts receive the IDs of removed hosts with their row and
+store them, so the list is available before any port opens. An allowlist would not work, because a member that was down
+would refuse the new members from which it must catch up. A CRL needs the CA key, which no server process has.
 """
 
 from __future__ import annotations
@@ -45,21 +45,21 @@ from twisted_kv.transport.tls import HOST_PREFIX, Identity, identity_of, owner_o
 
 VALID_DAYS: Final = 30
 RENEWAL_DAYS: Final = 20
-"""A certificate is renewed when it has no more days left."""
+"""A certificate is renewed when it has fewer than this many days left."""
 CHECK_SECONDS: Final = 600
 RETRY_SECONDS: Final = 30
-"""After new certificates that are due at once, as between hosts whose clocks differ."""
+"""The delay after receiving certificates that are already due, which happens if the hosts' clocks differ."""
 CONNECT_SECONDS: Final = 5.0
 HOST: Final = "host"
 ADMIN: Final = "admin"
 MARK_FILE: Final = ".kv-host"
-"""Shows that a host has made the directory, also while that host has no record yet."""
+"""Marks a directory as created by a host, even before that host has a record."""
 _OWN_FILE: Final = re.compile(rf"(ca|host)\.(pem|key)|(admin|{SERVER_NAME})\.pem")
 _PEM: Final = serialization.Encoding.PEM
 
 
 def identities_of(row: HostRow, label: str) -> dict[str, Identity]:
-    """Return name of the file → identity, of all certificates that a row entitles its host to."""
+    """Return the identity of each certificate to which a row entitles its host, by file name."""
     if row.state == "removed":
         return {}
     servers = {
@@ -73,7 +73,7 @@ def identities_of(row: HostRow, label: str) -> dict[str, Identity]:
 
 
 def fingerprint_of(pem: bytes) -> bytes:
-    """Return the SHA-256 of the first certificate in a file, which is that of the present authority."""
+    """Return the SHA-256 of the first certificate in a PEM file, which is the current CA's."""
     return x509.load_pem_x509_certificates(pem)[0].fingerprint(hashes.SHA256())
 
 
@@ -100,7 +100,7 @@ class HostCertificates:
 
     Args:
         now: returns the time in UTC.
-        names: for which the certificate of the host itself is valid, beside its address.
+        names: the names that the host's own certificate covers, in addition to its address.
     """
 
     log = Logger()
@@ -111,10 +111,10 @@ class HostCertificates:
         self._path = path
         self._now = now
         self._authority_key = path / "ca.key"
-        self._checked: tuple[HostRow, datetime.datetime, int] | None = None  # which row, when, and for how long
+        self._checked: tuple[HostRow, datetime.datetime, int] | None = None  # the row, the time, and seconds valid
 
     def files(self, name: str) -> tuple[Path, Path, Path]:
-        """Return the paths of the authority's certificate, of the one with this name, and of its key."""
+        """Return the paths of the CA certificate, the named certificate and its key."""
         return tls_files(self._path, name)
 
     def has(self, name: str) -> bool:
@@ -139,7 +139,7 @@ class HostCertificates:
             )
 
     def trust(self, authority: bytes | None) -> None:
-        """Begin anew, with the certificate of the authority of the cluster if that exists already."""
+        """Reset the directory, and store the cluster's CA certificate if there already is one."""
         self.check_unused()
         self.delete()
         self._path.mkdir(mode=0o700, exist_ok=True)
@@ -148,10 +148,10 @@ class HostCertificates:
             write_durably(self._path / "ca.pem", authority, 0o644)
 
     def found(self, row: HostRow, label: str, existing: Path | None) -> None:
-        """Begin with a new authority, or with a copy of an existing one, and sign the first certificates.
+        """Create a new CA, or copy an existing one, and sign the first certificates.
 
         Raises:
-            StartRefused: the existing authority cannot be used.
+            StartRefused: the existing CA cannot be used.
         """
         try:
             files = [(existing / name).read_bytes() for name in ("ca.pem", "ca.key")] if existing else None
@@ -174,10 +174,10 @@ class HostCertificates:
             self._path.rmdir()
 
     def sign_for(self, answer: ReportAnswer, public_key: bytes, names: Sequence[str] = ()) -> ReportAnswer:
-        """Return an answer of the controllers with the certificates for its row; unchanged if this host cannot sign.
+        """Add the certificates for its row to a controllers' response. Return it unchanged if this host cannot sign.
 
         Raises:
-            ValueError: this is not a public key, or the address of the host cannot stand in a certificate.
+            ValueError: the public key is invalid, or the host's address is not allowed in a certificate.
         """
         row = answer.assignment.row
         if not self._authority_key.exists():
@@ -190,7 +190,7 @@ class HostCertificates:
         return replace(answer, certificates=certificates, authority_key=key)
 
     def accept(self, answer: ReportAnswer) -> None:
-        """Store what another host has signed."""
+        """Store the certificates that another host has signed, and the CA key if it was sent."""
         if answer.authority_key:
             write_durably(self._authority_key, answer.authority_key.encode())
         self._store(answer.certificates)
@@ -202,7 +202,7 @@ class HostCertificates:
                 self._store(self._sign(row, self._label(), self.public_key(), self._names))
 
     async def renew(self, supervisor: Supervisor) -> None:
-        """Get the certificates that are missing or due. A failure is tried again with the next call."""
+        """Obtain the certificates that are missing or due. After a failure, the next call tries again."""
         row, now = supervisor.record.row, self._now()
         if self._checked and self._checked[0] == row and abs(now - self._checked[1]).total_seconds() < self._checked[2]:
             return
@@ -224,7 +224,10 @@ class HostCertificates:
 
     @contextmanager
     def _logging_failure(self) -> Iterator[None]:
-        """A full disk, a damaged file or a wrong clock must not end a host whose certificates may still be valid."""
+        """Log and suppress errors, so that a full disk, damaged file or wrong clock does not stop the host.
+
+        Its certificates may still be valid.
+        """
         try:
             yield
         except (OSError, ValueError, CommandRefused) as error:
@@ -238,7 +241,7 @@ class HostCertificates:
             return True
         now = self._now()
         authority_ends = x509.load_pem_x509_certificates((self._path / "ca.pem").read_bytes())[0].not_valid_after_utc
-        # No certificate outlives its authority, so a renewal would not help near the end of that.
+        # No certificate outlives its CA, so renewing does not help shortly before the CA expires.
         due = min(now + datetime.timedelta(days=RENEWAL_DAYS), authority_ends)
         for name in identities_of(row, ""):
             try:
@@ -255,7 +258,7 @@ class HostCertificates:
         return False
 
     def _has_own_certificate(self) -> bool:
-        """The first version with hosts made no mark. Only hosts get certificates with such names."""
+        """Return whether the directory has a host's certificate, since the first version with hosts wrote no mark."""
         for name in (HOST, ADMIN):
             with suppress(OSError, ValueError):
                 identity = identity_of(x509.load_pem_x509_certificate(self.files(name)[1].read_bytes()))
@@ -288,7 +291,11 @@ class HostCertificates:
 
 
 def _hosts_for(name: str, row: HostRow, further: Sequence[str]) -> list[str]:
-    """The name localhost is for probes and browsers on the machine itself. Only the host has listeners for clients."""
+    """Return the host names that a certificate covers.
+
+    ``localhost`` is for probes and browsers on the same machine. Only the host's own certificate gets the additional
+    names, because only the host has listeners for clients.
+    """
     return [row.address.host, "localhost", *(further if name == HOST else ())]
 
 
@@ -298,7 +305,7 @@ def _runs_controller(row: HostRow) -> bool:
 
 @implementer(IHandshakeListener)
 class _ChainReader(Protocol):
-    """Reads the certificates that a server shows, and sends nothing."""
+    """Reads the certificate chain that a server presents, and sends nothing."""
 
     def __init__(self) -> None:
         self.chain: Deferred[list[x509.Certificate]] = Deferred(lambda _: self._abort())
@@ -319,13 +326,13 @@ class _ChainReader(Protocol):
 
 
 async def fetch_authority(reactor: Any, gateway: str, fingerprint: bytes) -> bytes:
-    """Return the certificate of the authority with this fingerprint, which a host shows after its own.
+    """Return the CA certificate with this fingerprint from the chain that a host presents.
 
-    This connection is not verified, and carries nothing else. The next one is verified against the authority.
+    This connection is not verified, and carries nothing else. The next one is verified against the CA.
 
     Raises:
         Unavailable: the host does not answer.
-        StartRefused: it belongs to another authority.
+        StartRefused: the host has a different CA.
     """
     reader = _ChainReader()
     resolver = shared_resolver(reactor)

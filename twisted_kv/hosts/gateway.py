@@ -1,4 +1,4 @@
-"""The port of a host. It passes requests on to the controllers, so a client needs the address of any one host.
+"""A host's port. It forwards requests to the controllers, so a client needs only the address of any one host.
 
 It also takes the reports of hosts that cannot reach the controllers themselves, because they have no certificate yet.
 """
@@ -54,8 +54,8 @@ class HostGateway:
     """The handlers of a host.
 
     Args:
-        sign: adds the certificates for a public key and further names to an answer, if this host can sign. Raises
-            ValueError if these are not valid.
+        sign: adds certificates for a public key and additional names to a response, if this host can sign. Raises
+            ValueError if the key or the names are invalid.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class HostGateway:
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         forwarding = {verb: partial(self._answer, partial(self._forward, verb)) for verb in FORWARDED_VERBS}
         return forwarding | {
             protocol.CTL_QUERY: partial(self._answer, self._query),
@@ -116,7 +116,7 @@ class HostGateway:
         return ReachableLeader(answer.leader, answer.leader) if isinstance(answer, ReachableLeader) else answer
 
     async def _forward(self, verb: str, body: bytes, seconds: float = FORWARD_SECONDS) -> Any:
-        """Return the answer of the first controller that executes a request. Only its sender may repeat it."""
+        """Return the response of the first controller that executes a request. Only its sender may retry it."""
         # Its own controller comes first, so that the failure of another host does not delay this one.
         row = self._supervisor.record.row
         own = [row.address.endpoint(server.slot) for server in row.needed_servers]
@@ -137,7 +137,7 @@ class HostGateway:
         return NotLeading(NOBODY, NOBODY)
 
     async def _forward_hosts_request(self, body: bytes) -> Any:
-        """This request may be repeated, so it can take the way of the reports, which goes around a broken link."""
+        """Forward an ADM_HOSTS request. It is safe to retry, so it is sent like a report, avoiding broken links."""
         try:
             return await self._call_leader(self._supervisor.controllers, protocol.ADM_HOSTS, body, FORWARD_SECONDS)
         except (Unavailable, Overloaded):
@@ -162,7 +162,7 @@ class HostGateway:
             return Busy(NOBODY, 1.0)
 
     def _identify(self, _: bytes) -> Deferred[bytes]:
-        """Answer as a controller without a number, with the addresses of the controllers."""
+        """Respond to WHO as a controller without a node number, listing the controllers' addresses."""
         supervisor = self._supervisor
         controllers = tuple(supervisor.peers_of(CONTROLLERS).items())
         iam = Iam(CONTROLLERS, NOBODY, "", supervisor.record.assignment.cluster, voters=controllers)

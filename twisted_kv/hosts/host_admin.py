@@ -1,4 +1,4 @@
-"""The requests of administrators about hosts and balance, for the command line, the console and the simulator."""
+"""Administrators' requests about hosts and load balance, for the command line, the console and the simulator."""
 
 from __future__ import annotations
 
@@ -73,11 +73,11 @@ class HostAdmin:
 
     @property
     def controllers(self) -> Sequence[str]:
-        """The endpoints that were given, and those of the controllers."""
+        """The endpoints that were given, plus the controllers' endpoints."""
         return self._clerk.controllers
 
     async def overview(self) -> Overview:
-        """Return the hosts, and what is being done. A cluster that was laid out by hand has no hosts."""
+        """Return the hosts and the steps in progress. A manually configured cluster has no hosts."""
         return await self._request("list")
 
     async def report(self, overview: Overview) -> ClusterReport:
@@ -94,8 +94,8 @@ class HostAdmin:
         """Return a token with which hosts can join for some time.
 
         Args:
-            secret: random; only its hash is sent.
-            fingerprint: of the authority; empty without TLS.
+            secret: a random string. Only its hash is sent.
+            fingerprint: the CA's fingerprint, or empty without TLS.
         """
         overview = await self._request("token", token_hash=hash_of(secret), token_seconds=seconds)
         hosts = [host for host in overview.hosts if host.state != "removed"]
@@ -104,11 +104,11 @@ class HostAdmin:
         return JoinToken(gateways, overview.cluster[:CLUSTER_CHARACTERS], fingerprint, secret)
 
     async def revoke_token(self, id: str) -> Overview:
-        """Let no further host join with the token of this id; "": with any token."""
+        """Revoke the token with this ID, or all tokens if it is ""."""
         return await self._request("revoke", token_hash=id)
 
     async def remove(self, *hosts: str) -> Overview:
-        """Let hosts hand over their servers. Fails as a whole, with BadRequest, if one would have no place."""
+        """Start removing hosts. Fails with BadRequest, changing nothing, if a server would have nowhere to go."""
         return await self._request_for_hosts("remove", hosts)
 
     async def keep(self, *hosts: str) -> Overview:
@@ -160,13 +160,13 @@ class HostAdmin:
                 )
 
     async def change_settings(self, **settings: int | str | None) -> Overview:
-        """Change the settings that are not None; their names are fields of HostsRequest."""
+        """Change the settings that are not None. Their names are fields of HostsRequest."""
         return await self._request_at_level("set", **settings)
 
     async def maintain(self, host: str, seconds: float) -> HostSummary:
-        """Announce the maintenance of a host as soon as it may stop, and wait until it leads nothing; 0 s ends it.
+        """Start a host's maintenance as soon as it may stop, and wait until it leads no group. 0 seconds ends it.
 
-        Returns the host, also at the timeout. It may stop if it has no ``stop_obstacle``.
+        Returns the host, even after the timeout. It may stop if it has no ``stop_obstacle``.
         """
         deadline = self._clock.seconds() + self._seconds
         overview = await self._request_at_level("maintain", host=host, maintenance_seconds=seconds)
@@ -183,12 +183,12 @@ class HostAdmin:
     async def wait(
         self, is_done: Callable[[Overview], bool], on_progress: Callable[[Overview], None], seconds: float | None = None
     ) -> Overview:
-        """Return the first overview for which ``is_done`` holds, or the last one after so many seconds."""
+        """Poll until ``is_done`` accepts the overview or ``seconds`` have passed, and return the last overview."""
         deadline = self._clock.seconds() + (seconds or inf)
         while True:
             try:
                 overview = await self.overview()
-            except (Unavailable, Overloaded):  # the controllers change, too
+            except (Unavailable, Overloaded):  # the controllers may be moving, too
                 if self._clock.seconds() + POLL_SECONDS >= deadline:  # a request ends shortly before its timeout
                     raise
                 overview = await self.overview()
@@ -198,7 +198,7 @@ class HostAdmin:
             await deferLater(self._clock, POLL_SECONDS)
 
     async def _request_for_hosts(self, action: Any, hosts: Sequence[str]) -> Overview:
-        """A controller that knows no ids of tokens takes only one host in a request."""
+        """Send a request for several hosts, one at a time if the leader is too old to have token IDs."""
         if len(hosts) == 1 or (overview := await self.overview()).tokens is not None:
             return await self._request(action, host=" ".join(hosts))
         for name in hosts:
@@ -218,13 +218,13 @@ class HostAdmin:
         return overview
 
     async def _request_at_level(self, action: Any, **fields: Any) -> Overview:
-        """A controller of an older version would ignore the fields that it does not know."""
+        """Send a request after checking the feature level, since an older controller ignores unknown fields."""
         if (overview := await self.overview()).hosts:
             check_leaders_level(HostsRequest(action, **fields), overview.level)
         return await self._request(action, **fields)
 
     async def _request(self, action: Any, **fields: Any) -> Overview:
-        # The query finds the present controllers, and their cluster.
+        # The query discovers the current controllers and their cluster ID.
         cluster = (await self._clerk.owner(CONTROLLERS, timeout=self._seconds)).cluster
         body = HOSTS_REQUESTS.encode(HostsRequest(action, caller=self._caller, cluster=cluster, **fields))
         return from_answer(await self._call_leader(self.controllers, ADM_HOSTS, body, self._seconds), Overview)
@@ -232,7 +232,7 @@ class HostAdmin:
     # ── balance ────────────────────────────────────────────────────────────────────────────────────
 
     async def find_imbalance(self, seconds: float) -> tuple[Configuration, Imbalance | None]:
-        """Measure the load for some seconds. Return the configuration, and what the rule of placement finds."""
+        """Measure the load for ``seconds``. Return the configuration, and the imbalance if there is one."""
         newest, meter = await self._clerk.query(timeout=self._seconds), LoadMeter()
         for pause in (0, seconds):
             await deferLater(self._clock, pause)

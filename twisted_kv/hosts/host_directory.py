@@ -1,7 +1,7 @@
 """The directory of a host: its record, its certificates, and a subdirectory for each server.
 
-Commands on the same machine talk to the host through two files in it. So they need no certificate and no running
-controller, only the right to write there. See docs/internals/storage.md.
+Commands on the same machine communicate with the host through two files in it, so they need no certificate and no
+running controller, only write permission. See docs/internals/storage.md.
 
 A host deletes only files that it knows by name. Other files in the directory of a server remain under its name with
 ``.deleted``, and the host logs ``directory_left``.
@@ -62,8 +62,8 @@ class InitRequest(msgspec.Struct, frozen=True):
     """What ``twisted-kv host init`` asks of a waiting host.
 
     Attributes:
-        options: of the first controller, such as the number of shards.
-        authority: the directory of an existing certificate authority; "": the host makes one.
+        options: the first controller's options, such as the number of shards.
+        authority: the directory of an existing CA, or "" to create one.
     """
 
     settings: PlacementSettings
@@ -119,7 +119,7 @@ class HostDirectory:
             self._lock = None
 
     def load(self) -> HostRecord | None:
-        """Return the record; None if the host belongs to no cluster yet."""
+        """Return the record, or None if the host does not belong to a cluster yet."""
         advice = "move it away, and start the host with --join and a new token"
         return self._read(RECORD_FILE, HostRecord, "is damaged ({}): " + advice)
 
@@ -146,7 +146,7 @@ class HostDirectory:
 
     @contextmanager
     def pausing(self, names: Collection[str]) -> Iterator[None]:
-        """Ask the host to stop these servers until the block ends, or this process does."""
+        """Ask the host to keep these servers stopped until the block ends or this process exits."""
         with suppress(FileNotFoundError):
             if not re.fullmatch(rf"({SERVER_NAME}\n?)*", (self.path / PAUSE_FILE).read_text("ascii", "replace")):
                 raise CommandRefused(f"{self.path / PAUSE_FILE} would be overwritten: move it away")
@@ -170,7 +170,7 @@ class HostDirectory:
     # ── directories of servers ─────────────────────────────────────────────────────────────────────
 
     def find_replicas(self, known: Collection[ServerRow] = ()) -> list[FoundReplica]:
-        """Return the directories of servers that were put here to be taken over, and check that they are stopped."""
+        """Return the server directories that were moved here to be adopted, and check that they are not in use."""
         found, names = [], {server.name for server in known}
         for path in sorted(self.path.iterdir()):
             if path.name in names or path.name.endswith((TRASH_SUFFIX, KEPT_SUFFIX)) or not holds_replica(str(path)):
@@ -191,7 +191,7 @@ class HostDirectory:
         return found
 
     def take_over(self, found: Collection[FoundReplica], row: HostRow) -> None:
-        """Give the directories the names that their servers have in a row."""
+        """Rename adopted directories to their servers' names in ``row``."""
         names = {server.id: server.name for server in row.servers}
         for replica in found:
             if (replica.gid, replica.node) in names:
@@ -215,7 +215,7 @@ class HostDirectory:
         self._delete(path)
 
     def mark_differed(self, server: ServerRow) -> None:
-        """Let ``delete_server`` keep the directory of a server whose data has differed from that of its group.
+        """Make ``delete_server`` keep the directory of a server whose data diverged from its group's.
 
         It may be the only one with the right data, if the other members were started from older copies.
         """
@@ -290,7 +290,7 @@ class HostDirectory:
             self.delete_staged_backup(path)
 
     def delete_staged_backup(self, path: Path) -> None:
-        """Delete such a directory. It is renamed first, so that a running backup cannot upload what is left of it."""
+        """Delete a staging directory. It is renamed first, so that a running backup cannot upload a partial one."""
         with suppress(OSError):
             shutil.rmtree(path.rename(self._new_staging_path()))
 
@@ -321,7 +321,7 @@ class HostDirectory:
 
 
 def tls_files(tls: Path, name: str) -> tuple[Path, Path, Path]:
-    """Return the paths of the authority's certificate, of the one with this name, and of its key."""
+    """Return the paths of the CA certificate, the named certificate and its key."""
     return tls / "ca.pem", tls / f"{name}.pem", tls / "host.key"
 
 

@@ -1,6 +1,6 @@
 """The options that a host keeps in its record, so that a restart needs only ``--data``.
 
-Address, port, zone and places are in its row instead (hosts/host_start).
+The address, port, zone and number of replica slots are in its row instead (hosts/host_start).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _STORED: Final = {option.name for option in options_of("host")} - {*_OF_ONE_STAR
 
 
 def host_settings(given: Mapping[str, Any], config: Mapping[str, Any], file: str = "") -> Settings:
-    """Return the settings of a host, with the options of its last start for those that are not given.
+    """Return a host's settings, using the options of its last start as defaults.
 
     The arguments and errors are those of ``settings_from``.
     """

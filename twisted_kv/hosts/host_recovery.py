@@ -1,7 +1,7 @@
 """``twisted-kv recover --data``: recovers those servers of a running host whose groups have lost their majority.
 
-The controllers come first. Members of groups that have restarted wait for them, and would look lost although they are
-a majority. A recovered group also needs the controllers to give it the claim of its gid.
+The controllers are recovered first. Restarted group members wait for them, and would look lost even if they are a
+majority. A recovered group also needs the controllers to register it as the owner of its gid.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from twisted_kv.transport.protocol import Iam
 
 POLL_SECONDS: Final = 0.2
 START_SECONDS: Final = 60.0
-"""A recovered server must start, and the controllers then check for some seconds that the lost ones are silent."""
+"""The time for a recovered server to start, and for the controllers to verify that the lost ones do not respond."""
 NO_COPY_HERE: Final = (
     "repeat the command on a host that has a sound copy. If none has, restore a backup into a new cluster"
 )
@@ -42,7 +42,7 @@ class HostRecovery:
     """The recovery of one host. Methods raise CommandRefused or a KVError.
 
     Args:
-        seconds: a group counts as lost if no majority has answered for so long.
+        seconds: a group counts as lost if no majority has responded for this long.
         report: called with each line for the user.
     """
 
@@ -72,7 +72,7 @@ class HostRecovery:
         An empty, damaged or outdated directory of a group raises its error only after the other groups are recovered.
 
         Args:
-            recover_directory: recovers a stopped server; the field ``recovered`` of its result says whether it has.
+            recover_directory: recovers a stopped server. Its result's ``recovered`` field says whether it did.
             newer_servers_lost: as for ``readdress``.
             again: replace recoveries on other hosts that the controllers have not accepted.
         """
@@ -114,7 +114,7 @@ class HostRecovery:
             await deferLater(self._clock, POLL_SECONDS)
 
     async def _is_lost(self, local: ServerRow, again: bool) -> bool:
-        """Return whether no majority of the voters runs, by the record of any of them.
+        """Return whether no majority of the voters is running, according to any member's membership record.
 
         A server that was recovered on another host is a majority. Only the user can know whether its replica is older
         than the local one, so it is replaced only with ``again``, and only if the controllers have not accepted it.
@@ -135,12 +135,12 @@ class HostRecovery:
         return True
 
     async def _is_unaccepted(self, server: Iam) -> bool:
-        """Return whether this is the only voter of a recovered group that has not received the claim of its gid."""
+        """Return whether this is the only voter of a recovered group that is not yet the owner of its gid."""
         if server.gid == CONTROLLERS or not server.former_identities or len(server.voters) != 1:
             return False
         owner = await self._clerk.owner(server.gid, timeout=self._seconds)
         newest = await self._clerk.query(timeout=self._seconds)
-        # Controllers that are behind the group may have lost the claim. This shows only until they have caught up.
+        # Controllers that are behind the group may have lost the registration. This shows only until they catch up.
         return owner.identity in server.former_identities and server.configuration <= newest.num
 
     async def _wait_for_controllers(self, are_recovered: bool) -> None:
@@ -151,7 +151,7 @@ class HostRecovery:
             raise CommandRefused(f"the controllers do not answer ({error.text}): {advice}") from None
 
     async def _claim(self, servers: Sequence[ServerRow], reports: Sequence[Report], newer_servers_lost: bool) -> None:
-        """Let the recovered groups serve, also those of an earlier attempt that was refused or interrupted.
+        """Register the recovered groups so that they serve, including those of a refused or interrupted attempt.
 
         If the controllers reject groups, the others are still submitted, and the first error is raised at the end.
         """
@@ -180,7 +180,7 @@ class HostRecovery:
         return bool(owner.identity and (is_just_recovered or (running and running.identity != owner.identity)))
 
     async def _check_none_is_ahead(self, servers: Sequence[ServerRow], pending: Sequence[ServerRow]) -> None:
-        """Check the members of this host's groups before the first claim, which would reuse a lost number.
+        """Check that no member is ahead of the controllers, since registering would reuse a lost configuration number.
 
         This cannot detect a configuration that is known only to servers that are silent or still replaying their logs.
         """

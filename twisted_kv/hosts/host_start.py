@@ -1,7 +1,7 @@
-"""How a host gets its record at its start: it has one, it founds a cluster on request, or it joins one with a token.
+"""How a host gets its record at startup: from disk, by founding a cluster on request, or by joining with a token.
 
-An empty directory never founds anything by itself, since it may be a lost disk or a mistyped path. Every check comes
-before the first change, so a host that is refused leaves its directory as it was.
+A host with an empty directory never founds a cluster by itself, since that may be a lost disk or a mistyped path. All
+checks precede the first change, so a refused start leaves the directory unchanged.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ if TYPE_CHECKING:  # it needs the extra tls
 POLL_SECONDS: Final = 0.2
 RETRY_SECONDS: Final = 1.0
 LOOKUP_SECONDS: Final = 30.0
-"""The name of a new container may get its address only after the start."""
+"""A new container's name may not resolve until after it has started."""
 LISTENERS: Final = ("web", "etcd", "redis")
 LOOPBACK: Final = "127.0.0.1"
 
@@ -67,11 +67,11 @@ class HostStart:
         self.is_removed = False
         self._joins = False
         self._is_ipv6 = False
-        self._file_text = ""  # of --join-file, when it was last read
+        self._file_text = ""  # the last content read from --join-file
         self._refused_text = ""
 
     async def resolve_address(self) -> Settings:
-        """Find out where the name of the host points. Return the settings, whose listeners are bound accordingly."""
+        """Resolve the host's name. Return the settings, with listeners bound to the matching address family."""
         settings, stored = self._settings, self._directory.load()
         name = settings.address or (stored.row.address.host if stored else LOOPBACK)
         deadline, reactor = self._reactor.seconds() + LOOKUP_SECONDS, self._reactor
@@ -94,7 +94,7 @@ class HostStart:
         return self._bind(f"tcp:{address.port + slot}" + (interface and f":interface={quoteStringArgument(interface)}"))
 
     def _bind(self, endpoint: str) -> str:
-        """Without an interface, Twisted listens only on IPv4."""
+        """Bind an endpoint without an interface to ``::`` on an IPv6-only host, since Twisted defaults to IPv4."""
         is_open = endpoint.removeprefix("tcp:").isdecimal()
         return f"{endpoint}:interface={quoteStringArgument('::')}" if self._is_ipv6 and is_open else endpoint
 
@@ -163,13 +163,13 @@ class HostStart:
             await deferLater(self._reactor, POLL_SECONDS)
 
     def save(self, record: HostRecord) -> None:
-        """Store a record. The directories that are taken over get their names first: a crash leaves them found."""
+        """Store a record. Adopted directories are renamed first, so that they are found again after a crash."""
         self._directory.take_over(self._found, record.row)
         self._found = []
         self._directory.save(record)
 
     def certificates_of(self, record: HostRecord) -> HostCertificates | None:
-        """Return the certificates of the host; None if its cluster has no TLS."""
+        """Return the host's certificates, or None if its cluster has no TLS."""
         if record.row.address.scheme == "tls" and self._certificates is None:
             self._certificates = self._open_certificates()
         return self._certificates
@@ -319,7 +319,7 @@ class HostStart:
         return replace(record, assignment=replace(record.assignment, cluster=cluster, row=row))
 
     def _read_token(self, member: HostRecord | None = None) -> JoinToken | None:
-        """Return the token. A file may be mounted or corrected later, and a member can do without one."""
+        """Return the join token, if any. A file may be mounted or corrected later, and a member needs no token."""
         if self._settings.join_token is not None:
             try:
                 return parse_token(self._settings.join_token)
@@ -340,7 +340,7 @@ class HostStart:
         return None
 
     def _read_file(self) -> tuple[str, str]:
-        """Return the text of ``--join-file``, and why it cannot be read; in that case, both are the reason."""
+        """Return the content of ``--join-file`` and "", or the error message twice if it cannot be read."""
         file = self._settings.join_file
         try:
             with suppress(FileNotFoundError):
@@ -360,7 +360,10 @@ class HostStart:
             raise StartRefused("no host of its former token has answered")
 
     async def _check_further_ports(self) -> None:
-        """These are opened only after the host has joined, which it must not do if it cannot run."""
+        """Check the etcd and Redis ports.
+
+        They are opened only after joining, and a host must not join if it cannot run.
+        """
         factory = Factory.forProtocol(Protocol)
         factory.noisy = False
         for name, endpoint in (("etcd", self._settings.etcd), ("redis", self._settings.redis)):
@@ -372,7 +375,7 @@ class HostStart:
                 await maybeDeferred(port.stopListening)
 
     def _check(self, record: HostRecord, before: HostRecord | None = None) -> None:
-        """Check that the host may listen, and that it finds its ports free unless it has had them ``before``."""
+        """Check that the host may listen, and that its ports are free if its address differs from ``before``."""
         settings, address = self._settings, record.row.address
         is_new = before is None or address != before.row.address
         try:

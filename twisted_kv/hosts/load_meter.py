@@ -1,4 +1,4 @@
-"""Turns the counters that the leaders of groups report into the load of each shard."""
+"""Computes each shard's load from the counters that group leaders report."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.transport.protocol import GroupLoad
 
 SMOOTHING_SHARE: Final = 1 / 8
-"""The rates of requests are averaged over this share of the time for which the load must be uneven."""
+"""Request rates are averaged over this fraction of the time for which the load must be uneven."""
 LASTING_SHARE: Final = 3 / 4
-"""The lasting load of a shard is its lowest one during this share of that time. Before, the averages still rise."""
+"""A shard's sustained load is its minimum over the last part of that time. Earlier, the averages are still rising."""
 
 
 class LoadMeter:
@@ -22,7 +22,7 @@ class LoadMeter:
 
     def __init__(self) -> None:
         self._loads: dict[int, ShardLoad] = {}
-        # Shard → (gid, node) of the leader that has counted, the time, and its count.
+        # For each shard: the (gid, node) of the leader that counted, the time, and its count.
         self._counts: dict[int, tuple[tuple[int, int], float, int]] = {}
 
     def add(
@@ -31,7 +31,7 @@ class LoadMeter:
         """Add the reports of the groups at one moment.
 
         Args:
-            smoothing_seconds: the time after which a change of the rate shows to about two thirds; 0: at once.
+            smoothing_seconds: the time constant of the moving average, or 0 for no smoothing.
         """
         for gid, report in reports.items():
             needs = report.room.needs
@@ -40,7 +40,7 @@ class LoadMeter:
                     continue
                 counter, rate = (gid, report.node), self._loads.get(shard, ShardLoad()).requests_per_second
                 before, then, counted = self._counts.get(shard, (None, now, count))
-                # Each server counts by itself, and begins anew when it starts.
+                # Each server has its own counter, which restarts from zero with the server.
                 if before == counter and now > then and count >= counted:
                     weight = 1 - math.exp((then - now) / smoothing_seconds) if smoothing_seconds > 0 else 1
                     rate += weight * ((count - counted) / (now - then) - rate)
@@ -48,20 +48,20 @@ class LoadMeter:
                 self._loads[shard] = ShardLoad(needs[shard], rate)
 
     def loads(self, shards: int) -> list[ShardLoad]:
-        """Return the load of each of so many shards."""
+        """Return the load of each shard, given the number of shards."""
         return [self._loads.get(shard, ShardLoad()) for shard in range(shards)]
 
 
 class LastingLoad:
-    """Finds the load that is worth an exchange of shards.
+    """Finds sustained imbalances that justify exchanging shards.
 
     The load must have been uneven for the whole time under one configuration, so there is a pause after each exchange.
-    And a shard counts only with the load that it has kept, since a hot key may wander from shard to shard.
+    Only a shard's sustained load counts, since the hot key may keep changing shards.
     """
 
     def __init__(self) -> None:
         self._meter = LoadMeter()
-        # The number of the configuration under which the load is uneven, and since when; None: it is even.
+        # The number of the configuration whose load is uneven (None if it is even), and since when.
         self._uneven: int | None = None
         self._uneven_since = 0.0
         self._earlier: deque[tuple[float, list[ShardLoad]]] = deque()
@@ -81,16 +81,16 @@ class LastingLoad:
             self._earlier.popleft()
 
     def restart(self) -> None:
-        """Count the time from the next reports on."""
+        """Restart the timer with the next reports."""
         self._uneven = None
 
     def loads(self, now: float, owners: Configuration, seconds: float) -> list[ShardLoad]:
-        """Return the lasting load of each shard; none unless the load has been uneven for ``seconds``."""
+        """Return each shard's sustained load, or an empty list unless it has been uneven for ``seconds``."""
         if self._uneven != owners.num or not 0 <= seconds <= now - self._uneven_since:
             return []
         present = self._meter.loads(len(owners.shards))
         samples = zip(present, *[loads for _, loads in self._earlier], strict=True)
         rates = [min([load.requests_per_second for load in of_shard]) for of_shard in samples]
-        # If most requests wander, what is left of them in the averages would look like an uneven load.
+        # If most of the load keeps changing shards, its remains in the averages would look like an imbalance.
         is_steady = 2 * sum(rates) >= sum([load.requests_per_second for load in present])
         return [ShardLoad(load.size_bytes, rate * is_steady) for load, rate in zip(present, rates, strict=True)]

@@ -1,4 +1,4 @@
-"""What a host asks of its machine: its cores, the kind of address that its name has, and the speed of its disk."""
+"""Inspects a host's machine: its CPU cores, the address family of its name, and the speed of its disk."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from twisted_kv.storage.disk_executor import PROBE_BYTES, ThreadDisk, sync_data
 
 
 def count_cores(root: Path = Path("/")) -> int:
-    """Return the cores of this process, or the lower quota of a control group, such as that of ``docker --cpus``."""
+    """Return the number of usable cores, limited by any cgroup quota such as ``docker --cpus``."""
     counts = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
     for file in find_cgroup_files(root, "cpu", ["cpu.cfs_quota_us"], ["cpu.max"]):
         with suppress(OSError, ValueError):  # without a quota, version 2 writes "max", and version 1 writes -1
@@ -46,7 +46,7 @@ class SyncTimer:
         self._file: IO[bytes] | None = None
 
     def measure(self) -> Deferred[float]:
-        """Overwrite and sync a page, as a save of a log does, and return the seconds. Fails with OSError."""
+        """Overwrite and sync a page, like a log write. Fires with the seconds taken, or fails with OSError."""
         return self._disk.run(self._sync)
 
     def close(self) -> Deferred[None]:

@@ -1,7 +1,7 @@
-"""Divides the memory of a host among its members of groups (docs/operate/memory.md).
+"""Divides a host's memory among its group members (docs/operate/memory.md).
 
-They get equal shares, so that one group cannot take the room of another. But a new server does not take away what the
-present ones need for their data, and a server whose data exceed its share gets what the others do not need.
+They get equal shares, so that one group cannot take another's memory. However, a new server does not take memory that
+existing ones need for their data, and a server whose data exceeds its share gets what the others do not need.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from twisted_kv.constants import MIB
 from twisted_kv.memory.process_memory import LIMIT_BYTES_MIN, can_hold, capacity_of, limit_for
 
 PROCESS_BYTES: Final = 72 * MIB
-"""Kept for the process of the host, and again for a controller."""
+"""The memory reserved for the host process, and again for a controller."""
 LISTENERS_DIVISOR: Final = 8
-"""A host that serves clients of etcd or Redis keeps its memory divided by this for their requests and its caches."""
+"""A host with an etcd or Redis listener reserves its memory divided by this for requests and caches."""
 
 
 def memory_for_groups(limit_bytes: int, has_controller: bool, has_listeners: bool) -> int:
-    """Return what a host with this limit can divide.
+    """Return the memory that a host with this limit can divide among its group members.
 
     >>> memory_for_groups(1024 * MIB, has_controller=True, has_listeners=True) // MIB
     752
@@ -30,14 +30,14 @@ def memory_for_groups(limit_bytes: int, has_controller: bool, has_listeners: boo
 def claim_of(status: Mapping[str, Any]) -> int:
     """Return the limit that a member with this status needs for its data.
 
-    A full group has a little more than its capacity. That raises no claim, or its share would grow and grow.
+    A full group slightly exceeds its capacity. That does not raise its claim, or its share would grow without bound.
     """
     limit, need = status.get("memory_limit", 0), max(status.get("memory_need", 0), status.get("memory_demanded", 0))
     return int(min(limit, limit_for(need)) if can_hold(capacity_of(limit), need) else limit_for(need))
 
 
 def divide(total_bytes: int, claims: Mapping[str, int], before: Mapping[str, int]) -> dict[str, int]:
-    """Return name → limit of each server, given their claims and their limits so far.
+    """Return each server's memory limit by name, given their claims and their previous limits.
 
     >>> shares = divide(900 * MIB, {"old": 500 * MIB, "small": 0, "new": 0}, {"old": 600 * MIB, "small": 300 * MIB})
     >>> {name: share // MIB for name, share in shares.items()}

@@ -25,18 +25,18 @@ T = TypeVar("T")
 SILENT_SECONDS: Final = 6
 """A host reports every two seconds. It counts as silent after this time, so that one report may be lost."""
 REPLACE_SECONDS_MIN: Final = 10
-"""In a partition the hosts fall silent at different moments. None must be replaced before all have."""
+"""In a partition, hosts stop reporting at different times. None may be replaced before all have stopped."""
 REPLICAS_MAX: Final = 7
 TOKEN_ID_CHARACTERS: Final = 12
 NAMES_CHARACTERS_MAX: Final = 300
-"""Of the address of a host together with its further names: a request without a login must be small."""
+"""The limit on a host's address plus its additional names, since an unauthenticated request must be small."""
 MAINTENANCE_SECONDS_DEFAULT: Final = 3600
 MAINTENANCE_SECONDS_MAX: Final = 7 * 86400
 BACKUP_SECONDS_MIN: Final = 10
 BACKUPS_KEPT_MAX: Final = 1000
 TARGET_CHARACTERS_MAX: Final = 1000
 ZONES_MIN: Final = 3
-"""Of two zones, one has at least half of the voters."""
+"""With only two zones, one has at least half of the voters."""
 
 
 class ServerReport(Struct, frozen=True, array_like=True):
@@ -51,15 +51,15 @@ class ServerReport(Struct, frozen=True, array_like=True):
 
 
 class SupervisorReport(Struct, frozen=True, array_like=True):
-    """What a host tells the controllers every two seconds. The first report of a host makes it join.
+    """The report that a host sends to the controllers every two seconds. Its first report makes it join.
 
     Attributes:
-        secret: proves the id.
-        version: of the row that the host follows.
-        memory_bytes, disk_bytes: what is free.
+        secret: authenticates the ID.
+        version: the version of the row that the host follows.
+        memory_bytes, disk_bytes: the free memory and disk space.
         token: the secret of a token, with which an unknown host may join.
         founding: the settings, if the host founds the cluster. Only the first host can join in this way.
-        users: version of the host's table of users; a later one is returned. None: none is.
+        users: the version of the host's user table, or None if it wants none. A newer table is returned.
         waits: whether the answer may be delayed until the row changes.
         revoked_count: the length of ``revoked`` in its assignment; the answer is not delayed if that has changed.
     """
@@ -82,11 +82,11 @@ class SupervisorReport(Struct, frozen=True, array_like=True):
 
 
 class TimedReport(SupervisorReport, frozen=True, array_like=True):
-    """A report as the controllers read it. An older version and an EnrollRequest lack the further fields.
+    """A report as the controllers decode it. Older versions and EnrollRequest omit the additional fields.
 
     Attributes:
-        program: what the host runs.
-        failing: its servers that end again and again, although they run in between.
+        program: the host's version and feature level.
+        failing: its servers that start but keep crashing.
     """
 
     timings: HostTimings | None = None
@@ -94,9 +94,9 @@ class TimedReport(SupervisorReport, frozen=True, array_like=True):
     failing: tuple[ServerID, ...] = ()
 
     def find_program(self) -> HostProgram | None:
-        """Return what the host runs; None if another host has passed the report on.
+        """Return the host's version and feature level, or None if another host forwarded the report.
 
-        The versions that do not say so are recognised by the fields that they send.
+        Versions that do not report them are recognised by the fields that they send.
         """
         if self.program is not None or self.users is None:
             return self.program
@@ -109,11 +109,11 @@ class Assignment(Struct, frozen=True):
     """What a host has to run, and where its servers find the others.
 
     Attributes:
-        peers: gid → node → endpoint, of the groups on this host and of the controllers.
-        gateways: endpoints of some other hosts. Those with a controller stand first, since they sign certificates.
-        revoked: the owners of the certificates that must be refused; None from a controller of an older version.
-        neighbours: id → endpoint of the hosts whose round trips it measures.
-        identities: gid → the group's current identity, for the servers that it must delete.
+        peers: the endpoints of the controllers and of this host's groups, by gid and node.
+        gateways: the endpoints of some other hosts. Hosts with a controller come first, since they sign certificates.
+        revoked: the owners of revoked certificates, or None from an older controller.
+        neighbours: the endpoints of the hosts to which it measures round trips, by ID.
+        identities: the current identity of each group of which it must delete a server, by gid.
     """
 
     cluster: str
@@ -130,8 +130,8 @@ class ReportAnswer(Struct, frozen=True):
 
     Attributes:
         users: the table of users, if the host has an older one.
-        certificates: name → PEM; only from a host that signs, in answer to HOST_ENROLL.
-        authority_key: likewise, and only for a host that runs a controller.
+        certificates: PEM certificates by name. Only a signing host sends them, in response to HOST_ENROLL.
+        authority_key: the CA key, sent in the same way, but only to a host that runs a controller.
     """
 
     assignment: Assignment
@@ -144,8 +144,8 @@ class EnrollRequest(Struct, frozen=True, array_like=True):
     """A report that another host passes on, because its sender has no valid certificate or knows no controller.
 
     Attributes:
-        public_key: as PEM, if the sender wants certificates for it.
-        names: for which the certificate of the sender itself is to be valid, beside its address.
+        public_key: the sender's PEM public key, if it wants certificates.
+        names: the names that the sender's own certificate should cover, in addition to its address.
     """
 
     report: SupervisorReport
@@ -154,7 +154,7 @@ class EnrollRequest(Struct, frozen=True, array_like=True):
 
 
 class ServerSummary(Struct, frozen=True):
-    """A server, for people. ``role``: leader, voter, learner, new, unneeded, or unknown if its group has no leader."""
+    """A server, for display. ``role`` is leader, voter, learner, new, unneeded, or unknown (no leader)."""
 
     name: str
     gid: int
@@ -165,19 +165,19 @@ class ServerSummary(Struct, frozen=True):
 
 
 class HostSummary(Struct, frozen=True):
-    """A host, for people.
+    """A host, for display.
 
     Attributes:
         state: "active", "leaving" or "removed".
-        silent_seconds: 0 while it answers.
+        silent_seconds: how long it has not reported, or 0 while it is reporting.
         no_leaders: whether it leads only if no other host can.
-        maintenance_seconds: what is left of its maintenance.
+        maintenance_seconds: the remaining maintenance time.
         stop_obstacle: why it may not stop now; "" if it may.
-        sync_ms: what a sync of its disk takes at least; None: not known.
+        sync_ms: a lower bound on its disk's sync time, or None if unknown.
         slow_disk: whether that is much longer than at another voter of one of its groups.
         far_ms: its round trip to a majority of a group, if that is much longer than that of another voter; else 0.
-        version: "" if it is not known.
-        too_old_for: the gids of the groups of which it could run a server if it had a newer version.
+        version: its version, or "" if unknown.
+        too_old_for: the gids of the groups whose servers it could run only with a newer version.
     """
 
     name: str
@@ -212,7 +212,7 @@ class StepSummary(Struct, frozen=True):
 
 
 class TokenSummary(Struct, frozen=True):
-    """A valid token, for people. ``ends_at`` is in seconds since 1970."""
+    """A valid token, for display. ``ends_at`` is in seconds since 1970."""
 
     id: str
     ends_at: float
@@ -224,15 +224,15 @@ class Overview(Struct, frozen=True):
     Attributes:
         cluster: its id.
         settings: as ``host set`` shows them.
-        hosts: also the removed ones.
+        hosts: all hosts, including removed ones.
         hosts_survived: how many more hosts may fail, whichever they are; negative if a group cannot serve.
         survives_zone: whether any one zone may fail; None if there are no zones.
         history: the last 200 events, oldest first.
-        tokens: the valid ones; None from a controller of an older version.
-        broken_links: the names of two hosts that answer, but of which one does not reach the other.
-        limited_by_links: gid → how many voters may fail, of the groups in which broken links lower that number.
+        tokens: the valid tokens, or None from an older controller.
+        broken_links: the name pairs of running hosts of which one cannot reach the other.
+        limited_by_links: how many voters may fail in each group for which broken links lower that number, by gid.
         level: the feature level of the controllers; 0 from an older version.
-        backups: None if the cluster takes no scheduled ones.
+        backups: the status of scheduled backups, or None if there are none.
     """
 
     cluster: str
@@ -258,7 +258,7 @@ class Overview(Struct, frozen=True):
         return sum(host.state == "active" and not host.silent_seconds for host in self.hosts)
 
     def zone_warning(self, leaving: Collection[str]) -> str:
-        """Return a warning if the cluster survives the loss of a zone only with the hosts of these ids; else ""."""
+        """Return a warning if the cluster would not survive a zone failure without these hosts, or else ""."""
         zones = {host.zone or host.id for host in self.hosts if host.state == "active" and host.id not in leaving}
         if not self.survives_zone or len(zones) >= ZONES_MIN:
             return ""
@@ -315,12 +315,12 @@ def check_leaders_level(request: HostsRequest, level: int) -> None:
 
 
 def is_named(typed: str, id: str, name: str, endpoint: str) -> bool:
-    """Return whether an administrator means a host: by its id, its address, or its endpoint."""
+    """Return whether ``typed`` matches a host's ID, address or endpoint."""
     return typed.strip().lower() in (id, name, endpoint, endpoint.partition(":")[2])
 
 
 def hash_of(secret: str) -> str:
-    """Return what the controllers store of a secret. Secrets are random, so a fast hash is enough."""
+    """Return the hash of a secret that the controllers store. Secrets are random, so a fast hash is enough."""
     return hashlib.sha256(secret.encode()).hexdigest()
 
 

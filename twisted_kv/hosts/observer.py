@@ -1,7 +1,7 @@
-"""What the leader of the controllers knows beside the table: the reports of hosts and groups, and who is silent.
+"""The controller leader's soft state: the reports of hosts and groups, and which of them are unresponsive.
 
-All of it is in memory. A controller that begins to lead has heard of nobody, so it changes nothing until most hosts
-have reported, and it counts the silence of the others from then on.
+All of it is in memory. A new leader has no reports, so it changes nothing until most hosts have reported, and it times
+the silence of the others from then on.
 """
 
 from __future__ import annotations
@@ -40,26 +40,29 @@ from twisted_kv.transport.protocol import (
 
 ASK_SECONDS: Final = 1.5
 DETOUR_SECONDS: Final = 4.0
-"""A leader that has just answered gets so long. If its link has broken, a follower can then pass the request on."""
+"""The timeout for a leader that responded last time.
+
+If its link has broken, a follower has time to relay the request.
+"""
 SERVER_SECONDS_MIN: Final = 60
-"""A silent server on a host that answers is not replaced sooner: it may be starting on a busy machine."""
+"""An unresponsive server on a responsive host is not replaced sooner, since it may be starting on a busy machine."""
 HANDOVER_SECONDS: Final = 3.0
 KEPT_SECONDS: Final = 30.0
 """A handover has succeeded if the new leader still leads after this time."""
 PAUSES_SECONDS: Final = (15.0, 60.0, 240.0, 960.0)
-"""After the first failure of a host, after the second one, and so on."""
+"""How long a host gets no leaders after its first failed handover, its second, and so on."""
 
 
 class ClusterObserver:
-    """Collects what the rules need.
+    """Collects the input of the placement rules.
 
     Args:
-        controllers: returns node → endpoint of the controllers, by their record.
+        controllers: returns the controllers' endpoints by node, from their membership record.
         wall: returns the seconds since 1970.
 
     Attributes:
-        reports: id of a host → its last report.
-        handovers: those that this controller has ordered.
+        reports: each host's last report, by ID.
+        handovers: the leadership transfers that this controller has ordered.
     """
 
     def __init__(
@@ -117,7 +120,7 @@ class ClusterObserver:
         return self._heard_at.get(id, -inf)
 
     def heard_at(self, id: str) -> float:
-        """Return when a host has last reported, or else since when it could have."""
+        """Return when a host last reported, or when this controller started listening if that is later."""
         return max(self.reported_at(id), self._listening_since)
 
     def awaits_reports(self) -> bool:
@@ -157,7 +160,11 @@ class ClusterObserver:
         return HostState(row, True, False, report.memory_bytes, report.disk_bytes, listening, *leading)
 
     def _find_broken_links(self, hosts: Sequence[HostState]) -> frozenset[frozenset[str]]:
-        """What was measured while a host was down or cut off from all others says nothing about a single link."""
+        """Return the pairs of hosts whose link is broken.
+
+        Hosts that have only just returned are ignored, since an outage of a whole host says nothing about a single
+        link.
+        """
         since = self._clock.seconds() - UNREACHED_SECONDS
         present = [host for host in hosts if host.answers and host.row.state != "removed"]
         steady = {host.row.id: host.timings for host in present if self._returned_at.get(host.row.id, -inf) <= since}
@@ -167,7 +174,7 @@ class ClusterObserver:
     # ── groups ─────────────────────────────────────────────────────────────────────────────────────
 
     def peers(self) -> dict[int, dict[int, str]]:
-        """Return gid → node → endpoint of all known servers. The table has the newest address of a hosted server."""
+        """Return the endpoints of all known servers, by gid and node. The host table's addresses take precedence."""
         peers = {gid: dict(state.members.endpoints) for gid, state in self._groups.items()}
         peers[CONTROLLERS] = dict(self._controllers())
         for row in self._machine.hosts.hosts.values():
@@ -176,7 +183,7 @@ class ClusterObserver:
         return peers
 
     async def observe(self) -> None:
-        """Ask the leader of each group on a host or in the configuration."""
+        """Query the leader of each group that is on a host or in the configuration."""
         rows, newest = self._machine.hosts.hosts.values(), self._machine.history[-1]
         gids = sorted({CONTROLLERS, *newest.groups, *[server.gid for row in rows for server in row.needed_servers]})
         peers = self.peers()
@@ -204,14 +211,17 @@ class ClusterObserver:
         if not (isinstance(shown, Done) and isinstance(load, GroupLoad)):
             return None
         members = parse_report(shown.value)
-        # A recovered group counts only when an administrator has given it the claim.
+        # A recovered group counts only after an administrator has registered it as the owner of its gid.
         if claimed_by not in ("", members.identity):
             return None
         room = load.room
         return ObservedGroup(members, load.configuration, load.is_moving, sum(room.needs.values()), room), load
 
     def _count_silent_servers(self) -> None:
-        """Without a leader it is unknown who is silent. Only a group that has no data yet is given up then."""
+        """Record since when each server has been unresponsive.
+
+        That is unknown in a group without a leader, so its servers count only if the group has no data yet.
+        """
         now, silent_since = self._clock.seconds(), {}
         hosts = [*map(self._host_state, self._machine.hosts.hosts.values())]
         host_ids = {server.id: host.row.id for host in hosts for server in host.row.servers}
@@ -231,7 +241,7 @@ class ClusterObserver:
     # ── for the rules ──────────────────────────────────────────────────────────────────────────────
 
     def layout(self) -> Layout:
-        """Return the present table and configuration, with the last reports."""
+        """Return the current host table and configuration, with the latest reports."""
         machine = self._machine
         header, rows, newest = machine.hosts.header, machine.hosts.hosts.values(), machine.history[-1]
         hosts = [*map(self._host_state, rows)]
@@ -258,22 +268,22 @@ class ClusterObserver:
 
 
 class Handovers:
-    """Follows the handovers of leadership that one controller has ordered, and notices those that fail.
+    """Tracks the leadership transfers that one controller has ordered, and detects those that fail.
 
-    A group takes no writes during a handover. So a host that does not take the lead, or loses it again at once, is not
-    asked again for a time, which grows with each failure.
+    A group accepts no writes during a transfer. A host that does not take over, or immediately loses leadership again,
+    is therefore not asked again for a time that grows with each failure.
     """
 
     def __init__(self) -> None:
-        self._ordered: dict[int, tuple[PlacementStep, float]] = {}  # gid → the last step, and its time
-        self._failures: dict[str, tuple[int, float]] = {}  # id of a host → their number, and the end of its pause
+        self._ordered: dict[int, tuple[PlacementStep, float]] = {}  # the last step and its time, by gid
+        self._failures: dict[str, tuple[int, float]] = {}  # failure count and end of backoff, by host ID
 
     def add(self, now: float, step: PlacementStep) -> None:
         """Record that a LEAD was sent."""
         self._ordered[step.gid] = step, now
 
     def check(self, now: float, groups: Mapping[int, ObservedGroup]) -> None:
-        """Compare the orders with the present leaders."""
+        """Compare the ordered transfers with the current leaders."""
         for gid, (step, ordered_at) in [*self._ordered.items()]:
             state, seconds = groups.get(gid), now - ordered_at
             is_leading = state is not None and state.members.leader == step.node

@@ -59,7 +59,7 @@ def summarize_host(
 
 
 def _slowness(host: HostState, occupancy: Occupancy) -> tuple[bool, float]:
-    """Return whether the disk of a host is slow, and its round trip to the others if it is far from them, else 0."""
+    """Return whether a host's disk is slow, and its round trip time if it is far from the others, or else 0."""
     has_slow_disk, far_seconds = False, 0.0
     for server in host.row.needed_servers:
         if server.gid in occupancy.layout.groups and not occupancy.is_manual(server.gid):

@@ -1,9 +1,9 @@
 """Runs the servers of a host as child processes, and restarts those that end or hang.
 
-Each child (server/hosted) reads lines of JSON on its standard input: its options, and again whenever these have
-changed. When that pipe closes, the child ends, so it does not outlive a host that was killed. It writes its log events
-and its state to a second pipe. An empty line asks for its metrics, which it writes to a third.
-``twisted.runner.procmon`` offers none of these pipes.
+Each child (server/hosted) reads its options as a line of JSON on its standard input, at startup and whenever they
+change. It exits when that pipe closes, so it does not outlive a host that was killed. It writes its log events and its
+state to a second pipe. An empty line requests its metrics, which it writes to a third. ``twisted.runner.procmon``
+offers none of these pipes.
 """
 
 from __future__ import annotations
@@ -41,35 +41,35 @@ REPORT_FD: Final = 3
 METRICS_FD: Final = 4
 METRICS_SECONDS: Final = 3.0
 PROBLEM_PREFIX: Final = "PROBLEM="
-"""Begins the line in which a child reports why it is not ready; nothing follows if it is."""
+"""The prefix of the line in which a child reports why it is not ready. Nothing follows it if the child is ready."""
 DIFFERS_LINE: Final = "DIFFERS=1"
-"""The server ends because its data differ from those of its group."""
+"""Reports that the server is exiting because its data differs from its group's."""
 CLAIM_PREFIX: Final = "CLAIM="
-"""Begins the line in which a child reports the memory limit that its data need."""
+"""The prefix of the line in which a child reports the memory limit that its data needs."""
 UNREADY_CHECKS: Final = 5
 CHECK_SECONDS: Final = 1.0
 HANG_CHECKS: Final = 60
-"""A child that has sent nothing during so many checks is killed. A pause of the whole machine adds no checks."""
+"""A child that sends nothing for this many checks is killed. A pause of the whole machine adds no checks."""
 STOP_SECONDS: Final = 7.0
 RESTART_SECONDS_MIN: Final = 0.5
 RESTART_SECONDS_MAX: Final = 30.0
 ERROR_CHARACTERS_MAX: Final = 500
 FAILURES_MAX: Final = 3
 FAILURES_KEPT_SECONDS: Final = 86400
-"""A server is failing if it has ended so often by itself, each time after it ran for less than this time."""
+"""A server is failing after FAILURES_MAX crashes, each less than this long after the previous one."""
 _MANUAL_ADVICE: Final = re.compile(rf"(: {MOVE_AWAY_ADVICE}|\. {START_AGAIN_ADVICE}\.).*")
 _OF_SYSTEMD: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES")
 
 ServerOptions = Callable[[ServerRow, ServerAddresses], Mapping[str, Any] | None]
-"""Returns the options of a server by their names; None while it lacks its certificate."""
+"""Returns a server's options by name, or None while it has no certificate."""
 
 
 class ChildProcesses:
-    """IServers on this machine.
+    """An IServers that runs servers as child processes.
 
     Args:
-        memory_max: the memory limit of the host with all its servers; None: the one that is found.
-        has_listeners: whether the host serves clients of etcd or Redis.
+        memory_max: the memory limit of the host with all its servers, or None to detect it.
+        has_listeners: whether the host has an etcd or Redis listener.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class ChildProcesses:
         return child.state._replace(is_failing=child.is_failing)
 
     def problems(self, row: HostRow) -> dict[str, str]:
-        """Return name → why that server of the row is not ready to serve; "" if it is."""
+        """Return why each server in the row is not ready, or "" if it is, by name."""
         states = {server.name: self.state(server) for server in row.needed_servers}
         return {
             name: self._children[name].problem if state.is_listening else state.error or "it does not run yet"
@@ -132,7 +132,7 @@ class ChildProcesses:
         return self._sync_timer.measure() if self._checks.running else Deferred()
 
     def memory_share(self, server: ServerRow, row: HostRow) -> int:
-        """Return the memory limit for a member of a group in the present row."""
+        """Return the memory limit for a group member in the current row."""
         names = [each.name for each in row.needed_servers if each.gid]
         self._has_controller = len(names) < len(row.needed_servers)
         total = memory_for_groups(self._memory.shared_limit(), self._has_controller, self._has_listeners)
@@ -143,7 +143,7 @@ class ChildProcesses:
         return {name: self._children[name].claim_bytes if name in self._children else 0 for name in names}
 
     def close(self, seconds: float) -> Deferred[None]:
-        """Stop all servers, and kill those that have not ended after so long. Each hands over its leadership first."""
+        """Stop all servers, killing any that still run after ``seconds``. Each transfers its leadership first."""
         if self._checks.running:
             self._checks.stop()
         stopping = [child.stop(seconds) for child in (*self._children.values(), *self._stopping)]
@@ -167,7 +167,7 @@ class _ServerProcess(ProcessProtocol):
     """One server, over all its restarts.
 
     Args:
-        on_differed: called when it has ended because its data differed from that of its group.
+        on_differed: called when it has exited because its data differed from its group's.
     """
 
     log = Logger()
@@ -204,7 +204,7 @@ class _ServerProcess(ProcessProtocol):
 
     @property
     def is_failing(self) -> bool:
-        """Whether it ends again and again, although it runs in between."""
+        """Whether the server starts but keeps crashing."""
         return self._recent_failures() >= FAILURES_MAX
 
     def metrics(self) -> Deferred[bytes]:
@@ -282,7 +282,7 @@ class _ServerProcess(ProcessProtocol):
                     self.state = ProcessState(is_listening=True)
 
     def _pass_on(self, fields: dict[str, Any]) -> None:
-        """Log an event of the child, which comes as from ``--log-format json``, under the name of the server."""
+        """Log a child's event, given in the format of ``--log-format json``, under the server's name."""
         name, level = self._server.name, LogLevel.levelWithName(fields["level"].replace("warning", "warn"))
         text = "\n".join(filter(None, [self._with_own_advice(fields["message"]), fields.get("traceback")]))
         origin = {"log_namespace": fields["system"], "log_system": f"{name}#{level.name}", "log_time": time.time()}
@@ -292,10 +292,11 @@ class _ServerProcess(ProcessProtocol):
 
     def processEnded(self, reason: Failure) -> None:
         signum = getattr(reason.value, "signal", None)
-        # One that does not start is silent. An administrator, or a lack of memory, would end a successor too.
+        # Count only crashes. A server that never starts is handled as unresponsive, and an administrator or a lack of
+        # memory would kill a replacement too.
         is_killed = signum in (signal.SIGKILL, signal.SIGTERM) and self._silent_checks < HANG_CHECKS
         if self.state.is_listening and not (self._is_ending or is_killed or isinstance(reason.value, ProcessDone)):
-            # A restart repairs damaged memory, so the second difference is one on the disk.
+            # Divergence counts twice: a restart repairs corrupt memory, so a second one must be on disk.
             self._failures, self._failed_at = self._recent_failures() + 1 + self._differs, self._reactor.seconds()
             if self._differs:
                 self._on_differed(self._server)
@@ -303,12 +304,12 @@ class _ServerProcess(ProcessProtocol):
         self._on_ended(why or (f"signal {signum}" if signum else reason.getErrorMessage()))
 
     def _with_own_advice(self, text: str) -> str:
-        """A server advises what to do with its directory by hand."""
+        """Replace a server's advice for repairing its directory by hand with advice that suits a host."""
         advice = f". If this lasts, the cluster replaces it; to do so now: twisted-kv host replace {self._server.name}"
         return _MANUAL_ADVICE.sub(advice, text)
 
     def _recent_failures(self) -> int:
-        """A difference shows only at the next comparison, which may be later than a day."""
+        """Return the number of recent crashes. Divergence shows only at the next comparison, which may be days away."""
         kept_seconds = max(FAILURES_KEPT_SECONDS, 2 * (self._options.get("compare-seconds") or 0))
         return self._failures if self._reactor.seconds() - self._failed_at < kept_seconds else 0
 

@@ -1,7 +1,7 @@
-"""Answers hosts and administrators at the leader of the controllers, and makes their changes of the table of hosts.
+"""Handles requests from hosts and administrators on the controller leader, and applies them to the host table.
 
-Each request begins with a linearizable read. So the answers that a host gets one after the other never go back in
-time, and a host is never refused by a controller that has not applied its row yet.
+Each request starts with a linearizable read. Successive responses to a host therefore never go back in time, and a host
+is never refused by a controller that has not yet applied its row.
 """
 
 from __future__ import annotations
@@ -63,10 +63,13 @@ from twisted_kv.transport.protocol import ADM_HOSTS, HOST_REPORT, HOSTS_REQUESTS
 
 GATEWAYS_MAX: Final = 10
 FURTHER_NEIGHBOURS: Final = 8
-"""A host probes those with which it shares a group, and so many others. In a small cluster, that is every link."""
+"""A host probes the hosts with which it shares a group, and this many others.
+
+In a small cluster, that is every link.
+"""
 TOKENS_MAX: Final = 100
 EXPIRED_KEPT_SECONDS: Final = 7 * 86400
-"""An expired token stays in the table for so long, so that its refusal can name the reason."""
+"""An expired token stays in the table this long, so that the error can say that it has expired."""
 NEW_TOKEN: Final = "make a new one with twisted-kv host token"
 CLONE_ADVICE: Final = (
     "If this machine is a clone of that one, empty its directory and start it with --join; otherwise correct --address"
@@ -80,7 +83,7 @@ class HostRegistry(Handlers):
         wall: returns the seconds since 1970, for tokens and the history.
 
     Attributes:
-        errors: text of a step → why its last attempt has failed. The arranger fills it.
+        errors: why each step's last attempt failed, by the step's text. The arranger fills it.
         deciding: held while a step is derived and executed, and while a maintenance is decided and stored. Otherwise a
             step that knows nothing of the maintenance could follow it.
     """
@@ -101,20 +104,20 @@ class HostRegistry(Handlers):
         self._wall = wall
         self.errors: dict[str, str] = {}
         self.deciding = DeferredLock()
-        # (id, endpoint) of a host that wants the id or the address of another one → since when.
+        # When a host first claimed another host's ID or address, by its (ID, endpoint).
         self._claims: dict[tuple[str, str], float] = {}
         self._peers: tuple[object, dict[int, dict[int, str]]] = (None, {})
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → request handler."""
+        """The request handlers, by verb."""
         return {
             HOST_REPORT: self._handler(HOST_REPORT, partial(self._handle, HOST_REPORTS, self._on_report)),
             ADM_HOSTS: self._handler(ADM_HOSTS, partial(self._handle, HOSTS_REQUESTS, self._on_request)),
         }
 
     async def confirm(self) -> Any:
-        """Return None once a majority has confirmed that this controller leads; otherwise the answer of a refusal."""
+        """Return None once a majority has confirmed that this controller leads, or else an error response."""
         answer = await self._read(QueryConfiguration(0), unchanged)
         if not isinstance(answer, ConfigurationAnswer):
             return answer
@@ -124,12 +127,12 @@ class HostRegistry(Handlers):
         return None if answer.cluster and self._machine.level >= HOSTS_LEVEL else self._try_again()
 
     async def commit(self, command: ChangeHosts) -> Any:
-        """Make a change. Return None if it was made; otherwise the answer of a refusal."""
+        """Commit a change. Return None on success, or else an error response."""
         answer = await self._submit(CONTROLLER_COMMANDS.encode(command), unchanged)
         return None if answer == Done(True) else self._try_again() if answer == Done(False) else answer
 
     def command(self, change: HostsChange, text: str, caller: str | None = None) -> ChangeHosts:
-        """Return the command for a change of the present table. ``text`` goes into the history, unless it is ""."""
+        """Return the command for a change to the current table. A non-empty ``text`` is added to the history."""
         event = HostEvent(self._wall(), text) if text else None
         if change.dropped and self._machine.level >= DROPPED_HOSTS_LEVEL:
             rows = [row for row in self._machine.hosts.hosts.values() if row.id in change.dropped]
@@ -163,8 +166,8 @@ class HostRegistry(Handlers):
         if predecessor is not None and not self._is_silent(predecessor, report):
             return self._try_again(1.0)
         change, text = self._change_for(report, row, predecessor)
-        # A host that has just joined is not silent. One that moves is heard only from its next report on: if the change
-        # has to be repeated, this report would show that a host with its id still runs.
+        # A host that has just joined is not silent. For a host that is moving, only its next report is recorded,
+        # because if the change had to be retried, this report would suggest that a host with its ID is still running.
         if row is None or predecessor is None:
             self._observer.add_report(report)
         if change is not None and (refusal := await self.commit(self.command(change, text))):
@@ -205,7 +208,7 @@ class HostRegistry(Handlers):
             )
 
     def _find_predecessor(self, report: SupervisorReport, row: HostRow | None) -> HostRow | None:
-        """Return the row whose place a host wants: its own at another address, or that of another id at its address."""
+        """Return the row that a host would replace: its own at another address, or another ID's at its address."""
         if row is not None:
             return None if row.address == report.address else row
         rows = [each for each in self._machine.hosts.hosts.values() if each.address == report.address]
@@ -254,12 +257,12 @@ class HostRegistry(Handlers):
         return (None if after == row else HostsChange(header, (after,), dropped)), text
 
     def _with_reported_servers(self, row: HostRow, report: SupervisorReport, dropped: tuple[str, ...]) -> HostRow:
-        """Return a row without the servers that its host has deleted, and with those that it has taken over."""
+        """Return a row without the servers that its host has deleted, and with the ones that it has adopted."""
         reported = {(each.gid, each.node): each for each in report.servers}
         is_current = report.version >= row.version
         kept = [each for each in row.servers if each.stage != "deletes" or each.id in reported or not is_current]
         row = replace(row, servers=tuple(kept))
-        # A removed host gets no server: with a controller it would get the key of the authority.
+        # A removed host gets no server, because with a controller it would get the CA key.
         may_add = is_current and row.state != "removed"
         if unknown := may_add and reported.keys() - {server.id for server in row.servers}:
             others = [each for each in self._machine.hosts.hosts.values() if each.id not in dropped]
@@ -388,7 +391,7 @@ class HostRegistry(Handlers):
         return replace(header, backups=replace(after, since=self._wall()), last_backup=UNSET)
 
     def _change_maintenance(self, row: HostRow, seconds: float) -> tuple[HostsChange | None, str]:
-        """Nothing is changed for a host that may not stop. The overview tells the administrator why."""
+        """Return the change that starts or ends a maintenance. If the host may not stop, the overview says why."""
         layout, name = self._observer.layout(), row.address.name
         if not 0 <= seconds <= MAINTENANCE_SECONDS_MAX:
             raise BadRequest(f"a maintenance can last at most {MAINTENANCE_SECONDS_MAX} s")
@@ -398,7 +401,7 @@ class HostRegistry(Handlers):
         if row.state != "active":
             raise BadRequest(f"{name} is {row.state}, so it needs no maintenance: host remove says when it may stop")
         host = next(each for each in layout.hosts if each.row is row)
-        # A maintenance that goes on can always be prolonged: the host may be stopped already.
+        # A running maintenance can always be extended, since the host may already be stopped.
         if not host.maintenance_seconds and find_stop_obstacle(Occupancy(layout), host):
             return None, ""
         change = HostsChange(layout.header, (replace(row, maintenance_ends_at=self._wall() + seconds),))

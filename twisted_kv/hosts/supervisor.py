@@ -1,8 +1,8 @@
 """Runs the servers that the table gives to one host, and reports them to the controllers.
 
-The host stores its row before it acts on it. After a restart it runs the same servers without asking anybody, so a
-cluster returns from a power failure. It deletes a directory only when its row says so, never because a server is
-missing in the row.
+The host stores its row before acting on it. After a restart it runs the same servers without contacting the
+controllers, so a cluster recovers from a power failure. It deletes a directory only when its row says so, never because
+a server is missing from the row.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ from twisted_kv.transport.protocol import ANSWERS, HOST_ENROLL, HOST_REPORT, IAM
 REPORT_SECONDS: Final = 5.0
 ENROLL_SECONDS: Final = 4.0
 BUSY_PAUSE_SECONDS: Final = 0.1
-"""Between two reports while a server starts or is deleted: the leader waits for that."""
+"""The delay between reports while a server is starting or being deleted, because the leader is waiting for that."""
 RETRY_SECONDS: Final = 0.5
 WARNING_SECONDS: Final = 10.0
-"""A host that has not reached the controllers for so long logs that, and again after ten times as long."""
+"""A host logs a warning when it has not reached the controllers for this long, and again after ten times as long."""
 PROGRAM: Final = HostProgram(__version__, FEATURE_LEVEL)
 
 GuestCall = Callable[[str, str, bytes, float], "Deferred[bytes]"]
@@ -60,11 +60,11 @@ class HostRecord(Struct, frozen=True):
     """What a host stores.
 
     Attributes:
-        secret: proves the id of the host to the controllers.
-        assignment: the last one. Its row has the address, zone and places of the host's own options.
+        secret: authenticates the host's ID to the controllers.
+        assignment: the latest assignment. Its row has the address, zone and slots from the host's own options.
         founding: the settings of a new cluster, until its controller has stored them.
         first_options: the options with which that controller creates the cluster.
-        options: those of the host at its last start, by name, except what is in its row.
+        options: the host's options at its last start, by name, except those in its row.
     """
 
     secret: str
@@ -84,14 +84,14 @@ class HostRecord(Struct, frozen=True):
 
 
 class ServerAddresses(NamedTuple):
-    """The options of a server that change while it runs: node → endpoint of its group, and the controllers."""
+    """The server options that change at run time: its peers' endpoints by node, and the controllers' endpoints."""
 
     peers: Mapping[int, str]
     controllers: Sequence[str]
 
 
 class ProcessState(NamedTuple):
-    """Whether a server listens or is about to, and otherwise why it has ended. A failing one ends again and again."""
+    """Whether a server is listening or starting, or else why it exited. A failing server keeps crashing."""
 
     is_listening: bool = False
     is_starting: bool = False
@@ -103,10 +103,10 @@ class IServers(Protocol):
     """The processes and directories of a host."""
 
     def run(self, server: ServerRow, addresses: ServerAddresses) -> None:
-        """Keep a server running from now on. If it runs already, give it the present addresses."""
+        """Keep a server running. If it is already running, give it the current addresses."""
 
     def stop(self, server: ServerRow, delete: bool) -> Deferred[None]:
-        """Stop a server if it runs, and delete its directory if that is asked for and there is one."""
+        """Stop a server if it is running. With ``delete``, also delete its directory if there is one."""
 
     def state(self, server: ServerRow) -> ProcessState:
         """Return the state of a server."""
@@ -165,7 +165,7 @@ class Supervisor:
 
     @property
     def gateways(self) -> list[str]:
-        """The endpoints of other hosts; those that sign certificates stand first."""
+        """The endpoints of other hosts, starting with the ones that sign certificates."""
         known = dict.fromkeys([*self.record.assignment.gateways, *self._given_gateways])
         return [endpoint for endpoint in known if endpoint != self.record.row.address.endpoint()]
 
@@ -175,7 +175,7 @@ class Supervisor:
         return self.record.assignment.revoked or ()
 
     def peers_of(self, gid: int) -> dict[int, str]:
-        """Return node → endpoint of the servers of a group. This host knows best where its own servers are."""
+        """Return a group's endpoints by node. The host's own row takes precedence for its own servers."""
         row = self.record.row
         own = {server.node: row.address.endpoint(server.slot) for server in row.needed_servers if server.gid == gid}
         return dict(sorted((self.record.assignment.peers.get(gid, {}) | own).items()))
@@ -213,7 +213,7 @@ class Supervisor:
 
         Args:
             prepare: called after each report; gets the certificates that the servers need.
-            contacts: endpoints of hosts or controllers that know the present addresses of the controllers.
+            contacts: endpoints of hosts or controllers that know the controllers' current addresses.
         Raises:
             StartRefused: another host has this one's id.
         """
@@ -245,7 +245,7 @@ class Supervisor:
                 with suppress(OSError):
                     await self._ask_contacts(network, contacts)
                 await self._on_failed_report(error)
-            except OSError as error:  # the servers of the stored row go on
+            except OSError as error:  # the stored row's servers keep running
                 await self._on_failed_report(Unavailable(f"its new row cannot be stored: {error}"))
             await prepare()
             self._follow_row()
@@ -311,7 +311,7 @@ class Supervisor:
         await deferLater(self._clock, RETRY_SECONDS)
 
     async def _ask_contacts(self, network: INetwork, contacts: Sequence[str]) -> None:
-        """Learn new addresses of the controllers, since their leader cannot be reached to tell them.
+        """Ask contacts for the controllers' new addresses while the controller leader is unreachable.
 
         The controller of this host is asked too: the other controllers connect to it from their new addresses.
         """
@@ -333,7 +333,7 @@ class Supervisor:
         own = self.record.row
         row = replace(assignment.row, address=own.address, zone=own.zone, places=own.places)
         if row.version != own.version:
-            # A server that was taken over gets into the table only by a report that follows the newest row.
+            # An adopted server is added to the table only by a report that follows the newest row.
             listed = {server.id for server in row.servers}
             row = replace(row, servers=(*row.servers, *[each for each in own.needed_servers if each.id not in listed]))
         self._replace_record(
@@ -376,7 +376,7 @@ class Supervisor:
     def _addresses_for(self, server: ServerRow) -> ServerAddresses:
         peers = self.peers_of(server.gid)
         own = peers[server.node]
-        # After a change of addresses, an outdated entry can have the endpoint of a present one.
+        # After addresses change, an outdated entry can have the same endpoint as a current one.
         others = {} if server.stage == "founds" else {at: node for node, at in peers.items() if at not in ("", own)}
         return ServerAddresses({server.node: own} | {node: at for at, node in others.items()}, self.controllers)
 

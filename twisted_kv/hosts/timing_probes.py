@@ -1,7 +1,7 @@
-"""Measures on one host how long its disk needs for a sync, and how long other hosts need to answer.
+"""Measures a host's disk sync time, and its round trip times to other hosts.
 
-The probes do not depend on the load, so the figures are also known on an idle host and on one that leads nothing. The
-host keeps the measurements and reports their summary, so a new leader of the controllers knows them at once.
+The probes do not depend on the load, so the figures are also known on an idle host and on one that leads no group. The
+host keeps the measurements and reports a summary, so a new controller leader knows them immediately.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class TimingProbes:
 
     Args:
         time_sync: syncs the disk, and returns how many seconds that took. Raises OSError.
-        neighbours: returns id → endpoint of the hosts to probe.
+        neighbours: returns the endpoints of the hosts to probe, by ID.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class TimingProbes:
 
 
 class _Gauge:
-    """The durations of one kind of work, which ``measure`` does and returns."""
+    """Collects the durations of one kind of operation, which ``measure`` performs and times."""
 
     def __init__(self, measure: Callable[[], Awaitable[float]], clock: IReactorTime) -> None:
         self._measure = measure
@@ -105,7 +105,7 @@ class _Gauge:
         return Timing(ordered[1], ordered[-2], max(self._lows))
 
     def probe(self) -> None:
-        """Begin the work. If it is still in progress, it counts as a sample, so a disk that hangs is slow."""
+        """Start a measurement. If one is still running, record its time so far, so that a hung disk counts as slow."""
         if self._running is None or self._running.called:
             self._begun_at = self._clock.seconds()
             self._running = ensureDeferred(self._run())
@@ -113,7 +113,7 @@ class _Gauge:
             self._add(self._clock.seconds() - self._begun_at)
 
     def cancel(self) -> None:
-        """Give up the work in progress."""
+        """Cancel the running measurement."""
         if self._running is not None:
             self._running.cancel()
 

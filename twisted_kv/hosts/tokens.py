@@ -22,8 +22,8 @@ class JoinToken(Struct, frozen=True, array_like=True):
 
     Attributes:
         gateways: endpoints of hosts that run a controller.
-        cluster: the beginning of the id of the cluster.
-        fingerprint: SHA-256 of the certificate of the authority; empty if the cluster has no TLS.
+        cluster: a prefix of the cluster ID.
+        fingerprint: the SHA-256 of the CA certificate, or empty if the cluster has no TLS.
     """
 
     gateways: tuple[str, ...]
