@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 from twisted_kv.constants import MIB
 
 UNEVEN: Final = 1.2
-"""A group with more than this multiple of the mean load gives some away."""
+"""A group is overloaded if it has more than this multiple of the mean load."""
 MARGIN: Final = 0.1
-"""After an exchange, the receiver has less load than the giver had, by at least this share of the mean."""
+"""After an exchange, the destination must have less load than the source had, by at least this share of the mean."""
 MEASURES: Final = ("bytes", "requests")
 
 
@@ -36,7 +36,7 @@ class Imbalance(NamedTuple):
     Attributes:
         factor: its load as a multiple of the mean.
         measure: one of MEASURES.
-        shards: one of the group, and the one of another group to exchange it with; empty if no exchange helps.
+        shards: one of its shards, and another group's shard to exchange it with. Empty if no exchange helps.
         heaviest: its shard with the most load.
     """
 
@@ -113,7 +113,7 @@ class _Groups:
             gaps = [own - other for own, other in zip(self.shares[source], self.shares[destination], strict=True)]
             for heavy in self._movable[source]:
                 moved = [out - back for out, back in zip(self._loads[heavy], self._loads[light], strict=True)]
-                # Half of what the sum of the squared loads falls by.
+                # This is half of the decrease in the sum of the squared loads.
                 gain = sum([amount * (gap - amount) for amount, gap in zip(moved, gaps, strict=True)])
                 if moved[measure] >= relief_min and gain > max(best_gain, MARGIN * moved[measure]):
                     best, best_gain = (heavy, light), gain

@@ -1,4 +1,4 @@
-"""Turns a step into the change of the table of hosts, and of the configuration, that executes it."""
+"""Converts a step into the changes to the host table and the configuration that execute it."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from twisted_kv.state_machine.controller_commands import ConfigurationChange, Ex
 from twisted_kv.state_machine.hosts import HostRow, HostsChange, ServerRow
 
 REMOVED_KEPT: Final = 100
-"""The rows of so many removed hosts stay in the table, so that such a host learns of its removal if it returns."""
+"""This many removed hosts stay in the table, so that one that returns learns of its removal."""
 
 
 def effect_of(step: PlacementStep, layout: Layout) -> tuple[HostsChange, ConfigurationChange | None]:
-    """Return the changes for a step that is no request to a group."""
+    """Return the changes for a step that is not a request to a group."""
     header, rows = layout.header, {host.row.id: host.row for host in layout.hosts}
     before, dropped = dict(rows), list[str]()
     occupancy, change = Occupancy(layout), None

@@ -1,4 +1,4 @@
-"""The input and the output of the rules: what the leader of the controllers knows at one moment, and a step."""
+"""The input of the placement rules, which is what the controller leader knows, and their output, a step."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SERVER_BYTES: Final = 100 * MIB
 
 
 class Timing(NamedTuple):
-    """How many seconds something takes (hosts/timing_probes). The defaults say that it is neither slow nor fast.
+    """A duration in seconds, as measured by hosts/timing_probes. The defaults count as neither slow nor fast.
 
     Attributes:
         low, high: the second lowest and the second highest of the last ten samples.
@@ -36,8 +36,8 @@ class HostTimings(NamedTuple):
     """What a host has measured.
 
     Attributes:
-        sync: of its disk.
-        round_trips: by the id of another host.
+        sync: its disk's sync time.
+        round_trips: its round trip time to each other host, by ID.
         unreached: the ids of the hosts that have not answered it for some seconds.
     """
 
@@ -57,14 +57,14 @@ class HostState(NamedTuple):
     """A host, with what it has reported.
 
     Attributes:
-        answers: whether it has reported lately.
-        is_lost: whether it has been silent for so long that its servers are replaced.
-        memory_bytes, disk_bytes: what is free.
+        answers: whether it has reported recently.
+        is_lost: whether it has been unresponsive long enough for its servers to be replaced.
+        memory_bytes, disk_bytes: the free memory and disk space.
         listening: its servers that accept connections.
-        timings: None if it is silent, or of an older version.
-        maintenance_seconds: what is left of the maintenance that was announced for it.
-        has_failed_to_lead: whether a handover to it has failed lately.
-        program: None if it has not reported that to this controller.
+        timings: its measurements, or None if it is unresponsive or runs an older version.
+        maintenance_seconds: the remaining time of its announced maintenance.
+        has_failed_to_lead: whether a leadership transfer to it failed recently.
+        program: its version and feature level, or None if it has not reported them to this controller.
     """
 
     row: HostRow
@@ -90,7 +90,7 @@ class HostState(NamedTuple):
 
 
 def voters_needed(voters: int, replicas: int) -> int:
-    """Return with how many of its voters a group can serve. A group of two also needs the controllers to continue."""
+    """Return how many voters a group needs to serve. A pair also needs the controllers to continue with one."""
     return 1 if replicas == PAIR == voters else voters // 2 + 1
 
 
@@ -98,10 +98,10 @@ class ObservedGroup(NamedTuple):
     """A group, or the controllers, as its leader has reported it.
 
     Attributes:
-        configuration: number of the one that the group has applied.
+        configuration: the number of the configuration that the group has applied.
         is_moving: whether shards of that configuration still arrive or leave.
         size_bytes: the memory that its keys need.
-        room: the same for each shard, and how much the group can hold.
+        room: the memory that each shard needs, and the group's capacity.
     """
 
     members: MembersReport
@@ -112,25 +112,25 @@ class ObservedGroup(NamedTuple):
 
     @property
     def answering(self) -> set[int]:
-        """The numbers of the members that answer the leader, and that of the leader."""
+        """The node numbers of the leader and of the members that respond to it."""
         return {self.members.leader, *[each.node for each in self.members.progress if each.answers]}
 
     @property
     def copies(self) -> set[int]:
-        """The numbers of the voters that have caught up, and that of the leader."""
+        """The node numbers of the leader and of the voters that have caught up."""
         caught_up = {self.members.leader, *[each.node for each in self.members.progress if each.has_caught_up]}
         return caught_up & self.members.incarnations.keys()
 
     @property
     def voters_needed(self) -> int:
-        """With how many voters it can serve."""
+        """The number of voters that it needs to serve."""
         return voters_needed(len(self.members.voters), self.members.replicas)
 
     @property
     def failures_survived(self) -> int:
         """How many more voters may fail."""
         voters, needed = self.members.incarnations.keys(), self.voters_needed
-        # A group whose majority answers can serve, if slowly, also while some of that majority catch up.
+        # A group whose majority responds can serve, though slowly, even while some of them are catching up.
         return max(len(self.copies) - needed, min(0, len(voters & self.answering) - needed))
 
 
@@ -140,15 +140,15 @@ class Layout:
 
     Attributes:
         hosts: all rows of the table.
-        groups: gid → state, of the groups whose leader has answered; the controllers have the gid 0.
-        configuration: the newest one.
+        groups: the state of each group whose leader has responded, by gid. The controllers have gid 0.
+        configuration: the newest configuration.
         ever_joined: the gids of all configurations so far.
-        failed: the servers that have been silent for so long that they are replaced.
-        loads: the lasting one of each shard, if the load has been uneven for long enough; otherwise empty.
+        failed: the servers that have been unresponsive long enough to be replaced.
+        loads: each shard's sustained load if the load has been uneven for long enough, or else empty.
         pinned: the shards that an administrator has placed.
-        broken_links: the pairs of ids of hosts that answer, but of which one does not reach the other.
+        broken_links: the ID pairs of running hosts of which one cannot reach the other.
         handing_over: the gids of the groups that were told to change their leader, and have not done so yet.
-        failing: the servers that end again and again, although they run in between.
+        failing: the servers that start but keep crashing.
     """
 
     header: HostsHeader
@@ -207,7 +207,7 @@ class PlacementStep(NamedTuple):
     Attributes:
         text: a sentence for the administrator, which says what is done and why.
         host: id of a host.
-        endpoints: the one of the server for ADD; all of the group for READDRESS.
+        endpoints: the server's endpoint for ADD, or all of the group's endpoints for READDRESS.
         numbers: the gids for JOIN, the two shards for EXCHANGE. A single shard there moves to the group ``gid``.
     """
 

@@ -1,8 +1,9 @@
 """Chooses the voter that should lead a group, by the administrator's settings, the links and the speed of the hosts.
 
-Each voter has *handicaps*, in a fixed order of importance. The lead moves to a voter with lesser ones, and is spread
-evenly among equals. Hosts are only compared with each other, so nothing moves if all are slow. A leader is judged by
-the last seconds and a successor by the last minutes, so the lead does not return to a host that is slow now and then.
+Each voter has *handicaps*, in a fixed order of importance. Leadership moves to a voter with lesser handicaps, and is
+spread evenly among equals. Hosts are compared only with each other, so nothing moves if all are slow. A leader is
+judged by the last few seconds and a successor by the last few minutes, so leadership does not return to a host that is
+intermittently slow.
 
 Each host measures its disk and its round trips once a second. A leader that has been slow for ten seconds gives up the
 lead, and its host gets leaders again when it has been fast for two minutes. The choice of ``member lead`` holds for an
@@ -21,15 +22,15 @@ from twisted_kv.placement.occupancy import Occupancy, Placed, strain
 
 SLOW_FACTOR: Final = 2.0
 SLOW_MARGIN_SECONDS: Final = 0.02
-"""A host is slow if it needs more than SLOW_FACTOR times as long as another one, and this time besides."""
+"""A host is slow if it needs more than SLOW_FACTOR times as long as another one, plus this margin."""
 CHOICE_FIRM_SECONDS: Final = 60.0
-"""Only maintenance moves a leader that an administrator has chosen so lately."""
+"""For this long after an administrator has chosen a leader, only maintenance moves it."""
 CHOICE_SECONDS: Final = 3600.0
-"""For so long, neither the zone, nor the distance, nor the number of leaders on its host moves it."""
+"""For this long, a chosen leader is not moved because of its zone, its distance or its host's leader count."""
 
 
 class Handicaps(NamedTuple):
-    """What speaks against a voter as the leader, the most important first. REASONS has their meaning."""
+    """The reasons against making a voter the leader, most important first. REASONS describes them."""
 
     maintenance: bool
     kept_off: bool
@@ -98,7 +99,7 @@ class Voters:
     """The voters of a group that has a leader, and all of whose members run on hosts.
 
     Attributes:
-        placed: node → server, of the voters that answer the leader, and of the leader.
+        placed: the leader and the voters that respond to it, by node.
     """
 
     def __init__(self, occupancy: Occupancy, gid: int) -> None:
@@ -116,7 +117,7 @@ class Voters:
         return [each for each in ready if not self._occupancy.objection(each)]
 
     def count_binding(self) -> int:
-        """Return how many of the handicaps outweigh that an administrator has chosen the leader."""
+        """Return how many handicaps, from the first, override an administrator's choice of leader."""
         seconds = self._state.members.chosen_seconds
         if seconds is None or seconds >= CHOICE_SECONDS:
             return len(REASONS)
@@ -162,13 +163,13 @@ class Voters:
         return [other for other in self.placed.values() if other is not voter]
 
     def _of_majority(self, timings: list[Timing]) -> Timing:
-        """Return the timing of the last one of the fastest followers that a majority needs."""
+        """Return the timing of the slowest follower in the fastest majority."""
         if not 0 < self._followers_needed <= len(timings):
             return Timing()
         return Timing(*[sorted(each)[self._followers_needed - 1] for each in zip(*timings, strict=True)])
 
     def _is_slower(self, voter: Placed, timing_of: Callable[[Placed], Timing], remembers: bool) -> bool:
-        """Return whether a voter is much slower than another one, or with ``remembers``, whether it was so lately."""
+        """Return whether a voter is much slower than another one, or with ``remembers``, recently was."""
         own = timing_of(voter)
         if own.peak <= SLOW_MARGIN_SECONDS:
             return False

@@ -1,4 +1,4 @@
-"""Answers the questions of the rules about a layout: where each server is, and where another one should go."""
+"""Queries on a layout for the placement rules: where each server is, and where a new one should go."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Placed(NamedTuple):
 
     @property
     def endpoint(self) -> str:
-        """At which the server listens."""
+        """The endpoint on which the server listens."""
         return self.host.row.address.endpoint(self.server.slot)
 
     @property
@@ -33,7 +33,7 @@ class Placed(NamedTuple):
 
 
 def zone_of(host: HostState) -> tuple[str, str]:
-    """Return what hosts in one failure domain have in common. A host without a zone is a domain by itself."""
+    """Return a host's failure domain. A host without a zone is a domain by itself."""
     return host.row.zone, "" if host.row.zone else host.row.id
 
 
@@ -50,8 +50,8 @@ class Occupancy:
     """The servers of a layout, by group and by host.
 
     Attributes:
-        servers: gid → node → server, also of the servers that are to be deleted.
-        counts: id of a host → number of its members of groups, without those that are to be deleted.
+        servers: all servers by gid and node, including the ones to be deleted.
+        counts: the number of group members on each host, by ID, excluding the ones to be deleted.
         active: the hosts that are not leaving.
     """
 
@@ -68,7 +68,7 @@ class Occupancy:
     # ── groups ─────────────────────────────────────────────────────────────────────────────────────
 
     def needed(self, gid: int) -> Mapping[int, Placed]:
-        """Return node → server, of the servers of a group that are not to be deleted."""
+        """Return a group's servers that are not to be deleted, by node."""
         return {node: each for node, each in self.servers.get(gid, {}).items() if each.server.stage != "deletes"}
 
     @cached_property
@@ -84,7 +84,7 @@ class Occupancy:
     def voters_wanted(self, gid: int) -> int:
         """Return how many voters a group should have. Silent hosts count: no group shrinks because of a failure."""
         state, replicas = self.layout.groups.get(gid), self.layout.header.settings.replicas
-        # Only a lower number of replicas takes copies away from a group, also if too few hosts have places.
+        # A group shrinks only if --replicas is lowered, not because too few hosts have slots.
         kept = 0 if state is None else min(replicas, len(state.members.voters))
         return max(kept, self._voters_wanted[gid != CONTROLLERS])
 
@@ -120,15 +120,15 @@ class Occupancy:
     # ── servers ────────────────────────────────────────────────────────────────────────────────────
 
     def is_down(self, placed: Placed) -> bool:
-        """Return whether nobody waits for a server any longer."""
+        """Return whether a server is considered gone, so that nothing waits for it any longer."""
         host = placed.host
         is_gone = host.is_lost or (host.row.state != "active" and not host.answers)
         return is_gone or placed.server.id in self.layout.failed or placed.server.stage == "deletes"
 
     def is_only_one_failing(self, placed: Placed) -> bool:
-        """Return whether a server ends again and again, and no other one of its group does.
+        """Return whether a server is the only one in its group that keeps crashing.
 
-        What ends several, such as a bug that a request meets, would end their successors too.
+        Whatever crashes several servers, such as a bug triggered by a request, would crash their replacements too.
         """
         return [id for id in self.layout.failing if id[0] == placed.server.gid] == [placed.server.id]
 
@@ -148,7 +148,7 @@ class Occupancy:
         return ""
 
     def worst(self, servers: Iterable[Placed]) -> Placed:
-        """Return the one that a group with too many voters gives up: among equals, the oldest."""
+        """Return the server to remove from a group with too many voters. Among equals, that is the oldest."""
         servers = [*servers]
         zones = Counter(zone_of(each.host) for each in servers)
 
@@ -161,7 +161,7 @@ class Occupancy:
     # ── hosts ──────────────────────────────────────────────────────────────────────────────────────
 
     def strain_of(self, gid: int, host: HostState, added: int = 0) -> float:
-        """Return the strain of a host after it has got further servers. A controller needs no place."""
+        """Return a host's strain with ``added`` more servers. A controller needs no slot, so its strain is 0."""
         return 0.0 if gid == CONTROLLERS else strain(self.counts[host.row.id] + added, host.row.places)
 
     @cached_property
@@ -176,7 +176,7 @@ class Occupancy:
         }
 
     def has_room(self, host: HostState, size_bytes: int) -> bool:
-        """Return whether a host can start a server with this much data, beside those that will still get theirs."""
+        """Return whether a host has capacity for a server of this size, in addition to its servers of new groups."""
         new = [each for each in host.row.needed_servers if each.gid and each.gid not in self.layout.ever_joined]
         return host.room_bytes >= size_bytes + len(new) * self.share_bytes
 
@@ -186,7 +186,7 @@ class Occupancy:
         return host.program is not None and host.program.level < (state.members.level if state else self._level_max)
 
     def free_hosts(self, gid: int) -> Iterator[HostState]:
-        """Yield the hosts that answer, may have a server of a group and have none, the least strained first."""
+        """Yield the responsive hosts that may run a server of a group but have none, least strained first."""
         taken = {placed.host.row.id for placed in self.servers.get(gid, {}).values()}
         for host in self._by_strain:
             if host.row.id not in taken and (gid == CONTROLLERS or host.row.places):
@@ -212,7 +212,7 @@ class Occupancy:
         return [*best.values()]
 
     def shortage(self, size_bytes: int, hosts: Iterable[HostState]) -> str:
-        """Return in words how much a server with this much data needs, and what the best of some hosts has."""
+        """Describe the resources that a server of this size needs, and what the best of these hosts has free."""
         best = max(hosts, key=lambda host: host.room_bytes)
         memory, disk = size_bytes + SERVER_BYTES, 2 * size_bytes + SERVER_BYTES
         return (

@@ -1,4 +1,4 @@
-"""Relieves a group that is filling: chooses shards to move or exchange, which the other group has room for."""
+"""Relieves a group that is filling up, by choosing shards to move to or exchange with a group that has capacity."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Relief(NamedTuple):
     """What to do for a group that is filling.
 
     Attributes:
-        shards: one to move to group ``destination``, or one of each group to exchange; none: no other group has room.
+        shards: one shard to move to group ``destination``, two to exchange, or none if no other group has capacity.
     """
 
     text: str

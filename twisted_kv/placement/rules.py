@@ -1,16 +1,16 @@
-"""The rules of placement: a pure function from a layout to the steps that may be taken next.
+"""The placement rules: a pure function from a layout to the steps that may be taken next.
 
-Every step follows from the layout alone, so a new leader of the controllers continues where the last one stopped. The
-rules have two levels. Each group first gets its voters, independently of the others (``_Repair``), and a leader
-without handicaps (placement/leaders). Only when all groups are complete is the cluster improved, by one change at a
-time (``_Improvement``).
+Every step follows from the layout alone, so a new controller leader continues where the previous one stopped. The rules
+have two levels. Each group first gets its voters, independently of the others (``_Repair``), and a leader without
+handicaps (placement/leaders). Only when all groups are complete is the cluster improved, one change at a time
+(``_Improvement``).
 
 A server moves in five steps: ASSIGN, ADD, PROMOTE, REMOVE and DELETE. Nothing records which voter the new one replaces:
 a group with too many voters gives up its worst one.
 
-The places of a host are only a target, so a repair may exceed them; otherwise a cluster that uses all its places could
-never heal. An improvement of the shares must lower a sum of squares, so the steps come to an end. The rules look one
-move ahead, so with very unequal hosts they can stop short of the best arrangement.
+A host's number of replica slots (``places``) is only a target, so a repair may exceed it. Otherwise a cluster that uses
+all its slots could never heal. A rebalancing step must lower a sum of squares, so the steps terminate. The rules look
+one move ahead, so with very unequal hosts they can stop short of the best arrangement.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def steps(layout: Layout) -> Iterator[PlacementStep]:
     repairs = [*_retirements(layout)]
     found = (_Repair(occupancy, gid).step() for gid in occupancy.gids)
     repairs += [respect_maintenance(occupancy, step) for step in found if step]
-    # A group that only waits may wait because of its leader, which does not reach a member.
+    # A waiting group may be held up by a leader that cannot reach a member, so its leader can still be moved.
     changing = {step.gid for step in repairs if step.action not in IDLE_ACTIONS}
     led = [gid for gid in occupancy.gids if gid in layout.groups and not occupancy.is_manual(gid)]
     repairs += move_leaders(occupancy, [gid for gid in led if gid not in changing])
@@ -74,7 +74,7 @@ def steps(layout: Layout) -> Iterator[PlacementStep]:
 
 
 def is_majority_silent(hosts: Sequence[HostState]) -> bool:
-    """Return whether half of the hosts or more are silent. Then the network is more likely to be broken than they are.
+    """Return whether at least half of the hosts are unresponsive, which suggests a network failure.
 
     Leaving hosts do not count, and neither do silent ones that are in maintenance or whose servers were replaced.
     """
@@ -106,7 +106,7 @@ def _retirements(layout: Layout) -> Iterator[PlacementStep]:
 
 
 def find_obstacle(layout: Layout, ids: Collection[str]) -> str:
-    """Return why some servers would have no place if the hosts with these ids left together; "" if all have one."""
+    """Return why some server would have nowhere to go if these hosts left together, or "" if all can move."""
     hosts = [
         host._replace(row=msgspec.structs.replace(host.row, state="leaving")) if host.row.id in ids else host
         for host in layout.hosts
@@ -193,7 +193,7 @@ class _Repair:
         return self._step(Action.WAIT, f"{founder.text} starts" if founder else f"no leader of {self._name} answers")
 
     def _remove_abandoned(self, state: ObservedGroup) -> PlacementStep | None:
-        """An ADD can take effect after its server was deleted. That learner must not pass for one added by hand."""
+        """Remove a learner whose ADD took effect after its server was deleted, lest it pass for a manual one."""
         for learner in state.members.learners:
             if learner.node in self._servers or learner.node in state.answering or learner.is_spare or learner.returns:
                 continue
@@ -204,7 +204,7 @@ class _Repair:
         return None
 
     def _reason_to_dissolve(self) -> str:
-        """A group outside the configuration holds nothing once the groups in it have all their shards."""
+        """Return why the group can be deleted, or "". An unlisted group is empty once the others have all shards."""
         gid, layout, occupancy = self._gid, self._layout, self._occupancy
         if gid == CONTROLLERS or gid in layout.configuration.groups or occupancy.is_manual(gid):
             return ""
@@ -216,7 +216,7 @@ class _Repair:
         return "has failed before it joined" if is_broken else ""
 
     def _correct_endpoints(self, state: ObservedGroup) -> PlacementStep | None:
-        """List all members in the configuration, a learner before it votes: clients must find it when it leads."""
+        """List all members in the configuration, including learners, since clients must find one once it leads."""
         configuration = self._layout.configuration
         entry = configuration.member(self._gid)
         entry = entry or next((each for each in configuration.former[::-1] if each.gid == self._gid), None)
@@ -240,7 +240,7 @@ class _Repair:
         return PlacementStep(Action.READDRESS, text, self._gid, endpoints=tuple(free))
 
     def _delete_unused(self, state: ObservedGroup) -> PlacementStep | None:
-        """Delete a server that was removed, since its number is never used again, or that must not be added."""
+        """Delete a server that was removed from its group, whose number is never reused, or that must not be added."""
         occupancy = self._occupancy
         for node, placed in occupancy.needed(self._gid).items():
             is_unwanted = node <= state.members.last_node or occupancy.objection(placed)
@@ -249,7 +249,7 @@ class _Repair:
         return None
 
     def _set_replicas(self, state: ObservedGroup) -> PlacementStep | None:
-        """Only the value 2 has an effect: it lets either of two voters continue alone."""
+        """Turn the group's pair mode on or off. With 2 replicas, either of two voters may continue alone."""
         replicas = self._layout.header.settings.replicas
         if self._gid == CONTROLLERS or (replicas == PAIR) == (state.members.replicas == PAIR):
             return None
@@ -259,7 +259,7 @@ class _Repair:
         return self._step(Action.SET_REPLICAS, f"set the number of replicas of {self._name} to {replicas}")
 
     def _admit(self, state: ObservedGroup) -> PlacementStep | None:
-        """Bring a server that does not vote one step nearer to its vote."""
+        """Return the next step towards making a new server a voter."""
         members, occupancy = state.members, self._occupancy
         for learner in members.learners:
             placed = self._servers[learner.node]
@@ -302,11 +302,11 @@ class _Repair:
                 return self._step(Action.WAIT, f"{self._name} waits until {target.name} has received another group")
             return _assignment(gid, target, reason)
         for voter in voters:
-            # Its host is the only one for a successor, and can have but one server of the group.
+            # Its host is the only candidate for a replacement, and can run only one server of the group.
             can_return = voter.host.row.state == "active" and (voter.host.row.places or gid == CONTROLLERS)
             if self._is_dead(state, voter) and voter.host.answers and can_return:
                 return self._step(Action.REMOVE, f"remove {voter.text}, which is silent, to start it anew", voter)
-            # This one still votes, and may have the right data. So all others must be copies, and more than one.
+            # This one still votes and may have the right data, so all others, and at least two, must be caught up.
             has_copies = len(state.copies - {voter.server.node}) >= max(len(voters) - 1, PAIR)
             if can_return and has_copies and occupancy.is_only_one_failing(voter):
                 return self._step(Action.REMOVE, f"remove {voter.text}, which keeps ending, to start it anew", voter)
@@ -340,7 +340,7 @@ class _Repair:
         return [self._servers[voter.node] for voter in state.members.voters]
 
     def _is_dead(self, state: ObservedGroup, placed: Placed) -> bool:
-        """A server can answer its group while its host does not reach the controllers."""
+        """Return whether a server is really down. It may still respond to its group while its host seems lost."""
         return self._occupancy.is_down(placed) and placed.server.node not in state.answering
 
 
@@ -388,7 +388,7 @@ class _Improvement:
     # ── the number of groups ───────────────────────────────────────────────────────────────────────
 
     def _groups_missing(self) -> int:
-        """Return how many more groups the places allow; negative if there are too many."""
+        """Return how many more groups the replica slots allow, or a negative number if there are too many."""
         occupancy, configuration = self._occupancy, self._layout.configuration
         manual = len(configuration.groups) - len(self._joined)
         is_partly_hosted = any(gid != CONTROLLERS and occupancy.is_manual(gid) for gid in occupancy.gids)
@@ -440,7 +440,7 @@ class _Improvement:
         return PlacementStep(Action.JOIN, f"let {names} join", numbers=tuple(self._new))
 
     def _overflow_with(self, gids: Collection[int]) -> str:
-        """Return which group lacks the memory if the shards are spread over these; "" if none does."""
+        """Describe the group that would run out of memory if the shards were spread over ``gids``, or return ""."""
         owners, rooms = self._layout.configuration.shards, {gid: each.room for gid, each in self._layout.groups.items()}
         return find_overflow(owners, rebalance(owners, gids), rooms)
 
@@ -493,7 +493,7 @@ class _Improvement:
 
 
 def _groups_allowed(hosts: Collection[HostState], copies: int) -> int:
-    """Return how many groups fit into the places, with the voters of each spread over hosts and zones."""
+    """Return how many groups fit into the replica slots, with each one's voters spread over hosts and zones."""
     zones: dict[tuple[str, str], list[int]] = {}
     for host in hosts:
         zones.setdefault(zone_of(host), []).append(host.row.places)

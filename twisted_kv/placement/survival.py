@@ -29,7 +29,7 @@ def failures_survived(occupancy: Occupancy) -> tuple[int, bool | None]:
 
 
 def limited_by_links(occupancy: Occupancy) -> dict[int, int]:
-    """Return gid → how many voters may fail, of the groups in which broken links lower that number."""
+    """Return how many voters may fail in each group for which broken links lower that number, by gid."""
     found = {}
     for gid, state in occupancy.layout.groups.items() if occupancy.layout.broken_links else ():
         for count in range(state.failures_survived, 0, -1):
@@ -85,12 +85,12 @@ def find_needed_hosts(
     replicas: int,
     reaches: Reaches = lambda *_: True,
 ) -> str:
-    """Return the hosts in maintenance whose stop a group would not survive because of a change; "" if it is harmless.
+    """Return the hosts in maintenance that a group could no longer do without after a change, or "" if none.
 
     A change that makes nothing worse is harmless, such as the removal of a dead voter.
 
     Args:
-        maintained: node → name of its host, of the members on hosts in maintenance.
+        maintained: the host name of each member on a host in maintenance, by node.
         action, node, replicas: as in ChangeMember.
     """
     members, staying = group.members, group.copies - maintained.keys()
@@ -111,7 +111,7 @@ def _can_serve(occupancy: Occupancy, gid: int, nodes: Collection[int]) -> bool:
 
 
 def _largest_quorum(nodes: Collection[int], reaches: Reaches) -> int:
-    """Return how many of these voters the best one of them reaches, with itself."""
+    """Return the largest number of these voters that any one of them reaches, including itself."""
     return max((sum(reaches(leader, node) for node in nodes) for leader in nodes), default=0)
 
 
