@@ -53,7 +53,7 @@ async def collect_activity(network: IPlainNetwork, report: ClusterReport) -> Act
 
 
 def slow_requests(report: ClusterReport, answers: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Merge the slow requests in the members' responses, newest first. ``cause`` is a description for people."""
+    """Merge the slow requests in the members' responses, newest first. ``cause`` is a human-readable description."""
     slow = [
         {**each, "gid": gid, "endpoint": member.endpoint, "cause": _cause_of(each)}
         for gid, members in report.groups.items()

@@ -1,8 +1,8 @@
 """Finds the groups that cannot serve, full disks, missing addresses, and shards that no group has any more.
 
-A group, or the group of the controllers, can serve if a majority of its voters answer and can write to their disks,
-and one of them knows a leader. During an election it therefore has no leader for a moment. Groups that left are
-checked while they are needed.
+A group, including the controllers, can serve if a majority of its voters respond and can write to their disks, and one
+of them knows a leader. It is therefore briefly reported as leaderless during an election. Groups that have left are
+checked while they are still needed.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ def find_outages(controllers: int, members: Members, listed: Mapping[int, int], 
 
     Args:
         controllers: number of controllers.
-        members: status of those that answered.
-        listed: gid → number of servers of the group.
-        groups: gid → status of its members that answered.
+        members: the statuses of the controllers that responded.
+        listed: each group's number of servers, by gid.
+        groups: the statuses of each group's responding members, by gid.
     """
     groups_asked: list[tuple[GroupName, int, Members]] = [("controller", controllers, members)]
     groups_asked += [(gid, servers, groups.get(gid, ())) for gid, servers in sorted(listed.items())]
@@ -74,13 +74,13 @@ def find_lagging(groups: Mapping[GroupName, Members]) -> list[AffectedServer]:
 
 
 def find_gone_shards(groups: Groups) -> dict[int, list[int]]:
-    """Return gid → shards that the group should receive, and their old owners no longer have."""
+    """Return the shards that each group should receive but their previous owners no longer have, by gid."""
     found = {gid: {shard for member in members for shard in member.gone} for gid, members in groups.items()}
     return {gid: sorted(shards) for gid, shards in found.items() if shards}
 
 
 def _count_missing(members: Members) -> int:
-    """Return how many committed entries no member has. One that was paused does not know of them.
+    """Return how many committed entries no member has. A member that was paused does not know about them.
 
     >>> _count_missing([MemberStatus(last=20, missing=80), MemberStatus(last=70)])
     30
@@ -89,7 +89,7 @@ def _count_missing(members: Members) -> int:
 
 
 def _find_outage(name: GroupName, servers: int, members: Members) -> Outage | None:
-    """Return why a group with so many addresses cannot serve; None if it can."""
+    """Return why a group with ``servers`` addresses cannot serve, or None if it can."""
     others = [member for member in members if member.other_group_joined]
     own = [member for member in members if not member.other_group_joined]
     # Spares, and servers that have lost their vote, have an address too.
@@ -130,7 +130,7 @@ def _find_outage(name: GroupName, servers: int, members: Members) -> Outage | No
 
 
 def _find_rivals(members: Members) -> list[str]:
-    """Return the endpoints of the leaders, if one of them does not know another one."""
+    """Return the endpoints of all leaders if any of them does not have another one among its peers."""
     leaders = [member for member in members if member.role == "leader" and "peers" in member.raw]
     are_apart = any(one.node not in other.peers for one in leaders for other in leaders if one is not other)
     return [leader.endpoint for leader in leaders if are_apart]
@@ -142,12 +142,12 @@ def _voters(members: Iterable[MemberStatus]) -> set[int]:
 
 
 def count_voters(members: Members) -> int:
-    """Return how many voters a group has, by its leader, else by any member; 0 if none answers."""
+    """Return a group's number of voters according to its leader, or else any member. It is 0 if none responds."""
     return leader_of(members).voters or max([member.voters for member in members], default=0)
 
 
 def find_missing_addresses(listed: Mapping[int, int], groups: Groups) -> dict[int, int]:
-    """Return gid → number of servers that may come to lead, of the groups with fewer addresses in the configuration.
+    """Return the number of potential leaders of each group that has fewer addresses in the configuration, by gid.
 
     >>> find_missing_addresses({7: 2, 8: 3}, {7: [MemberStatus(voters=3)], 8: [MemberStatus(voters=3)]})
     {7: 3}
@@ -164,7 +164,7 @@ def _count_servers(members: Members) -> int:
 
 
 def outage_text(outage: Outage) -> str:
-    """Return the message for people.
+    """Return a human-readable description of an outage.
 
     >>> outage_text(Outage(7, servers=3, voters=1, leader=False))
     'group 7 cannot serve: of its 3 servers one answers as a voter'

@@ -25,10 +25,11 @@ def plan_change(newest: Configuration, change: ConfigurationChange, groups: Grou
     """Return the effects of a change.
 
     Returns:
-        ``configuration``: number of the newest one; ``changes``: whether there would be another one; ``moves``: for
-        each pair of old and new owner (0: none) the shards, the group that has their data if they have no owner
-        (``parked_at``), and ``bytes_about``, None if unknown; also ``served_by`` if another group has not handed them
-        to the old owner yet; ``balance``: gid → number of shards afterwards.
+        A dictionary. ``configuration`` is the newest configuration's number, and ``changes`` says whether there would
+        be a new one. ``moves`` has an entry for each pair of old and new owner (0 for none), with the shards, the group
+        that has their data if they have no owner (``parked_at``), and ``bytes_about`` (None if unknown). It also has
+        ``served_by`` if another group has not yet handed them to the old owner. ``balance`` has each group's resulting
+        number of shards.
     Raises:
         KVError: the controllers would refuse the change with this error.
     """
@@ -59,7 +60,7 @@ def change_warnings(
         newest: the configuration before the change; not needed for a join.
     """
     if isinstance(change, Join):
-        # Two servers are taken for a group of two, as ``init`` takes them.
+        # As in ``init``, a group with two servers is assumed to be a pair.
         return host_warnings(report, {gid: GroupHosts.at(at, len(at) == PAIR) for gid, at in change.groups})
     served = {shard for move in report.stalled_moves if move.can_cancel for shard in move.shards}
     moving = [] if newest is None else moving_shards(newest, change)
@@ -96,7 +97,7 @@ def with_warnings(plan: dict[str, Any], warnings: list[str]) -> dict[str, Any]:
 
 
 def _moves(newest: Configuration, next_configuration: Configuration) -> dict[tuple[int, int, int | None], list[int]]:
-    """Return (old owner, new owner, group that has the data of a shard without owner) → shards."""
+    """Return the moving shards by (old owner, new owner, the group that has the data if there is no old owner)."""
     moves: dict[tuple[int, int, int | None], list[int]] = {}
     for shard, (source, destination) in enumerate(zip(newest.shards, next_configuration.shards, strict=True)):
         holder = newest.holders[shard]
@@ -133,7 +134,7 @@ def _balance(configuration: Configuration) -> dict[str, int]:
 
 
 def plan_lines(plan: Mapping[str, Any]) -> list[str]:
-    """Return the effects as lines for people."""
+    """Return a plan as human-readable lines."""
     num = plan["configuration"]
     if not plan["changes"]:
         return [f"nothing would change: configuration {num} stays"]

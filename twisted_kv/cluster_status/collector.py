@@ -58,7 +58,7 @@ from twisted_kv.state_machine.configuration import NO_GROUP, is_other_cluster
 RATE_SECONDS: Final = 1.0
 
 _ABOUT_OTHERS: Final = ("abandoned", "config", "earlier", "former", "keepers", "peers", "placement", "waiting")
-"""Fields of a status about other servers; not part of the report."""
+"""The status fields that describe other servers, which are omitted from the report."""
 
 
 async def cluster_status(
@@ -68,7 +68,7 @@ async def cluster_status(
 
     Args:
         timeout: seconds during which the controllers are asked again if none of them answers.
-        read: as for StatusCollector.
+        read: reads a key, as in StatusCollector.
     """
     deadline = clock.seconds() + timeout
     collector = StatusCollector(network, controllers, read)
@@ -80,11 +80,11 @@ async def cluster_status(
 
 
 class StatusCollector:
-    """Collects reports of a cluster, without a majority.
+    """Collects reports of a cluster, without needing a majority.
 
-    The configuration is the newest one that an answering controller has applied, which may be outdated. If no
-    controller answers, the previous configuration is used. A group that left is reported while another group needs its
-    data or it answers, or if it does not answer and may be needed.
+    It uses the newest configuration that a responding controller has applied, which may be outdated, or the previous
+    one if no controller responds. A group that has left is reported while it responds, while another group needs its
+    data, or while it may be needed.
 
     Args:
         read: reads a key. If given, every shard is read unless the status of the servers already shows an outage.
@@ -185,7 +185,7 @@ class StatusCollector:
         return report
 
     async def _through_forwarded_port(self, controller: str, statuses: Statuses, cluster: str) -> Statuses:
-        """Return the status of the only group. If that belongs to a kv-node, it is also at the controller's address."""
+        """Return the only group's status, asking at the controller's address in case it is a port-forwarded kv-node."""
         ((advertised, status),) = statuses.items()
         if advertised == controller or (isinstance(status, MemberStatus) and status.cluster == cluster):
             return statuses
@@ -195,7 +195,7 @@ class StatusCollector:
         return statuses
 
     async def _find_moved(self, groups: Groups, asked: Container[str], cluster: str) -> dict[int, list[MemberStatus]]:
-        """Return gid → status of the voters that answer where these members reach them, and were not asked."""
+        """Return the voters that respond at a peer address which was not queried yet, by gid."""
         endpoints = {gid: unqueried_members(members, asked) for gid, members in groups.items()}
         servers = dict.fromkeys(at for gid in groups for at in endpoints[gid])
         statuses = await query_statuses(self._network, list(servers), "group")
@@ -209,7 +209,7 @@ class StatusCollector:
         }
 
     async def _find_ahead(self, groups: Groups) -> dict[int, int]:
-        """Return gid → configuration of the groups that have one which no controller knows, or another one."""
+        """Return the configuration number of each group that is ahead of the controllers or contradicts them."""
         known = {gid: max([member.configuration or 0 for member in groups[gid]], default=0) for gid in groups}
         contradicted = {gid for gid in groups if any(member.contradicted for member in groups[gid])}
         if max(known.values(), default=0) <= (self._config.num or 0):
@@ -247,8 +247,10 @@ def _count_controllers(members: Members) -> int:
 
 
 def _find_misplaced(listed: Groups, unserved: Container[GroupName], cluster: str) -> list[MisplacedServer]:
-    """Return the servers that do not belong to the group that lists them: of another gid or cluster, or of another
-    group with its gid, unless that is reported with the groups that cannot serve.
+    """Return the servers that do not belong to the group that lists them.
+
+    They have another gid or cluster, or belong to another group with the same gid. The last case is omitted if it is
+    already reported as an outage.
 
     >>> wrong = MemberStatus(endpoint="b", gid=7, other_group_joined=True)
     >>> _find_misplaced({7: [MemberStatus(endpoint="a", gid=7), wrong]}, unserved=[8], cluster="")
@@ -272,7 +274,7 @@ def _find_learners(groups: Mapping[GroupName, Members]) -> list[LearnerStatus]:
 
 
 def _find_not_joined(controllers: Members, known: Container[int]) -> dict[int, list[str]]:
-    """Return gid → endpoints of the servers whose group is not in ``known``, as reported by the controllers."""
+    """Return the endpoints of the servers whose group is not in ``known``, by gid, as the controllers report them."""
     reported: dict[int, dict[str, None]] = {}
     for member in controllers:
         for gid, endpoints in member.waiting.items():

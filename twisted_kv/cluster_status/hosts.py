@@ -49,11 +49,11 @@ class GroupHosts(NamedTuple):
     """The hosts of a group.
 
     Attributes:
-        voters: the host of each voter that works.
-        size: the number of voters, with those that do not work.
+        voters: the host of each working voter.
+        size: the number of voters, including failed ones.
         is_pair: whether either of two voters may serve alone.
         spares: the host of each spare that is ready.
-        places: how many voters the spares restore.
+        places: the number of voters that spares can restore the group to.
     """
 
     voters: tuple[str, ...]
@@ -64,7 +64,7 @@ class GroupHosts(NamedTuple):
 
     @classmethod
     def at(cls, endpoints: Iterable[str], is_pair: bool = False) -> GroupHosts:
-        """Return a group whose voters are at these endpoints, and all work."""
+        """Return a group whose voters are at these endpoints and are all working."""
         voters = tuple(map(host_of, endpoints))
         return cls(voters, len(voters), is_pair)
 
@@ -104,7 +104,7 @@ def count_survived(group: GroupHosts, controllers: GroupHosts) -> int:
 
 
 def critical_hosts(groups: Mapping[GroupName, GroupHosts]) -> dict[str, list[GroupName]]:
-    """Return host → the groups that stop if only this host fails."""
+    """Return the groups that would stop if a single host failed, by host."""
     found: dict[str, list[GroupName]] = {}
     for name, group in groups.items():
         for host in sorted({*group.voters} - {""}):
@@ -120,7 +120,7 @@ def find_hosts(report: ClusterReport, listed: Mapping[int, Sequence[str]]) -> tu
     """Return ``hosts`` and ``survives_hosts`` for a report.
 
     Args:
-        listed: gid → endpoints, also of groups that have left.
+        listed: each group's endpoints by gid, including groups that have left.
     """
     servers = [*_controllers(report)]
     for gid, members in report.groups.items():
@@ -132,7 +132,7 @@ def find_hosts(report: ClusterReport, listed: Mapping[int, Sequence[str]]) -> tu
     if len(by_host) < 2:
         return [HostReport(address, own) for address, own in by_host.items()], []
     groups = {name: _working(name, members, servers) for name, members in report.all_groups.items()}
-    # A group that survives the failure of no server is reported as such; its hosts are not the cause.
+    # A group that survives no server failure at all is reported as such, since its hosts are not the cause.
     redundant = {each.group for each in report.survives if each.now}
     critical = critical_hosts(groups)
     hosts = [
@@ -191,7 +191,7 @@ def server_title(server: HostedServer | AffectedServer) -> str:
 
 
 def host_cells(host: HostReport) -> tuple[str, str]:
-    """Return for a table how many servers of a host answer, and which servers it has."""
+    """Return a host's table cells: how many of its servers respond, and their names."""
     names = [
         server_title(server) + (" (leader)" if server.leads else "" if server.answers else " (no answer)")
         for server in host.servers
@@ -210,8 +210,8 @@ def critical_text(host: str, groups: Sequence[GroupName]) -> str:
 def host_warnings(report: ClusterReport, changed: Mapping[GroupName, GroupHosts]) -> list[str]:
     """Return a warning for each host that a change makes critical, unless all servers are on one host.
 
-    Servers that are down count as working, so the result depends only on where the voters are. A group with a
-    single voter is not warned of.
+    Servers that are down count as working, so the result depends only on where the voters are. A group with a single
+    voter gets no warning.
 
     Args:
         changed: the new or changed groups.

@@ -22,15 +22,15 @@ _BUILD: Final = {"version": __version__, "compiled": is_compiled()}
 
 
 def controller_status(member: Member) -> dict[str, Any]:
-    """Return the status of a controller: that of the member, and
+    """Return a controller's status, which is the member's status with these additional fields:
 
     - ``config``: num, shards, groups;
-    - ``former``: gid → endpoints of groups that left and may still hold data;
-    - ``earlier``: the same for those to which no shard refers any more, if any; others may still copy from them;
+    - ``former``: the endpoints of groups that have left and may still hold data, by gid;
+    - ``earlier``: the same for groups that no shard refers to any more, if any; others may still copy from them;
     - ``keepers``: gids of groups that have the data of shards without an owner;
     - ``abandoned``: gids of the groups in ``former`` and ``earlier`` that were abandoned, if any;
-    - ``peers``: node → endpoint by which this controller connects to it;
-    - ``version``: of twisted-kv; ``compiled``: whether it runs compiled modules.
+    - ``peers``: the endpoint at which this controller connects to each node;
+    - ``version``: the twisted-kv version; ``compiled``: whether it runs compiled modules.
     """
     configuration = member.machine.query(QueryConfiguration(-1)).configuration
     left = {group.gid: list(group.endpoints) for group in configuration.former if group.gid not in configuration.groups}
@@ -50,8 +50,10 @@ def _is_abandoned(member: Member, group: GroupEntry) -> bool:
 
 
 def group_status(member: Member) -> dict[str, Any]:
-    """Return the status of the member, ``writes`` and ``reads`` since the start, and ``peers``, ``version`` and
-    ``compiled`` as for a controller."""
+    """Return a group member's status.
+
+    It adds the ``writes`` and ``reads`` since startup, and ``peers``, ``version`` and ``compiled`` as for a controller.
+    """
     return {**member.status(), **group_machine(member).operations, "peers": dict(member.peers), **_BUILD}
 
 

@@ -15,7 +15,7 @@ _DISK_ADVICE = f"delete keys, free up disk space, or add a group or a host{USAGE
 
 
 def fill_of(member: MemberStatus) -> float | None:
-    """Return which share of its capacity the data of a member need; None if it reports no limit."""
+    """Return the fraction of its capacity that a member's data needs, or None if it reports no limit."""
     return member.memory_need / max(1, member.memory_capacity) if member.memory_limit else None
 
 

@@ -11,7 +11,7 @@ def with_rates(first: MemberStatus, second: MemberStatus, seconds: float) -> Mem
     """Return the second status of a member, with the rate of each shard that was arriving in both.
 
     Args:
-        seconds: between the two.
+        seconds: the time between the two.
     """
     before = {copy.shard: copy.bytes for copy in first.arriving}
     return second.updated(arriving=[_with_rate(copy, before.get(copy.shard), seconds) for copy in second.arriving])

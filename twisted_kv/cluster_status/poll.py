@@ -17,9 +17,9 @@ class StatusSample:
     """A report and the one before it.
 
     Attributes:
-        report: with the rates of moving shards.
-        before: None for the first report.
-        seconds: between the two.
+        report: the latest report, with the rates of moving shards.
+        before: the previous report, or None for the first one.
+        seconds: the time between the two.
     """
 
     report: ClusterReport
@@ -33,7 +33,7 @@ async def poll_status(
     interval_seconds: float,
     show: Callable[[StatusSample], None],
 ) -> None:
-    """Call ``show`` with a report at once and then once per interval, until cancelled."""
+    """Call ``show`` with a report immediately and then once per interval, until cancelled."""
     seen, began = None, 0.0
     while True:
         seen, began = await _poll_once(look, clock, seen, began)

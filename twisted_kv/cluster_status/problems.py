@@ -1,6 +1,6 @@
-"""Lists the problems in the report of a cluster, each with a message of one line.
+"""Lists the problems in a cluster report, each with a one-line message.
 
-The command line and the console choose by its kind which problems they show.
+The command line and the console use each problem's kind to decide whether to show it.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from twisted_kv.state_machine.controller.config_changes import lost_configuratio
 
 LAG_MAX: Final = 1000
 STALL_MS_MAX: Final = 400.0
-"""A longer block of the reactor causes an election."""
+"""Blocking the reactor for longer causes an election."""
 LOCK_SECONDS_MAX: Final = 3.0
-"""If its coordinating group works, a transaction has ended or was aborted before its lock is so old."""
+"""If its coordinating group works, a transaction finishes or is aborted before its lock is this old."""
 
 
 class Severity(IntEnum):
@@ -91,7 +91,7 @@ SHOWN_IN_TABLES: Final = (ProblemKind.NO_LEADER, ProblemKind.SILENT_SERVERS, Pro
 
 
 class Problem(Struct, frozen=True):
-    """A problem, with the group, server or host that it concerns, if any. ``details`` is the message for people."""
+    """A problem, with the group, server or host that it concerns, if any. ``details`` is its message."""
 
     kind: ProblemKind
     severity: Severity
@@ -109,7 +109,7 @@ def problems(report: ClusterReport) -> list[Problem]:
 
 
 def worst_severity(report: ClusterReport) -> Severity:
-    """Return the judgement from which commands derive their exit status."""
+    """Return the highest severity of any problem, from which commands derive their exit status."""
     return max([problem.severity for problem in problems(report)], default=Severity.NOTICE)
 
 
@@ -147,7 +147,7 @@ def _of_configuration(report: ClusterReport) -> Iterator[Problem]:
 
 
 def _of_service(report: ClusterReport) -> Iterator[Problem]:
-    """Yield what keeps clients from servers, groups or shards."""
+    """Yield the problems that prevent clients from using servers, groups or shards."""
     dead = {host.address: host for host in dead_hosts(report)}
     for address, host in dead.items():
         text = f"unreachable: host {address}, with {', '.join(map(server_title, host.servers))}"

@@ -17,7 +17,7 @@ QUERY_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 0.2
 
 Statuses = dict[str, MemberStatus | Exception]
-"""Endpoint → status, or the reason why there is none."""
+"""Maps each endpoint to its status, or to the exception if it did not respond."""
 
 
 class IPlainNetwork(Protocol):
@@ -33,7 +33,7 @@ class IHandlerNetwork(Protocol):
 
 
 async def query_all(network: IPlainNetwork, endpoints: Sequence[str], name: str) -> dict[str, Any]:
-    """Return endpoint → result of this remote name, or the exception if there was no answer.
+    """Call a remote name on all endpoints. Return each one's result, or the exception if it did not respond.
 
     Raises:
         NotAuthorized: the user is unknown or may not call this name.
@@ -52,7 +52,7 @@ async def query_all(network: IPlainNetwork, endpoints: Sequence[str], name: str)
 
 
 async def query_statuses(network: IPlainNetwork, endpoints: Sequence[str], kind: str) -> Statuses:
-    """Return the status of each server; of a kv-node, that of its member of this kind: "controller" or "group"."""
+    """Return each server's status. For a kv-node, ``kind`` selects its "controller" or "group" member."""
     answers = await query_all(network, endpoints, "status")
     return {
         at: from_plain(MemberStatus, {**member_status(answer, kind), "endpoint": at}) if is_status(answer) else answer
@@ -61,7 +61,7 @@ async def query_statuses(network: IPlainNetwork, endpoints: Sequence[str], kind:
 
 
 async def query_controllers(network: IPlainNetwork, endpoints: Sequence[str]) -> Statuses:
-    """Return the status of the controllers. In place of a host, the controllers that it knows are asked.
+    """Return the controllers' statuses. A host's endpoint is replaced by the controllers that it knows.
 
     Raises:
         CommandRefused: one of them is a server of a group.
@@ -79,7 +79,7 @@ async def query_controllers(network: IPlainNetwork, endpoints: Sequence[str]) ->
 
 
 async def query_events(network: IHandlerNetwork, endpoints: Sequence[str]) -> dict[str, tuple[str, ...] | None]:
-    """Return endpoint → latest events of that server as JSON objects; None if there was no valid answer."""
+    """Return each server's latest events as JSON objects, or None if it sent no valid response, by endpoint."""
     body = EVENTS_REQUEST.encode(EventsRequest())
     requests = [
         network.call(endpoint, ADM_EVENTS, body, QUERY_SECONDS).addCallback(EVENTS.decode) for endpoint in endpoints
@@ -102,8 +102,8 @@ def controllers_in(answers: Statuses) -> dict[str, MemberStatus]:
 def unqueried_controllers(answers: Statuses) -> list[str]:
     """Return the endpoints of controllers that were not asked, from the peers that the others report.
 
-    Behind proxies the peers use other endpoints than this client. Then the result is empty if as many were asked as
-    there are.
+    Behind proxies, the peers use different endpoints than this client. The result is then empty if the number of
+    queried endpoints already equals or exceeds the number of peers.
     """
     peers = _controller_peers(answers)
     if len(answers) >= len(peers) and not _uses_same_endpoints(answers, peers):
@@ -128,7 +128,7 @@ def unqueried_members(members: Members, asked: Container[str]) -> list[str]:
 
 
 def without_former_controllers(answers: Statuses) -> Statuses:
-    """Return the answers without endpoints at which no controller is any more, because it was replaced."""
+    """Return the responses without the endpoints of controllers that have been replaced."""
     peers = _controller_peers(answers)
     if not _uses_same_endpoints(answers, peers):
         return answers
@@ -137,10 +137,10 @@ def without_former_controllers(answers: Statuses) -> Statuses:
 
 
 def find_foreign_controllers(answers: Statuses) -> dict[str, str]:
-    """Return endpoint → cluster of the controllers that belong to another cluster than most."""
+    """Return the cluster ID of each controller that belongs to a different cluster than most, by endpoint."""
     members = controllers_in(answers).values()
     known = [member.cluster for member in members if member.cluster]
-    # Of two with as many answers, it is the one with more controllers: often the other one is a kv-node.
+    # In a tie, prefer the cluster with more controllers, since the other one is often a kv-node.
     own = max(members, key=lambda member: (known.count(member.cluster), len(member.peers))).cluster if known else ""
     return {member.endpoint: member.cluster for member in members if is_other_cluster(own, member.cluster)}
 
@@ -161,6 +161,6 @@ def is_status(answer: Any) -> bool:
 
 
 def member_status(answer: Mapping[str, Any], kind: str) -> Mapping[str, Any]:
-    """Return the status of the member of this kind; that of a kv-node contains two."""
+    """Return the status of the member of this kind. A kv-node's status contains two members."""
     member: Mapping[str, Any] = answer.get(kind, answer)
     return member

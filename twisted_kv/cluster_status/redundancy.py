@@ -9,7 +9,7 @@ from twisted_kv.state_machine.members import CONTROLLERS, PAIR
 
 
 def survived_at_once(voters: int, working: int, is_pair: bool) -> int:
-    """Return how many of the working voters may fail; negative: the group cannot serve.
+    """Return how many working voters may fail simultaneously. It is negative if the group cannot serve.
 
     >>> survived_at_once(5, 4, False), survived_at_once(2, 2, False), survived_at_once(2, 2, True)
     (1, 0, 1)
@@ -20,10 +20,10 @@ def survived_at_once(voters: int, working: int, is_pair: bool) -> int:
 def survived_with_spares(at_once: int, places: int, spares: int, is_pair: bool) -> int:
     """Return how many servers may fail one after another, if a spare takes over in between.
 
-    Only a leader gives a place to a spare, so spares are of no use to a group that the first failure stops.
+    Only a leader promotes a spare, so spares do not help a group that the first failure stops.
 
     Args:
-        places: number of voters, with the learners that get the vote without a command.
+        places: the number of voters, including learners that are promoted automatically.
 
     >>> survived_with_spares(1, 3, 2, False), survived_with_spares(0, 2, 1, True), survived_with_spares(0, 2, 1, False)
     (3, 1, 0)
@@ -32,7 +32,7 @@ def survived_with_spares(at_once: int, places: int, spares: int, is_pair: bool) 
 
 
 def count_places(leader: MemberStatus) -> int:
-    """Return the number of voters, with the learners that get the vote without a command."""
+    """Return the number of voters, including learners that are promoted automatically."""
     return leader.voters + sum(learner.returns for learner in leader.learners)
 
 
@@ -42,7 +42,7 @@ def count_ready_spares(leader: MemberStatus) -> int:
 
 
 def working_voters(members: Members) -> set[int]:
-    """Return the numbers of the voters that follow the leader, or lead, have caught up, and can store entries."""
+    """Return the node numbers of the leader and its followers that vote, have caught up and can store entries."""
     leader = leader_of(members)
     following = [member for member in members if member.voter and member.leader == leader.node]
     # A server that has lost its vote may not know that yet.
@@ -68,7 +68,7 @@ def find_survived(groups: Mapping[GroupName, Members], unserved: Container[Group
 
 
 def survived_texts(report: ClusterReport) -> dict[GroupName, str]:
-    """Return for people what each group survives: failures of hosts, or of servers if all are on one host."""
+    """Describe how many host failures each group survives, or server failures if all are on one host."""
     failure = "host failure" if report.survives_hosts else "failure"
     texts = {}
     for each in report.survives_hosts or report.survives:
@@ -96,7 +96,7 @@ def survival_text(report: ClusterReport) -> str:
 
 
 def survived_lines(report: ClusterReport) -> list[str]:
-    """Return a line for each number of failures, with the groups that survive so many."""
+    """Return a line for each number of failures, naming the groups that survive that many."""
     groups: dict[str, list[str]] = {}
     for group, text in survived_texts(report).items():
         groups.setdefault(text, []).append("controllers" if group == "controller" else f"group {group}")

@@ -1,7 +1,7 @@
 """Finds out whether a group that left the configuration is still needed.
 
-It is needed while it has data of shards without a group, or while another group copies data from it. Since only the
-receiving group reports that, every group that could need it must answer before it counts as free.
+It is needed while it has the data of shards without an owner, or while another group is copying data from it. Only the
+receiving group reports that, so every group that could need it must respond before it counts as free.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ def removed_group_states(
     groups: Groups,
     abandoned: Container[int],
 ) -> dict[int, str]:
-    """Return gid → NEEDED, FREE or UNKNOWN for the groups that left; free groups that do not answer are omitted.
+    """Return NEEDED, FREE or UNKNOWN for each group that has left, omitting free groups that do not respond.
 
     Args:
         num: number of the newest known configuration.
         listed: its groups.
         former: groups of earlier configurations that may have data.
-        keepers: those of them that have the data of shards without a group.
-        groups: gid → status of its members that answered, also of groups that left long ago.
+        keepers: the former groups that have the data of shards without an owner.
+        groups: the statuses of each group's responding members by gid, including groups that left long ago.
         abandoned: the groups that were abandoned. They are free, even while other groups still refer to them.
     """
     known = find_needs(num, listed, keepers, groups)

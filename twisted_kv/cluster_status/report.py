@@ -28,7 +28,7 @@ _S = TypeVar("_S", bound=Struct)
 
 
 class ServerFields(Struct, kw_only=True):
-    """A part of the status of a server, which may be older or newer than this program.
+    """Part of the status of a server, which may be older or newer than this program.
 
     Attributes:
         raw: the fields as they were sent. Output is made from these, so that it contains unknown fields and does not
@@ -62,7 +62,7 @@ class ArrivingShard(ServerFields, rename={"source": "from"}):
 
 
 class PendingShard(ServerFields):
-    """A shard copy that is not simply served (state_machine/shards/status); ``gid`` is that of the other group.
+    """A shard copy in any state other than serving (state_machine/shards/status). ``gid`` is the other group's.
 
     The phases are those of docs/internals/moving-shards.md, and "owed": the shard has arrived, and the other group must
     still delete its copy of the configuration ``num``. ``total_bytes`` is the last known size of a shard that arrives.
@@ -78,11 +78,11 @@ class PendingShard(ServerFields):
 
 
 class OldestLock(ServerFields):
-    """The lock of a transaction that a leader has known longest (replica/tasks/coordinator)."""
+    """The transaction lock that a leader has known for longest (replica/tasks/coordinator)."""
 
     shard: int = 0
     seconds: float = 0.0
-    home: int = 0  # the shard that decides the transaction
+    home: int = 0  # the transaction's coordinator shard
     home_gid: int = 0
     waits_for: str = ""  # "decision", or "home" if that group does not answer
 
@@ -94,10 +94,10 @@ class LearnerStatus(ServerFields):
     node: int = 0
     endpoint: str = ""
     answers: bool = False
-    behind: int | None = None  # entries; None while it copies the data or does not answer
+    behind: int | None = None  # in entries; None while it copies the data or does not respond
     late: bool = False  # it lacks entries that were committed some seconds ago
     spare: bool = False
-    returns: bool = False  # it gets the vote without a command when it has caught up
+    returns: bool = False  # it is promoted automatically once it has caught up
 
     @property
     def is_ready_spare(self) -> bool:
@@ -106,7 +106,7 @@ class LearnerStatus(ServerFields):
 
 
 class PlacementProblem(Struct):
-    """A problem that only the table of hosts shows. ``severity`` is the name of a ``Severity`` in small letters."""
+    """A problem that only the host table shows. ``severity`` is the lowercase name of a ``Severity``."""
 
     severity: str
     text: str
@@ -119,9 +119,9 @@ class BackupStatus(Struct):
     interval_seconds: int
     keep: int
     last: str  # where the last good backup is; "" if there is none in this target
-    age_seconds: float  # since that began; without one, since the target was chosen
+    age_seconds: float  # since that backup started, or else since the target was chosen
     is_running: bool
-    error: str  # of the last attempt of the present leader
+    error: str  # the error of the current leader's last attempt
 
 
 class PlacementStatus(Struct):
@@ -131,7 +131,7 @@ class PlacementStatus(Struct):
     survives_zone: bool | None
     problems: list[PlacementProblem]
     slow_hosts: list[str] = []
-    broken_links: list[list[str]] = []  # the names of two hosts each
+    broken_links: list[list[str]] = []  # pairs of host names
     limited_by_links: dict[int, int] = {}  # gid → how many voters may fail, if broken links lower that number
     backups: BackupStatus | None = None
     versions: dict[str, str] = {}  # name of a host → its version; "" if that is not known
@@ -147,8 +147,8 @@ class MemberStatus(ServerFields):
     # The server (member_status, server_process/reactor_lag)
     version: str = ""
     compiled: bool = False  # whether it runs compiled modules
-    stall_ms: float = 0.0  # the longest time without an answer in the last minute
-    stall_longest_ms: float = 0.0  # the same since its start
+    stall_ms: float = 0.0  # the longest reactor stall in the last minute
+    stall_longest_ms: float = 0.0  # the longest since startup
     peers: dict[int, str] = {}  # node → endpoint at which it connects to that member
 
     # The member and its log (replica/member, replica/running_member, replica/log/checkpoints)
@@ -159,7 +159,7 @@ class MemberStatus(ServerFields):
     term: int = 0
     leader: int | None = None  # 0: it knows no leader
     applied: int = 0  # the index of the last applied log entry
-    commit: int | None = None  # that of the last committed one
+    commit: int | None = None  # the index of the last committed entry
     behind: int | None = None  # committed entries that it has not applied; None while it fetches the data
     late: bool = False  # it lacks entries that were committed some seconds ago
     lagging: list[int] = []  # only from a leader: the voters that do not answer it, or have not caught up
@@ -177,7 +177,7 @@ class MemberStatus(ServerFields):
     checkpoints: int = 0  # since its start; the next two describe the last one
     checkpoint_rows: int = 0
     checkpoint_ms: float = 0.0
-    fetched_bytes: int = 0  # of the snapshot that it is fetching
+    fetched_bytes: int = 0  # received so far of the snapshot being fetched
 
     # Both state machines
     cluster: str = ""  # its id
@@ -208,14 +208,14 @@ class MemberStatus(ServerFields):
     pending_untold: int = 0  # the number of further such shards
     expiring: int = 0  # the number of keys that expire
     leases: int = 0
-    locks: int = 0  # of transactions over several shards
-    open_transactions: int = 0  # the unfinished ones that its group decides
+    locks: int = 0  # the locks of cross-shard transactions
+    open_transactions: int = 0  # the unfinished ones that its group coordinates
     oldest_lock: OldestLock | None = None  # only from a leader
-    history_bytes: int = 0  # of the changes that it keeps for watches
+    history_bytes: int = 0  # the size of the changes retained for watches
     memory_limit: int = 0  # this and the next three are in bytes (replica/tasks/memory_watch)
     memory_capacity: int = 0  # the estimated size of the data that it can hold
-    memory_need: int = 0  # that of its data
-    memory_demanded: int = 0  # that of the leader's data, if it stays out of its group because they do not fit
+    memory_need: int = 0  # the estimated size of its data
+    memory_demanded: int = 0  # the size of the leader's data, if it stays out of its group for lack of memory
     full: bool = False  # the group refuses further data
     full_by_disk: bool = False  # the cause is disk space, not memory
     disk_spare: int | None = None  # bytes of disk space for new data; negative within the margin (memory/disk_space)
@@ -242,10 +242,10 @@ class MemberStatus(ServerFields):
 
 Members = Sequence[MemberStatus]
 Groups = Mapping[int, Members]
-"""gid → status of its members that answered."""
+"""The statuses of each group's responding members, by gid."""
 
 NO_MEMBER: Final = MemberStatus()
-"""Takes the place of a member if there is none; all its fields have their defaults."""
+"""A placeholder for a missing member, with all fields at their defaults."""
 
 
 def representative_member(members: Members) -> MemberStatus:
@@ -260,7 +260,7 @@ def leader_of(members: Members) -> MemberStatus:
 
 
 def knows_leader(members: Members) -> bool:
-    """Return whether a voter knows a leader. A learner keeps its leader when that is silent."""
+    """Return whether any voter knows a leader. Learners do not count, since they keep an unresponsive one."""
     return any(member.leader != 0 for member in members if member.voter)
 
 
@@ -273,7 +273,7 @@ def lag_of(member: MemberStatus, group: Members) -> int | None:
 
 
 class Outage(Struct):
-    """A group that cannot serve. At most one of the reasons from ``rivals`` on is set."""
+    """A group that cannot serve. At most one of ``rivals`` and the following reasons is set."""
 
     group: GroupName
     servers: int
@@ -281,7 +281,7 @@ class Outage(Struct):
     leader: bool  # whether one of them knows a leader
     needed: int = 0  # the majority of its voters, if that is less than the majority of its servers
     pair: bool = False  # it is a group of two
-    rivals: list[str] = []  # endpoints of controllers that lead side by side
+    rivals: list[str] = []  # endpoints of controllers that lead simultaneously
     disks: list[int] = []  # voters whose disks are full or stalled, if the others are no majority
     missing: int = 0  # committed entries that no server which answers has
     unchecked: bool = False  # its servers have started, and wait for the controllers
@@ -326,7 +326,7 @@ class FailedReads(Struct):
 
 
 class Redundancy(Struct):
-    """How many more servers, or hosts, of a group may fail: at once, and one after another if spares take over."""
+    """How many more of a group's servers or hosts may fail: simultaneously, and one by one if spares take over."""
 
     group: GroupName
     now: int
@@ -375,14 +375,14 @@ class ClusterReport(Struct, kw_only=True):
     failed_reads: list[FailedReads] = []  # only with --check
     not_joined: dict[int, list[str]] = {}  # gid → endpoints of running servers whose group is in no configuration
     ahead: dict[int, int] = {}  # gid → number of the configuration that the group has and no controller knows
-    joining: list[LearnerStatus] = []  # learners that are no spares
+    joining: list[LearnerStatus] = []  # learners that are not spares
     spares: list[LearnerStatus] = []
     other_controllers: list[str] = []  # given endpoints that are silent and not of this cluster, if at least half are
     moved: list[AffectedServer] = []  # voters that answer at an address which the configuration lacks
     alone: list[GroupName] = []  # groups of two in which one server serves alone
     cut_off: list[int] = []  # groups whose leaders reach no controller, although the controllers have a leader
-    certificates: dict[str, str] = {}  # endpoint → reason, for servers with which TLS fails for a certificate
-    unreached: list[AffectedServer] = []  # they hear nothing of the leader of their group
+    certificates: dict[str, str] = {}  # endpoint → reason, for servers with TLS certificate errors
+    unreached: list[AffectedServer] = []  # servers that do not hear from their group's leader
     lagging: list[AffectedServer] = []  # voters that follow their leader, but could not acknowledge a new entry soon
     survives: list[Redundancy] = []
     survives_hosts: list[Redundancy] = []  # the same counted by host, if there are several hosts
@@ -418,11 +418,11 @@ class ClusterReport(Struct, kw_only=True):
 
 
 NO_REPORT: Final = ClusterReport(controller=[], groups={}, config=ConfigurationStatus(), unreachable=[])
-"""Takes the place of a report before the first one is collected."""
+"""A placeholder for the report before the first one is collected."""
 
 
 def with_controllers(controllers: Members, groups: Groups) -> dict[GroupName, list[MemberStatus]]:
-    """Return the groups with that of the controllers before them."""
+    """Return the groups, preceded by the controllers."""
     return {"controller": list(controllers), **{gid: list(members) for gid, members in groups.items()}}
 
 
@@ -476,7 +476,7 @@ def _fits(kind: type[Struct], name: str, value: Any) -> bool:
 
 
 def _keep_raw(value: Any, raw: Any) -> None:
-    """Set ``raw`` in all ServerFields within a value that was converted from these plain values."""
+    """Set ``raw`` in every ServerFields within ``value``, from the plain values that it was converted from."""
     if isinstance(value, Struct) and isinstance(raw, dict):
         if isinstance(value, ServerFields):
             value.raw = raw

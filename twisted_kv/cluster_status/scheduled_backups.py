@@ -8,11 +8,11 @@ from typing import Final
 from twisted_kv.cluster_status.report import BackupStatus, ClusterReport, PlacementProblem
 
 OVERDUE_INTERVALS: Final = 2
-"""The alert TwistedKvBackupOld has the same number."""
+"""The TwistedKvBackupOld alert uses the same number."""
 
 
 def backup_lines(report: ClusterReport) -> list[str]:
-    """Return the line about the last good backup; none if the cluster takes no scheduled ones."""
+    """Return the line about the last successful backup, or no lines if no backups are scheduled."""
     if report.placement is None or (backups := report.placement.backups) is None:
         return []
     line = f"There is no good backup in {backups.target} yet."
@@ -22,7 +22,7 @@ def backup_lines(report: ClusterReport) -> list[str]:
 
 
 def backup_problems(backups: BackupStatus | None, host: str) -> Iterator[PlacementProblem]:
-    """Yield what is wrong with the backups, which this host takes."""
+    """Yield the problems with the scheduled backups. ``host`` is the host that takes them."""
     if backups is None:
         return
     if backups.error:
@@ -33,7 +33,7 @@ def backup_problems(backups: BackupStatus | None, host: str) -> Iterator[Placeme
 
 
 def format_age(seconds: float) -> str:
-    """Return a time in the largest unit of which it has two.
+    """Format a duration in the largest unit that fits at least twice.
 
     >>> format_age(90), format_age(86400), format_age(1e6)
     ('90 s', '24 h', '11 days')

@@ -16,13 +16,13 @@ def plan_servers(report: MembersReport, change: ServerChange, is_spare: bool = F
     """Return the effect of a change.
 
     Args:
-        report: the present members, from their leader.
+        report: the current members, from their leader.
         is_spare: whether a new server is started as a spare.
     Returns:
-        ``group``: gid or "controller"; ``changes``: whether the servers would change; ``before`` and ``after``: of each
-        the ``voters`` (their numbers), ``survives`` (how many of them may fail) and ``survives_now`` (how many more
-        may fail, beside those that do not vote at present; negative: the group could not serve); if there are
-        ``spares`` (their numbers), also ``survives_with_spares`` (how many more, one after another).
+        A dictionary. ``group`` is the gid or "controller", and ``changes`` says whether the servers would change.
+        ``before`` and ``after`` each have ``voters`` (the node numbers), ``survives`` (how many may fail) and
+        ``survives_now`` (how many more may fail in addition to those not voting now; negative if the group could not
+        serve). If there are ``spares``, they also have ``survives_with_spares`` (how many may fail one after another).
     Raises:
         BadRequest: the group would refuse the change.
     """
@@ -47,7 +47,7 @@ def server_warnings(
     except BadRequest:
         return []
     name: GroupName = change.gid or "controller"
-    # The status has the endpoints at which the servers are now, and the record those at which they were added.
+    # Prefer the current endpoints from the status. The membership record has those at which servers were added.
     known = {each.node: each.endpoint for host in cluster.hosts for each in host.servers if each.group == name}
     known |= dict([change.added]) if change.added else {}
     endpoints = [known.get(place.node, place.endpoint) for place in after.slots]
@@ -90,7 +90,7 @@ def _tolerance(members: Members, failed: Collection[int]) -> dict[str, Any]:
 
 
 def server_plan_lines(plan: Mapping[str, Any]) -> list[str]:
-    """Return the effect as lines for people."""
+    """Return a plan as human-readable lines."""
     name = "the controllers" if plan["group"] == "controller" else f"group {plan['group']}"
     before, after = plan["before"], plan["after"]
     if not plan["changes"]:

@@ -18,8 +18,9 @@ def find_stalled_moves(
     """Return the moves to and from the groups that cannot serve, or of which no server responds.
 
     Args:
-        open_moves: shard → destination of each move that can be cancelled, according to the controllers.
-        config: the newest one. If only one destination is down, the shards that it already has are listed too.
+        open_moves: the destination of each move that the controllers can still cancel, by shard.
+        config: the newest configuration. If only one destination is down, the shards that it already has are listed
+            too.
         abandoned: the groups that were abandoned.
     """
     working = {gid: representative_member(each) for gid, each in groups.items() if each and gid not in unserved}
@@ -43,7 +44,7 @@ def find_stalled_moves(
 
 
 def stalled_move_text(move: StalledMove) -> str:
-    """Return the message for people.
+    """Return a human-readable description of a stalled move.
 
     >>> stalled_move_text(StalledMove(7, 8, True, True, [1, 2])).partition(": ")[0]
     'shards 1-2 cannot move to group 7'

@@ -37,9 +37,10 @@ def frame(seen: StatusSample, sort: str) -> dict[str, Any]:
     """Return the data of one screen.
 
     Returns:
-        ``seconds``: between the reports, None at the first; ``configuration``: its number, None if unknown; ``groups``:
-        each with its own figures and its ``members``, the controllers first unless they are sorted by a figure;
-        ``arriving``: moving shards; ``unreachable``: endpoints; and the other findings of the report.
+        A dictionary with ``seconds`` (the time between the reports, or None for the first), ``configuration`` (its
+        number, or None if unknown), ``groups`` (each with its figures and ``members``; the controllers come first
+        unless sorted by a figure), ``arriving`` (moving shards), ``unreachable`` (endpoints), and the report's other
+        findings.
     """
     report = seen.report
     groups = [group_line(name, members, seen) for name, members in report.all_groups.items()]
@@ -80,7 +81,7 @@ def group_line(name: GroupName, members: Members, seen: StatusSample) -> Line:
 
 
 def _member_line(member: MemberStatus, group: Members, seen: StatusSample) -> Line:
-    """Return the figures of a member; those that it has not sent are None."""
+    """Return a member's figures, with None for any that it has not sent."""
     return {
         **{name: member.raw.get(name) for name in ("node", "endpoint", "role", "term", "voter")},
         **({"spare": True} if member.spare else {}),

@@ -21,16 +21,16 @@ from twisted_kv.transport.protocol import WAITS, WHO_WAITS, Waits
 ANNOUNCE_SECONDS: Final = 2.0
 EXPIRY_SECONDS: Final = 10.0
 SERVERS_MAX: Final = 256
-"""Beyond it, the server that has been silent longest is forgotten."""
+"""Beyond this limit, the server that has been silent longest is forgotten."""
 
 
 class UnjoinedAnnouncer:
     """Announces a server to the controllers while its group is in no configuration.
 
     Args:
-        gid, node: of the server.
-        peers: node → endpoint of the members, this one included; none while this server waits to be added to a group.
-        controllers: endpoints of the controllers; can change.
+        gid, node: the server's group and node number.
+        peers: the members' endpoints by node, including this one. It is empty while this server waits to be added.
+        controllers: the controllers' endpoints, which can change.
         machine: state machine of the group, as applied by this server.
     """
 
@@ -51,7 +51,7 @@ class UnjoinedAnnouncer:
         self._machine = machine
         self._network = network
         self._announcing = Periodic(clock, ANNOUNCE_SECONDS, self._announce)
-        # Not at once: after a restart, the configuration has not been read yet.
+        # Do not announce immediately, since the configuration has not been read yet after a restart.
         self._announcing.start()
 
     def close(self) -> Deferred[None]:
@@ -81,7 +81,7 @@ class UnjoinedGroups:
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Verb → handler."""
+        """The request handlers, by verb."""
         return {WHO_WAITS: self._handle_announcement}
 
     def add_to(self, status: Callable[[], Mapping[str, Any]]) -> Callable[[], dict[str, Any]]:

@@ -7,9 +7,9 @@ from twisted_kv.cluster_status.report import ClusterReport
 
 
 def version_lines(report: ClusterReport) -> list[str]:
-    """Return the line about the versions of the hosts. Without hosts there is one only if the servers differ.
+    """Return the line about the hosts' versions. Without hosts, it appears only if the servers' versions differ.
 
-    A leader of the controllers of an older version does not know those of the hosts. Their servers then show them.
+    An older controller leader does not know the hosts' versions, so their servers' versions are shown instead.
     """
     of_hosts = report.placement.versions if report.placement else {}
     servers = [(host_of(each.endpoint), each.version) for members in report.all_groups.values() for each in members]
