@@ -19,9 +19,9 @@ def replacing(path: Path, mode: int, encoding: str | None = None, unfinished: Pa
     """Yield a new file, which replaces ``path`` when the block has ended without an error.
 
     Args:
-        mode: with which it is created, less the umask.
-        encoding: None: it takes bytes.
-        unfinished: its name until then. The default is random, since another command may write the same file.
+        mode: the file's mode, less the umask.
+        encoding: the text encoding, or None for a binary file.
+        unfinished: the temporary path. The default is random, since another command may write the same file.
     """
     unfinished = unfinished or path.with_name(f"{path.name}.{secrets.token_hex(4)}{TEMPORARY_SUFFIX}")
     descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
@@ -37,7 +37,7 @@ def replacing(path: Path, mode: int, encoding: str | None = None, unfinished: Pa
 
 
 def sync_file(file: IO[Any]) -> None:
-    """Write all that an open file has got to the disk."""
+    """Flush an open file and sync it to disk."""
     file.flush()
     os.fsync(file.fileno())
 
@@ -66,14 +66,14 @@ def write_durably(path: Path, content: bytes, mode: int = 0o600) -> None:
 
 @contextmanager
 def write_atomically(path: str) -> Iterator[IO[str]]:
-    """As ``replacing``, for the text file of a user. It keeps its owner and its mode.
+    """Replace a user's text file like ``replacing``, preserving its owner and mode.
 
     Pipes, terminals and devices are written to directly.
 
     Raises:
         OSError: the file cannot be written.
     """
-    # Not of the resolved path: the link /dev/stdout leads to a pipe that has none.
+    # Check the unresolved path, since /dev/stdout links to a pipe that has no path.
     if os.path.exists(path) and not os.path.isfile(path):
         with open(path, "w", encoding="utf-8") as stream:
             yield stream

@@ -65,8 +65,8 @@ class _GroupSnapshot:
     """The snapshot of one group.
 
     Attributes:
-        number: number of the snapshot in this round.
-        files: (shard, num) → file, of the complete copies of wanted shards.
+        number: the snapshot's number in this round.
+        files: the file of each complete copy of a wanted shard, by (shard, num).
     """
 
     number: int
@@ -82,14 +82,14 @@ class Backup:
 
     Args:
         controllers: client endpoints.
-        archive: an empty one.
-        seconds: timeout of each call, and how long to repeat after a failure.
-        on_progress: gets the keys that were read from the servers.
+        archive: an empty archive.
+        seconds: the timeout of each call, and how long to retry after a failure.
+        on_progress: called with the number of keys read from the servers.
         is_scheduled: refuse a store with an unfinished restore, since this backup would be chosen as the newest one.
 
     Attributes:
         has_old_servers: whether a group runs a version that restores only backups of format 1.
-        unfinished_restore: what to tell the user about one; "" if there is none.
+        unfinished_restore: the message about an unfinished restore, or "" if there is none.
     """
 
     def __init__(
@@ -137,7 +137,7 @@ class Backup:
         begun = now()
         first = await self._query_configuration()
         self._cluster, configuration = first.cluster, first.configuration
-        # A shard that never had an owner is empty; if it gets one later, it was empty when this began.
+        # A shard that has never had an owner is empty. If it gets one later, it was still empty at the start.
         wanted = {shard for shard, holder in enumerate(configuration.holders) if holder is not None}
         await self._read_until_complete(wanted, first)
         plain: dict[str, Any] = {
@@ -173,7 +173,7 @@ class Backup:
         """Read the groups until one round has every wanted shard.
 
         Raises:
-            Unavailable: none had them in time.
+            Unavailable: no round had all of them in time.
         """
         deadline = None
         while complaints := await self._read_groups(wanted, answer.configuration, again=deadline is not None):
@@ -191,7 +191,7 @@ class Backup:
         )
 
     async def _read_groups(self, wanted: Collection[int], configuration: Configuration, again: bool) -> list[str]:
-        """Read each group that may have data, and keep all wanted shards or none. Return why they are not complete."""
+        """Read each group that may have data, and keep all wanted shards or none. Return the reasons if none."""
         snapshotter = GroupSnapshots(self._network, self._clock, self._random, self._cluster, self._seconds)
         cuts = await snapshotter.take(groups_with_data(configuration, include_sources=again))
         snapshots: list[_GroupSnapshot] = []
@@ -252,7 +252,7 @@ class Backup:
                 part.discard()
 
     async def _apply_ends(self, part: ShardFile, shard: int) -> ShardFile:
-        """Leave out the keys with a lease, and store when others expire: older servers send this last."""
+        """Rewrite a file without leased keys and with the other keys' TTLs, which older servers send last."""
         if not part.ends:
             return part
         final = self._archive.create_file(shard, "final")
@@ -287,7 +287,7 @@ class Backup:
     def _write_rows(
         self, snapshot: _GroupSnapshot, part: ShardFile | None, answer: CutRows, wanted: Collection[int]
     ) -> ShardFile | None:
-        """Write some rows. ``part`` is the file of the copy before them, and the result that of the last one."""
+        """Write a batch of rows. ``part`` is the file being written before it; return the one being written after."""
         for (shard, _, space), rows in groupby(answer.rows, _PLACE):
             values: dict[str, Any] = {row.name: row.value for row in rows}
             if space == _KEY and part is not None:
@@ -336,7 +336,7 @@ async def _read_rows(
 ) -> CutRows:
     body = ROWS_REQUEST.encode(RowsRequest(gid, cut.snapshot, after, ROWS_CHUNK_BYTES))
     answer = await ask_server(network, endpoint, ADM_ROWS, body, seconds, CutRows)
-    # A restarted server numbers its snapshots from 1 again. Those of the same index and term are equal.
+    # A restarted server numbers its snapshots from 1 again. Snapshots with the same index and term are equal.
     if not answer.snapshot or (answer.index, answer.term) != (cut.index, cut.term):
         raise GroupUnreadable(f"{endpoint}: the snapshot has expired")
     return answer
@@ -368,7 +368,7 @@ async def read_users(network: INetwork, clock: Any, member: GroupEntry, version:
 
 
 def groups_with_data(configuration: Configuration, include_sources: bool) -> list[GroupEntry]:
-    """Return the groups that may have data: those of the configuration, and former ones that own a shard last.
+    """Return the groups that may have data: the configuration's, and former groups that last owned a shard.
 
     Args:
         include_sources: include former groups from which others may still copy a shard. Usually they are shut down.

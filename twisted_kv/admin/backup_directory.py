@@ -34,7 +34,7 @@ from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.users import User
 
 FORMAT: Final = 2
-"""Backups of format 1 have keys without times to live, also those that had a lease, and no revisions."""
+"""Format 1 has no TTLs and no revisions, and includes keys that had a lease."""
 _NOT_IN_FORMAT_1: Final = ("leased", "revision")
 MANIFEST: Final = "manifest.json"
 USERS: Final = "users.json"
@@ -51,13 +51,13 @@ class ShardEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         gid, num: the group that the copy was read from, and the configuration that names the copy.
-        index, term: log entry of the group that the copy is as of.
+        index, term: the group's log position at which the copy was read.
         bytes: size of keys and values, text as UTF-8.
         content: hash of keys and values (``state_machine.key_value_hash``), 16 hexadecimal digits.
-        file: "" if the shard has no keys.
-        sha256: of the file.
+        file: the file name, or "" if the shard has no keys.
+        sha256: the file's SHA-256.
         leased: number of keys that were left out because they have a lease.
-        revision: number of the last change in the shard; 0: it counted none.
+        revision: the shard's last revision, or 0 if it had none.
     """
 
     shard: int
@@ -81,14 +81,14 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         begun, ended: UTC, ISO 8601. Every write acknowledged before ``begun`` is in the backup.
         cluster: id of the cluster.
-        configuration: the newest one when the backup began: num, shards, groups. If there are users, ``users`` is the
-            SHA-256 of their file. ``unordered_jobs`` is there if servers could not tell the order of waiting jobs, and
-            ``unfinished_restore`` if the store was in the middle of one. These stand here because earlier versions
-            refuse a manifest with further fields.
+        configuration: the num, shards and groups of the newest configuration when the backup began. If there are users,
+            ``users`` is the SHA-256 of their file. ``unordered_jobs`` is set if servers could not report the order of
+            waiting jobs, and ``unfinished_restore`` if a restore was in progress. These are stored here because earlier
+            versions refuse a manifest with additional fields.
         content: hash of all shards together.
         digest: SHA-256 of all other fields.
-        leased: as in ``ShardEntry``, of all shards.
-        revision: the highest one of all shards.
+        leased: the total of ``ShardEntry.leased`` over all shards.
+        revision: the highest revision of any shard.
     """
 
     format: int
@@ -228,9 +228,9 @@ class ShardFile:
     """File of one copy of a shard while it is written. Keys are added in any order, each once.
 
     Attributes:
-        keys, bytes, content, leased: as in ``ShardEntry``, of the keys added so far.
+        keys, bytes, content, leased: as in ``ShardEntry``, for the keys added so far.
         has_ttl: whether one of them has a time to live.
-        ends: when which keys expire, to be applied by ``copy_to``.
+        ends: the keys' expiry records, which ``copy_to`` applies.
     """
 
     def __init__(self, path: Path) -> None:
@@ -253,7 +253,7 @@ class ShardFile:
         return self._sha256.hexdigest() if self.keys else ""
 
     def add(self, values: dict[str, Value], created: Mapping[str, int] = {}) -> None:
-        """Add some keys. ``created``: as for ``JobOrder.hold``."""
+        """Add keys. ``created`` has their creation revisions, for ``JobOrder.hold``."""
         page = KeyPage(values)
         self._jobs.hold(page, created)
         self._add_page(page)
@@ -268,7 +268,7 @@ class ShardFile:
             self._file.close()
 
     def copy_to(self, other: ShardFile) -> Iterator[None]:
-        """Add the keys of this finished file to another one, without those that have a lease; yield after each page."""
+        """Copy this finished file's keys to another one, omitting leased keys. Yields after each page."""
         if self.keys:
             with open(self.path, "rb") as file:
                 for lines in _read_lines(file):
@@ -359,7 +359,7 @@ class Archive:
             raise DamagedBackup(path, str(error)) from None
 
     def read_shard(self, entry: ShardEntry) -> Iterator[StoredKey]:
-        """As ``read_pages``, key by key."""
+        """Yield the keys of one shard individually. Otherwise like ``read_pages``."""
         for page in self.read_pages(entry):
             yield from [StoredKey(key, value, page.ttls.get(key)) for key, value in page.values.items()]
 
@@ -392,11 +392,11 @@ class Archive:
 
 
 class _NamedUser(User, frozen=True, array_like=False):
-    """A user as the file has it."""
+    """A user in the format of the users file."""
 
 
 def _decode_format_1(lines: bytes) -> KeyPage:
-    """Such files also contain the keys of locks, which are recognized by their names."""
+    """Decode lines of format 1, which also contains lock keys. They are recognized by their names."""
     return KeyPage.of([parse_line(line) for line in lines.split(b"\n") if line.strip()])
 
 

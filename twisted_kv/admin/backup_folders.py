@@ -3,9 +3,10 @@
 A folder has a subdirectory for each backup. The time in its name is only for people, since clocks can be wrong. Backups
 are ordered by the revisions of their shards, which never go back in a cluster.
 
-Nothing is deleted because something is not found. A complete backup is deleted when enough later ones were read and
-found whole. One without a manifest may still be written by another host. So it first gets the file GIVEN_UP, and is
-deleted if a listing then shows that file and no manifest. A backup with that file never counts as one that is kept.
+A missing file is never a reason to delete anything. A complete backup is deleted once enough later ones have been read
+and found whole. One without a manifest may still be in progress on another host, so it is first marked with the file
+GIVEN_UP, and is deleted only if a listing then shows that file and no manifest. A marked backup never counts as one of
+those to keep.
 
 All functions block, and raise one of STORAGE_ERRORS.
 """
@@ -26,7 +27,7 @@ from twisted_kv.errors import CommandRefused
 
 CLUSTER_CHARACTERS: Final = 8
 ATTEMPTS_MAX: Final = 3
-"""So often a folder is read, if it changes meanwhile."""
+"""The maximum number of times that a folder is read if it keeps changing."""
 _SEARCHED_MAX: Final = 20
 """The number of subdirectories that are searched for a manual backup. Each can cost a request."""
 GIVEN_UP: Final = "unfinished"
@@ -37,9 +38,9 @@ class StoredBackup(NamedTuple):
     """A backup that has a manifest.
 
     Attributes:
-        revisions: shard → that of its last change, of the shards that have had one.
-        progress: the number of the configuration, and the sum of the indexes of the log, which a move can lower. It
-            orders backups with the same keys.
+        revisions: the last revision of each shard that has ever changed.
+        progress: the configuration number and the sum of the log indexes, which a move can lower. It orders backups
+            that have the same keys.
         is_whole: whether all files of the manifest are listed, with their sizes.
     """
 
@@ -54,12 +55,12 @@ class StoredBackup(NamedTuple):
 
     @property
     def rank(self) -> tuple[int, int, int, str]:
-        """Higher than that of each backup with earlier changes. All hosts get the same order from it."""
+        """A sort key that is higher for backups with later changes. All hosts get the same order from it."""
         return sum(self.revisions.values()), *self.progress, os.path.basename(self.target.location)
 
     @property
     def text(self) -> str:
-        """How to name it, with its date and its size."""
+        """Its name for messages, with its date and size."""
         location = self.target.location
         name = location if is_scheduled(self.target) else os.path.join(location, MANIFEST)
         return f"{name} ({self.begun}, {self.keys} keys{'' if self.is_whole else ', lacks files'})"
@@ -76,12 +77,12 @@ def is_scheduled(target: Target) -> bool:
 
 
 def find_backups(folder: Target) -> list[StoredBackup]:
-    """Return the backups in a folder of scheduled ones, the newest first; none if the target is no such folder.
+    """Return the backups in a folder of scheduled backups, newest first, or none if it is not such a folder.
 
     A backup that was taken into the folder itself is one of them. Users name that one by its manifest.
 
     Raises:
-        CommandRefused: it is not certain which one is the newest, that one is not whole, or all are manual backups.
+        CommandRefused: the newest backup is uncertain or not whole, or all backups are manual.
     """
     listing = folder.listing() or {}
     if not _scheduled_backups(folder, listing):
@@ -104,7 +105,7 @@ def find_backups(folder: Target) -> list[StoredBackup]:
     found.sort(key=lambda backup: backup.rank, reverse=True)
     if not found:
         raise CommandRefused("; ".join(doubts) or f"{folder.location} contains only interrupted backups")
-    # Of each cluster, the newest whole backup, and those with changes that it lacks.
+    # The candidates are each cluster's newest whole backup, and any backups with changes that it lacks.
     whole = {backup.cluster: backup for backup in reversed(found) if backup.is_whole}
     rivals = [each for each in found if (best := whole.get(each.cluster)) in (None, each) or not best.includes(each)]
     if (clusters := len({backup.cluster for backup in found})) > 1:
@@ -119,7 +120,7 @@ def find_backups(folder: Target) -> list[StoredBackup]:
 
 
 def try_folder(folder: Target) -> None:
-    """Do with a small file all that scheduled backups do: write, list, read and delete it."""
+    """Test a folder by writing, listing, reading and deleting a small file, as scheduled backups do."""
     _require_directory(folder)
     content = secrets.token_hex(4).encode()
     name = f".twisted-kv-{content.decode()}"
@@ -133,11 +134,11 @@ def try_folder(folder: Target) -> None:
 
 
 class ScheduledBackup:
-    """Adds one backup of a cluster to a folder. Those of other clusters are never deleted.
+    """Adds one backup of a cluster to a folder. Other clusters' backups are never deleted.
 
     Attributes:
         target: where the backup is to be written. No other one has this name, whatever the clocks say.
-        problems: what could not be read or deleted. The work on all else has gone on.
+        problems: what could not be read or deleted. These errors do not stop the remaining work.
     """
 
     def __init__(self, folder: Target, cluster: str, now: datetime) -> None:
@@ -162,7 +163,7 @@ class ScheduledBackup:
         return new
 
     def delete_older(self, new: StoredBackup, keep: int) -> None:
-        """Delete each backup of which so many later ones are good."""
+        """Delete each backup that has at least ``keep`` good later ones."""
         found = [new]
         for target in self._others():
             with _noting(self.problems):
@@ -199,7 +200,7 @@ class ScheduledBackup:
                 self._delete(target, files)
 
     def _delete(self, target: Target, files: Listing) -> None:
-        """The manifest goes first, so that the rest is no backup. GIVEN_UP stays as long as any other file."""
+        """Delete a backup: the manifest first, so that the rest is not taken for a backup, and GIVEN_UP last."""
         failures = len(self.problems)
         if MANIFEST in files:
             target.delete(MANIFEST)
@@ -238,7 +239,7 @@ def _listing_of(target: Target) -> Listing:
 
 
 def _examine(target: Target) -> StoredBackup | None:
-    """Return a backup; None if it has no manifest. Raises CommandRefused if that is not certain."""
+    """Return a backup, or None if it has no manifest. Raises CommandRefused if that is uncertain."""
     files, text, path = _listing_of(target), target.read(MANIFEST), f"{target.location}/{MANIFEST}"
     if (text is None) == (MANIFEST in files):
         raise CommandRefused(f"{path} is found by only one of two requests")
@@ -260,7 +261,7 @@ def _examine(target: Target) -> StoredBackup | None:
 
 @contextmanager
 def _noting(problems: list[str]) -> Iterator[None]:
-    """Add an error of the storage to a list, and go on."""
+    """Suppress a storage error, and add its message to ``problems``."""
     try:
         yield
     except DamagedBackup as error:

@@ -40,15 +40,18 @@ T = TypeVar("T")
 
 REQUEST_SECONDS: Final = 5.0
 SNAPSHOT_SECONDS = 60.0
-"""The timeout of a snapshot grows to this after each one that was too short: the group may first have to write a
-checkpoint of all its data. Simulations shorten it."""
+"""The maximum snapshot timeout.
+
+The timeout grows after each one that was too short, since the group may first have to checkpoint all its data.
+Simulations shorten it.
+"""
 PROBE_SECONDS: Final = 0.4
-"""While groups are paused, each is probed so often."""
+"""The interval at which each group is probed while groups are paused."""
 SILENT_SECONDS: Final = 1.0
 """The timeout of a probe. It doubles with each attempt, up to REQUEST_SECONDS, for the sake of slow links."""
 RETRY_SECONDS: Final = 0.2
 ATTEMPTS_MIN: Final = 3
-"""So many attempts are needed to reach SNAPSHOT_SECONDS."""
+"""This many attempts are needed to reach SNAPSHOT_SECONDS."""
 
 
 class GroupUnreadable(Exception):
@@ -63,7 +66,7 @@ class GroupSnapshots:
     """Takes the snapshots of one backup.
 
     Args:
-        seconds: how long to look for a leader, and to repeat attempts.
+        seconds: how long to look for a leader, and to retry.
 
     Attributes:
         failures: the groups without a snapshot after the last ``take``, and the reasons.
@@ -81,12 +84,13 @@ class GroupSnapshots:
     async def take(self, members: Sequence[GroupEntry]) -> dict[GroupEntry, tuple[str, Cut]]:
         """Return the endpoint of each group's leader, and the snapshot that it has taken.
 
-        Groups without a leader are left out: they may have no data. If the others cannot be paused together, all are.
+        Groups without a leader are omitted, since they may have no data. If the others cannot be paused together, the
+        result is empty.
         """
         self.failures = {}
         deadline, attempts = self._clock.seconds() + self._seconds, 0
         while True:
-            # In the order in which transactions lock the groups, so that those that have begun can end.
+            # Pause in the order in which transactions lock groups, so that running transactions can finish.
             members = sorted([member for member in members if member not in self.failures], key=lambda each: each.gid)
             found = await wait_for_all([ensureDeferred(self._find_leader(member)) for member in members])
             groups, silent = [group for group in found if group is not None], list[_Interrupted]()
@@ -103,7 +107,7 @@ class GroupSnapshots:
             await deferLater(self._clock, RETRY_SECONDS)
 
     async def _find_leader(self, member: GroupEntry) -> _PausedGroup | None:
-        """Ask the servers of a group until one leads, or may be too old for pauses; None: the group has failed."""
+        """Ask a group's servers until one leads or may be too old for pauses. Return None after the timeout."""
         deadline = self._clock.seconds() + self._seconds
         # Each has its own number: a group that has left and joined again is listed twice.
         number = 1 + self._random.getrandbits(62)
@@ -153,8 +157,9 @@ class GroupSnapshots:
     async def _watch(self, groups: Sequence[_PausedGroup], seconds: float, silent: list[_Interrupted]) -> None:
         """End the pauses when a group fails a probe, and add that failure to ``silent``.
 
-        The transactions of the other groups would otherwise wait until a request times out. A probe is a request to
-        end pause number 0, which never exists. Snapshots that are being taken remain valid if no count changes.
+        The other groups' transactions would otherwise wait until a request times out. A probe is a request to end pause
+        number 0, which never exists. Snapshots in progress remain valid if the counters of locks taken and shards
+        received do not change.
         """
         try:
             while True:
@@ -169,7 +174,7 @@ class GroupSnapshots:
         return await wait_for_all([ensureDeferred(self._pause(group, ends=True)) for group in groups])
 
     async def _pause(self, group: _PausedGroup, ends: bool, seconds: float = REQUEST_SECONDS) -> Any:
-        """Return the answer to a PauseRequest; None if the server does not know that request.
+        """Return the response to a PauseRequest, or None if the server does not know that request.
 
         Such a server is too old for locks, or it is starting. It counts as old only if it then takes the snapshot, and
         still does not know the request.
@@ -183,7 +188,7 @@ class GroupSnapshots:
             raise _Interrupted(group.member, str(failed)) from None
 
     async def _cut(self, group: _PausedGroup) -> Cut:
-        """Return the snapshot of a group. The first of its endpoints is then that of the server that has it."""
+        """Take a group's snapshot. Afterwards, the first of its endpoints is the server that has it."""
         body = CUT_REQUEST.encode(CutRequest(group.member.gid, self._cluster))
         while True:
             began, seconds = self._clock.seconds(), min(self._snapshot_seconds, SNAPSHOT_SECONDS)
@@ -201,8 +206,8 @@ class _PausedGroup(NamedTuple):
     """A group in one attempt.
 
     Attributes:
-        number: of its pause.
-        endpoints: of its leader, or of all its servers that do not know pauses.
+        number: the number of its pause.
+        endpoints: its leader's endpoint, or those of all its servers that do not support pauses.
     """
 
     member: GroupEntry
@@ -211,7 +216,7 @@ class _PausedGroup(NamedTuple):
 
 
 class _Interrupted(Exception):
-    """The snapshots of this attempt do not fit together, because of one group."""
+    """This attempt's snapshots are inconsistent because of one group."""
 
     def __init__(self, member: GroupEntry, reason: str) -> None:
         super().__init__(reason)

@@ -1,7 +1,7 @@
 """Selects for a backup the copy of each shard that contains every write acknowledged before the backup began.
 
-Each group gives a snapshot of its own moment, while shards may move, so a shard may be found twice or not at all. The
-newest complete copy is selected, unless a later copy may have accepted writes before the snapshots:
+Each group's snapshot is from a different moment and shards may be moving, so a shard may be found twice or not at all.
+The newest complete copy is selected, unless a later copy may have accepted writes before the snapshots:
 
 - a copy that is served or parked is safe: no other group had taken the shard over;
 - a frozen copy is safe if its destination was found still pulling.
@@ -28,7 +28,7 @@ class FoundCopy(NamedTuple):
     Attributes:
         shard, num: identify the copy.
         snapshot: the snapshot, numbered by the caller.
-        revision: number of the last change; 0: the copy counts none.
+        revision: the copy's last revision, or 0 if it has none.
     """
 
     shard: int
@@ -49,7 +49,7 @@ def parse_copy(shard: int, row_value: str | bytes, snapshot: int) -> FoundCopy:
 
 
 def is_of_old_server(row_value: str | bytes) -> bool:
-    """Return whether such a row is from a version that restores only backups of format 1: it leaves out a field."""
+    """Return whether a copy's row is from a version that restores only format 1, which omits a field."""
     return not msgspec.json.decode(row_value).keys() >= {"state", "revision"}
 
 
@@ -59,7 +59,7 @@ def is_complete(state: State) -> bool:
 
 
 def select_copies(copies: Iterable[FoundCopy], shards: Collection[int]) -> dict[int, FoundCopy]:
-    """Return shard → the copy that has every acknowledged write; shards without a safe choice are left out.
+    """Return each shard's copy that has every acknowledged write. Shards without a safe choice are omitted.
 
     Args:
         copies: all copies found, in snapshots taken after the backup began.

@@ -26,14 +26,14 @@ from twisted_kv.errors import CommandRefused
 from twisted_kv.storage.home_paths import expand_home
 
 MANIFEST: Final = "manifest.json"
-"""As in ``backup_directory``, whose imports the servers do not need."""
+"""Duplicated from ``backup_directory``, whose imports the servers do not need."""
 STORAGE_ERRORS: Final = (CommandRefused, OSError)
 CLEANUP_SECONDS = 3.0
-"""A failed or interrupted upload gets so long to delete its files, since the storage may be silent."""
+"""The time that a failed or interrupted upload gets to delete its files, since the storage may not respond."""
 PART_BYTES: Final = 8 * MIB
 PARTS_AT_ONCE: Final = 3
 PARTS_MAX: Final = 10_000
-"""The limit of S3 for one object."""
+"""S3's limit on the parts of one object."""
 MOUNT_TABLES = ("/etc/fstab", "/proc/self/mounts")
 """What should be mounted, and what is."""
 _URL: Final = re.compile(r"([a-z][a-z0-9+]+)://([^/]*)(.*)", re.DOTALL)
@@ -47,9 +47,9 @@ _SECRET_VARIABLE: Final = re.compile("SECRET|KEY|TOKEN|PASSWORD|CONNECTION_STRIN
 _SECRET_CHARACTERS_MIN: Final = 6
 
 Listing = dict[str, int | None]
-"""Name → size of a file; None for a folder."""
+"""Maps each name to the file's size, or to None for a folder."""
 Interruptibly = Callable[[Callable[[], Any]], Any]
-"""Calls a function that blocks so that the user can interrupt it, and returns its result."""
+"""Calls a blocking function in a way that the user can interrupt, and returns its result."""
 
 
 def parse_target(text: str) -> Target:
@@ -79,7 +79,7 @@ def parse_target(text: str) -> Target:
 
 
 def own_files(names: Iterable[str]) -> list[str]:
-    """Return those that ``backup_directory`` writes, the manifest first. No other files of a backup are deleted."""
+    """Return the names that ``backup_directory`` writes, the manifest first. No other files are ever deleted."""
     return sorted(filter(_OWN_FILE.fullmatch, names), key=lambda name: (name != MANIFEST, name))
 
 
@@ -98,7 +98,7 @@ class Target:
         return type(self)(os.path.join(self.location, name))
 
     def listing(self) -> Listing | None:
-        """Return the files and subdirectories; None if the directory is not found, which proves nothing."""
+        """Return the files and subdirectories, or None if the directory is not found, which proves nothing."""
         found: Listing = {}
         with suppress(FileNotFoundError):
             for entry in [*os.scandir(self.location)]:
@@ -208,7 +208,7 @@ class ObjectTarget(Target):
                 cleaning.start()
                 cleaning.join(CLEANUP_SECONDS)
                 raise
-            # If this fails, the backup may be complete all the same, and another host may rely on it. So it stays.
+            # If this fails, the backup may still be complete and another host may rely on it, so it is not deleted.
             interruptibly(lambda: self._put(directory / MANIFEST))
             if interruptibly(lambda: self.read(MANIFEST)) != (directory / MANIFEST).read_bytes():
                 raise self._not_kept()
@@ -265,7 +265,7 @@ class ObjectTarget(Target):
 
     @contextmanager
     def _temporary_directory(self) -> Iterator[Path]:
-        """Errors of the block name this target in place of the directory, which the user does not know."""
+        """Yield a temporary directory. Errors in the block name this target instead, which the user knows."""
         with TemporaryDirectory(prefix="twisted-kv-backup-") as directory:
             try:
                 yield Path(directory)
@@ -277,7 +277,7 @@ class S3Target(ObjectTarget):
     """A folder in S3, or in a service that is compatible with it."""
 
     def listing(self) -> Listing | None:
-        """The listing of s3fs takes every 404 for an empty folder, and has folders whose objects are all deleted."""
+        """List the objects directly, since s3fs treats every 404 as an empty folder, and lists emptied folders."""
         found: Listing = {}
         with self._storage() as (storage, path):
             where, following = self._bucket_and_prefix(path), dict[str, str]()
@@ -294,10 +294,10 @@ class S3Target(ObjectTarget):
                 following = {"ContinuationToken": page["NextContinuationToken"]}
 
     def delete_if_empty(self) -> None:
-        """A folder ends with its last object."""
+        """Do nothing, since an S3 folder disappears with its last object."""
 
     def abort_uploads(self, is_ours: Callable[[str], object]) -> None:
-        """Some services cannot list them, and some keys may not. Then only a lifecycle rule deletes them."""
+        """Abort unfinished multipart uploads. If they cannot be listed, only a lifecycle rule can delete them."""
         with suppress(CommandRefused), self._storage() as (storage, path):
             where = self._bucket_and_prefix(path)
             for each in storage.call_s3("list_multipart_uploads", **where).get("Uploads", ()):

@@ -31,7 +31,7 @@ AUTHORITY_DAYS: Final = 3652
 """Validity of a new authority, unless its first certificates are valid for longer."""
 HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 RENEWAL_PERIOD: Final = datetime.timedelta(days=30)
-"""Certificates that end within this time should be renewed."""
+"""Certificates that expire within this time should be renewed."""
 _CLOCK_SKEW: Final = datetime.timedelta(hours=1)
 _HOST_PATTERN: Final = re.compile(
     r"(\*\.)?([a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?\.)*[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?", re.I
@@ -39,7 +39,7 @@ _HOST_PATTERN: Final = re.compile(
 
 
 def utc_now() -> datetime.datetime:
-    """Return the present time."""
+    """Return the current time."""
     return datetime.datetime.now(datetime.UTC)
 
 
@@ -163,7 +163,7 @@ class Authority:
     def sign(
         self, identity: Identity, hosts: Iterable[str], key: ec.EllipticCurvePublicKey, host_id: str = ""
     ) -> x509.Certificate:
-        """Return a certificate for a public key, which a host may own; otherwise as ``issue``."""
+        """Return a certificate for a public key, optionally owned by the host ``host_id``. Otherwise like ``issue``."""
         assert self._issuer is not None
         serves = identity.kind in SERVERS
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if serves else [])]
@@ -182,7 +182,7 @@ class Authority:
         return builder.sign(self._key, None if has_own_hash else hashes.SHA256())
 
     def check_certificate(self, identity: Identity, hosts: Iterable[str] = ()) -> tuple[bool, str]:
-        """Return whether an existing certificate is unusable, and why it should be renewed; "" if it need not be."""
+        """Return whether an existing certificate is unusable, and why it should be renewed, or "" if it need not be."""
         existing = _load_certificate(_path(self._directory, identity))
         if existing is None:
             return True, "cannot be read"
@@ -313,7 +313,7 @@ def names_exactly(certificate: x509.Certificate, hosts: Iterable[str]) -> bool:
 
 
 def _key_identifier_of(issuer: Any) -> x509.AuthorityKeyIdentifier:
-    """OpenSSL demands the identifier in the certificate of the issuer, and programs compute it in different ways."""
+    """Return the issuer's own key identifier if it has one. OpenSSL requires a match, and programs differ in it."""
     with suppress(x509.ExtensionNotFound):
         own = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
         return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)

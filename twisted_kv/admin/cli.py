@@ -1,3 +1,3 @@
-"""Former name of ``twisted_kv.cli.all_commands``: installed scripts ``twisted-kv`` name it."""
+"""The former name of ``twisted_kv.cli.all_commands``, which installed ``twisted-kv`` scripts still import."""
 
 from twisted_kv.cli.all_commands import main as main

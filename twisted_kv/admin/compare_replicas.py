@@ -55,7 +55,7 @@ class ReplicaComparison:
     async def run(self) -> dict[str, Any]:
         """Return ``groups``: gid → report, and ``keys`` and ``content`` of the whole store.
 
-        The last two are None unless each shard was found in exactly one group.
+        ``keys`` and ``content`` are None unless each shard was found in exactly one group.
         """
         answer = await query_newest(self._network, self._clock, self._call_leader, self._controllers, self._seconds)
         self._cluster = answer.cluster
@@ -82,7 +82,7 @@ class ReplicaComparison:
         return compare_members(answers)
 
     async def _query_members(self, member: GroupEntry, at: int) -> dict[str, Digests | str]:
-        """Return endpoint → hashes of the member, or the reason why there are none."""
+        """Return each member's hashes, or the reason why there are none, by endpoint."""
         body = DIGESTS_REQUEST.encode(DigestsRequest(member.gid, at, self._cluster))
         answers = await wait_for_all([self._query_member(endpoint, body) for endpoint in member.endpoints])
         return dict(zip(member.endpoints, answers, strict=True))
@@ -122,10 +122,10 @@ def compare_members(answers: Mapping[str, Digests | str]) -> dict[str, Any]:
     """Compare the members of one group.
 
     Returns:
-        ``verdict``: "same", "differ", or "unknown" if not all could be compared and no difference was found;
-        ``index`` of the comparison, None if there was none; ``members``: nodes that were compared; ``missing``:
-        endpoint → why it was not compared; ``shards``: shard, num, keys and content of each copy, as most members have
-        it; ``differ``: copies that are not equal everywhere, with node → content.
+        A dictionary. ``verdict`` is "same", "differ", or "unknown" if no difference was found but some members could
+        not be compared. ``index`` is the compared index, or None. ``members`` lists the compared nodes, and ``missing``
+        says why each other endpoint was not compared. ``shards`` has each copy's shard, num, keys and content, as most
+        members have it. ``differ`` lists the unequal copies, with each node's content.
     """
     missing = {at: answer for at, answer in answers.items() if isinstance(answer, str)}
     hashes = [answer for answer in answers.values() if isinstance(answer, Digests)]
@@ -174,7 +174,7 @@ def total_content(configuration: Configuration, reports: Collection[Mapping[str,
 
 
 async def leave_out_listeners(found: dict[str, Any], clerk: Clerk, timeout: float) -> None:
-    """Subtract the keys of the etcd and Redis listeners from the totals. They are no data, and no backup has them."""
+    """Subtract the etcd and Redis listeners' own keys from the totals. They are not data, and are not backed up."""
     if found["content"] is not None:
         with suppress(KVError):  # the members can also be compared without a leader
             own: dict[str, Any] = {}

@@ -1,7 +1,8 @@
 """Writes the credentials file of a new password, without ever losing that password.
 
 The file is written under a temporary name before the password changes, so that a full disk changes nothing. It replaces
-the old file afterwards, and it is kept under the temporary name if the change may have happened but that step has not.
+the old file afterwards. If the password may have changed but the file was not replaced, it is kept under the temporary
+name.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def _label_of(own: Credentials) -> str:
 
 @contextmanager
 def replacing_file(path: Path, file: CredentialsFile, keeps_mode: bool, warn: Callable[[str], None]) -> Iterator[None]:
-    """Replace ``path`` after the block, which changes the password. A definite KVError must mean that it has not.
+    """Replace ``path`` after the block, which changes the password. A definite KVError must mean no change.
 
     Running programs must be able to read the new file, so it gets the owner of the old one, and links are followed.
 

@@ -1,9 +1,9 @@
 """Parses the CSV and TSV files for ``load``, with the quoting of RFC 4180, or with the backslash escapes of databases.
 
-Nothing is guessed from the values: what may be an escape is stored as it is, with a note. The header decides the
-delimiter, and whether the columns are padded. It is the first line that has a column ``key`` and a column for the
-value. Spreadsheets may put a title or a line ``sep=;`` above it. Files that were joined have a header each, which
-applies to the rows below it.
+Nothing is guessed from the values: a possible escape is stored unchanged, with a note. The header determines the
+delimiter, and whether the columns are padded. It is the first line that has a ``key`` column and a value column.
+Spreadsheets may put a title or a ``sep=;`` line above it. Concatenated files each have a header, which applies to the
+rows below it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _GROUPED_NUMBER: Final = re.compile(r"\+?[1-9][0-9]{0,2}\.[0-9]{3}")
 _RULE: Final = re.compile(r"[\s|+:]*+(?:[-=]++[\s|+:]*+)++|(?:[-=]{2,}+[\s,;]*+){2,}")
 """The line below the header of a table in Markdown, or from a client of a database."""
 _NO_KEYS: Final = frozenset(("", *COLUMNS))
-"""A line that begins so may be empty, or a header."""
+"""A line whose first cell is one of these may be empty, or a header."""
 _SPACES_KEPT: Final = "stored with the spaces around its cells; to remove them, put spaces into the header too"
 _FOOTER: Final = re.compile(r"\([0-9]+ [^\W\d]+( [^\W\d]+)?\)|[0-9]+ rows? (selected|in set|fetched)\b.*")
 """The number of rows, as psql, sqlcmd, SQL*Plus and mysql print it."""
@@ -54,9 +54,8 @@ class Header(NamedTuple):
     """The header of a table.
 
     Attributes:
-        spelled: its names, with their capital letters.
-        is_padded: whether it has spaces around its names. A person who types those does not mean them as a part of the
-            values either.
+        spelled: its names in their original case.
+        is_padded: whether it has spaces around its names. If so, spaces around values are not part of them either.
     """
 
     names: list[str]
@@ -76,7 +75,7 @@ class Header(NamedTuple):
         return [name for name in self.names if name and (name not in COLUMNS or self.names.count(name) > 1)]
 
     def plain_rows(self) -> re.Pattern[str] | None:
-        """Return a pattern for the rows of a key and a value that need no rule but the removal of their quotes."""
+        """Return a pattern for plain key-value rows that need only their quotes removed, if the header allows any."""
         never = r'"\\\r\n\0\ufeff\ud800-\udfff'
         quote = "(?!)" if self.may_lack_quoting else '"'
         cell = rf'(?:{quote}([^{never}]++)"|((?!\s)[^{self.delimiter}{never}]++(?<!\s)))'
@@ -88,13 +87,13 @@ class CsvTable:
     """The rows of a file.
 
     Args:
-        lines: each with its line end.
-        number: that of the first of them.
-        note: called with the number of a line, and what was done with it, if it may have been meant otherwise.
-        has_escapes: whether a backslash begins an escape. None: it does not, but that may have been meant otherwise.
+        lines: the lines, each with its line ending.
+        number: the first line's number.
+        note: called with the number of an ambiguous line, and how it was interpreted.
+        has_escapes: whether a backslash starts an escape. None is like False, but notes likely escapes.
 
     Attributes:
-        number: of the line at which the last row began, or at which the error is.
+        number: the number of the line at which the last row started, or at which the error is.
     """
 
     def __init__(
@@ -141,7 +140,7 @@ class CsvTable:
         is_first, plain = True, None
         for line in self._lines:
             self._begin_row()
-            if plain is not None and (found := plain.fullmatch(line)):  # as below, faster
+            if plain is not None and (found := plain.fullmatch(line)):  # fast path for the code below
                 key = found[1] or found[2]
                 if key.strip().lower() not in _NO_KEYS:
                     yield key, found[3] or found[4] or ""
@@ -168,13 +167,13 @@ class CsvTable:
         self._next_number += 1
 
     def _later_header(self, header: Header, line: str) -> Header | None:
-        """Return the header of a further file, if the line is one."""
+        """Return the header of a concatenated file if the line is one, or else None."""
         later = _parse_header(line.removeprefix("\ufeff"))
         if later is None or later.others:
             return None
         if line[0] == "\ufeff" or later.delimiter != header.delimiter or len(later.names) > len(header.names):
             return later
-        # The line is a valid row too. A header spells all its names in one way.
+        # The line is also a valid row. Treat it as a header if all its names use the same capitalization.
         names = " ".join(later.spelled).replace("_", "")
         if sorted(later.spelled) == sorted(header.spelled) or names in (names.lower(), names.upper(), names.title()):
             self._note(self.number, "read as the header of the rows below it; if it is a row, write the file as JSON")
@@ -249,7 +248,7 @@ def _unescape(found: re.Match[str]) -> str:
 
 
 def _doubt_about(header: Header, text: str, cells: list[str]) -> str:
-    """Return a note if a row that was read by RFC 4180 would be another one with escapes, and likely has them."""
+    """Return a note if a row that was read according to RFC 4180 probably contains backslash escapes."""
     escapes = {*_ESCAPE.findall(text)}
     if _NULL in cells or (header.may_lack_quoting and escapes and escapes <= _ESCAPES.keys()):
         return _ESCAPES_KEPT

@@ -35,7 +35,7 @@ PREFIX: Final = "TWISTED_KV_"
 PACKAGES: Final = ("twisted", "zope.interface", "msgspec", "sqlite-utils", "click", "rich", "pyopenssl", "cryptography")
 
 FINDINGS: Final = frozenset(ClusterReport.__struct_fields__) - {"controller", "groups", "config", "joining", "spares"}
-"""The fields of a report that this program computes, so that they contain no unknown field of a server."""
+"""The report fields that this program computes, and that therefore contain no unknown server fields."""
 SAFE_TEXT_FIELDS: Final = frozenset(("role", "kind", "endpoint", "cluster", "phase", "version", "group"))
 SAFE_CONTAINER_FIELDS: Final = frozenset(
     (
@@ -104,8 +104,8 @@ def make_bundle(
     Args:
         report: a ``ClusterReport`` as plain values, since fields that the structs lack must be filtered too.
         configurations: the last ones, ascending; None if no quorum of the controllers answered.
-        events: endpoint → last events of the server, each a JSON object; None if it did not answer.
-        options: those of the command, which must contain no secret.
+        events: each server's last events as JSON objects, or None if it did not respond, by endpoint.
+        options: the command's options, which must contain no secret.
         hosts: the overview of the hosts as plain values, which contains no token and no secret; None if there is none.
     """
     left_out = dict(ALWAYS_LEFT_OUT)

@@ -1,4 +1,4 @@
-"""Explains one shard for ``shard explain``: its present and earlier groups, and what is still pending.
+"""Explains one shard for ``shard explain``: its current and earlier groups, and what is still pending.
 
 Owners are read from the configurations of the controllers, with a quorum. Phases are read from the status of one member
 of each group, its leader if that answers. A status does not list shards that are simply served: these follow from the
@@ -40,9 +40,9 @@ class Ownership:
     """A group that owned a shard for some time.
 
     Attributes:
-        since: number of the configuration that gave it the shard. It also names the group's copy.
-        until: number of the one that took it away; None if the group still owns the shard.
-        endpoints: the last known ones.
+        since: the number of the configuration that gave it the shard, which also identifies the group's copy.
+        until: the number of the configuration that took it away, or None if the group still owns the shard.
+        endpoints: the group's last known endpoints.
     """
 
     gid: int
@@ -52,7 +52,7 @@ class Ownership:
 
 
 async def find_owners(query: Query, newest: Configuration, shard: int) -> list[Ownership]:
-    """Return the owners of a shard, the last one first, at most OWNERS_TOLD_MAX; none if it never had one.
+    """Return up to OWNERS_MAX owners of a shard, the latest first, or none if it never had one.
 
     A configuration contains the last owner and the one before it, so each step back costs one query. A few more find
     out when the shard lost its owner without getting another.
@@ -133,10 +133,10 @@ def explain_shard(shard: int, num: int | None, past: Sequence[Ownership], report
         num: number of the newest configuration; None if no quorum of the controllers answered.
         past: result of ``find_owners``; empty without a quorum.
     Returns:
-        ``owner`` and ``configuration``: the last known ones; ``quorum``: whether a quorum answered; ``find_owners``:
-        gid, since, until, endpoints; ``copies``: phase of the shard in each group; ``groups``: progress of each group
-        that is involved; ``untold``: gid → number of moving shards that its status does not list; ``oldest_lock``: of
-        the owner, in any of its shards, if it is older than usual.
+        A dictionary with the last known ``owner`` and ``configuration``; ``quorum``, whether a quorum responded;
+        ``owners``, each with gid, since, until and endpoints; ``copies``, the shard's phase in each group; ``groups``,
+        the progress of each group involved; ``untold``, the number of moving shards that each group's status omits; and
+        ``oldest_lock``, the owner's oldest lock in any shard, if it is unusually old.
     """
     config = report.config
     present = config.shards[shard] if shard < len(config.shards) else None

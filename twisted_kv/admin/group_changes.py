@@ -1,4 +1,4 @@
-"""Lets groups join, and changes their addresses, after a check that their servers answer and belong to them.
+"""Joins groups and changes their addresses, after checking that their servers respond and belong to them.
 
 ``join`` and ``readdress`` do what the commands of these names do. The clock is passed in, so that the simulator can run
 the same checks as users.
@@ -31,7 +31,7 @@ from twisted_kv.transport.protocol import ADM_LOAD, CUT_REQUEST, IAM, WHO, WHO_R
 
 CONFIGURED_SECONDS: Final = 5.0
 CLAIM_SECONDS: Final = 60.0
-"""Before a recovered group gets its claim, the controllers check for some seconds on each of its former groups."""
+"""Before registering a recovered group, the controllers probe each of its former groups for several seconds."""
 
 
 def _ignore(line: str) -> None:
@@ -140,7 +140,7 @@ async def check_join(
     groups: Mapping[int, Sequence[str]],
     timeout: float,
 ) -> dict[int, str]:
-    """Return gid → identity of groups that may join. The arguments and errors are those of ``join``."""
+    """Check that the groups may join, and return their identities by gid. Arguments and errors are as in ``join``."""
     identities = {}
     for gid, endpoints in groups.items():
         owner = await admin.owner(gid, timeout=timeout)
@@ -158,7 +158,7 @@ async def verify_group(
     Asks them again until the timeout, because they may still be starting.
 
     Args:
-        cluster: id of the cluster that the group is to join; "" is not compared.
+        cluster: the ID of the cluster that the group is to join, or "" to skip that check.
     Raises:
         CommandRefused: no majority has formed the group, or a server belongs to another group or cluster.
     """
@@ -179,8 +179,10 @@ async def verify_group(
 
 
 async def takes_addresses(admin: ControllerClerk, owner: Owner, endpoints: Sequence[str], identity: str) -> bool:
-    """Return whether a group that is to join runs at an address of another one with its gid, and was not recovered from
-    it: its servers were probably started with empty directories."""
+    """Return whether a joining group reuses an address of another group with its gid, without being its recovery.
+
+    Its servers were then probably started with empty directories.
+    """
     if owner.identity in ("", identity) or {*owner.endpoints}.isdisjoint(endpoints):
         return False
     recovered = await find_recovered(admin, endpoints)
@@ -190,7 +192,7 @@ async def takes_addresses(admin: ControllerClerk, owner: Owner, endpoints: Seque
 async def find_unconfigured(
     admin: ControllerClerk, clock: IReactorTime, groups: Mapping[int, Sequence[str]]
 ) -> list[int]:
-    """Return those of the groups that have joined whose servers receive no configuration: they reach no controller."""
+    """Return the joined groups whose servers receive no configuration, and so probably reach no controller."""
     deadline, pause = clock.seconds() + CONFIGURED_SECONDS, RETRY_SECONDS / 4
     waiting = list(groups)
     while waiting and clock.seconds() < deadline:
@@ -205,9 +207,9 @@ class CheckedServers(NamedTuple):
     """The servers to which a group is to be readdressed.
 
     Attributes:
-        claims: for each call of ``ControllerClerk.readdress`` the arguments that say who gets the claim of the gid.
+        claims: the arguments that transfer ownership of the gid, for each call to ``ControllerClerk.readdress``.
         silent: endpoints that do not answer.
-        missing: those of them at which the group is not expected to be down: its address is probably wrong.
+        missing: the unresponsive endpoints that are not expected to be down, and so are probably wrong.
     """
 
     claims: Sequence[dict[str, Any]]
@@ -226,11 +228,11 @@ async def verify_readdress(
     """Check the servers to which a group is to be readdressed.
 
     Args:
-        newer_servers_lost: accept a recovered group although the controllers know later servers or entries of it,
-            or the gid belongs to one that was recovered from another directory.
+        newer_servers_lost: accept a recovered group even if the controllers know later servers or entries of it, or the
+            gid belongs to a group that was recovered from another directory.
     Raises:
-        CommandRefused: as ``verify_endpoints``, or the group was recovered although most of its servers still run, or
-            some of its endpoints do not answer; or no server that answers knows its group.
+        CommandRefused: ``verify_endpoints`` fails; the group was recovered although most of its servers still run, or
+            some of its endpoints do not respond; or no responding server knows its group.
     """
     owner = await admin.owner(gid, timeout=timeout)
     if await is_foreign_group(admin, owner):
@@ -243,9 +245,9 @@ async def verify_readdress(
     if recovered is None:
         answering = {at: server for at, server in known.items() if server is not None}
         unknown = [at for at, server in answering.items() if not server.identity]
-        # Beside a majority of the group that joined, they can only be servers that wait to be added.
+        # Next to a majority of the group that joined, such servers can only be waiting to be added.
         if owner.identity and unknown and not _has_majority(known, owner.identity):
-            # If they were recovered, new addresses without the claim would leave the group unable to serve.
+            # If they were recovered, changing the addresses without registering them would stop the group serving.
             raise CommandRefused(
                 f"the servers at {', '.join(unknown)} do not know their group yet: they are still loading their "
                 "data, or have empty directories; nothing was changed. Repeat the command when they have started, or "
@@ -256,8 +258,8 @@ async def verify_readdress(
     if not newer_servers_lost:
         await check_not_ahead(admin, recovered, timeout)
     owner = await admin.owner(gid, claimed_by=(recovered.identity, *recovered.former_identities), timeout=timeout)
-    # If the group has left and joined again, a former one can have the claim of an earlier membership. The owner comes
-    # first: if that is refused, nothing was changed.
+    # If the group has left and rejoined, a former identity can own an earlier membership. The current owner comes
+    # first, so that nothing has changed if it is refused.
     is_other = newer_servers_lost and owner.identity not in ("", recovered.identity, *recovered.former_identities)
     replaced = (*recovered.former_identities, *([owner.identity] if is_other else []))
     former = sorted(replaced, key=lambda identity: identity != owner.identity)
@@ -296,11 +298,11 @@ async def _check_majority_lost(admin: ControllerClerk, gid: int, owner: Owner) -
 async def find_majority(
     network: Any, controllers: Sequence[str], name: int | str, identities: Sequence[str]
 ) -> list[str]:
-    """Return the endpoints of a majority of the voters of a group, if one answers; the controllers need none.
+    """Return the endpoints of a majority of a group's voters if one responds. This needs no controller majority.
 
     Args:
         name: its gid, or "controller".
-        identities: servers of other groups do not count.
+        identities: the group identities that count. Servers with other identities are ignored.
     """
     report = await StatusCollector(network, controllers).collect()
     members = report.groups.get(name, []) if isinstance(name, int) else report.controller
@@ -338,7 +340,7 @@ async def wait_for_servers(
     A server that has loaded no data yet does not know its group. It is waited for until the timeout.
 
     Args:
-        present: endpoints of the group in the configuration. These servers may be down, but not all of them.
+        present: the group's endpoints in the configuration. These servers may be down, but not all of them.
     Returns:
         The endpoints that should have answered before the timeout.
     Raises:
@@ -387,11 +389,11 @@ async def verify_endpoints(
 
 
 async def complete_endpoints(admin: ControllerClerk, endpoints: Sequence[str], identity: str) -> list[str]:
-    """Return the endpoints of a group with those of its other voters, also silent ones: a client must find each one.
+    """Return a group's endpoints plus those of its other voters, even unresponsive ones, which clients must find.
 
     Args:
-        endpoints: some of them, as given; they are complete if they are as many as its voters, without spares.
-        identity: of the group.
+        endpoints: the given endpoints. They are complete if, excluding spares, there are as many as voters.
+        identity: the group's identity.
     """
     known = await admin.probe(endpoints, timeout=QUERY_SECONDS)
     members = [server for server in known.values() if server is not None and server.identity == identity]
@@ -445,8 +447,7 @@ async def is_foreign_group(admin: ControllerClerk, owner: Owner) -> bool:
 
 
 async def find_recovered(admin: ControllerClerk, endpoints: Sequence[str]) -> Iam | None:
-    """Return what a server says at these endpoints whose group was recovered (admin/recover), now or earlier; None if
-    there is none."""
+    """Return the WHO response of a server at these endpoints whose group was ever recovered, or None."""
     return _last_recovered(await admin.probe(endpoints, timeout=QUERY_SECONDS))
 
 

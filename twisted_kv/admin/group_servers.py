@@ -26,15 +26,15 @@ KNOWN_SECONDS: Final = 5.0
 """A group asks the controllers for changes every two seconds."""
 RETRY_SECONDS: Final = 0.2
 LISTING_ATTEMPTS: Final = 10
-"""Several commands at the same time can change the endpoints of a group."""
+"""The number of attempts to change a group's endpoints, which concurrent commands may also change."""
 
 
 class GroupServers:
     """The servers of one group.
 
     Args:
-        gid: of the group; 0: the controllers.
-        owner: of this gid.
+        gid: the group's gid, or 0 for the controllers.
+        owner: the registered owner of this gid.
         controllers: endpoints of the controllers, as given to this program.
         call_leader, clock, seconds, report: as in MemberAdmin.
 
@@ -75,7 +75,7 @@ class GroupServers:
         )
 
     async def begin(self, change: ServerChange) -> None:
-        """Add the new server as a learner, if there is one: after that, its group copies the data to it.
+        """Add the new server, if any, as a learner, so that its group starts copying data to it.
 
         Raises:
             KVError: that is impossible.
@@ -117,7 +117,7 @@ class GroupServers:
         return members
 
     async def _free_address(self, removed: int, node: int, endpoint: str) -> bool:
-        """Remove the server to replace if the new one answers at its address, where only one of them can be a member.
+        """Remove the server being replaced if the new one has its address, since only one member can use an address.
 
         Returns whether it was removed.
 
@@ -136,7 +136,7 @@ class GroupServers:
         return True
 
     async def _numbers(self, *others: str) -> dict[str, int]:
-        """Return endpoint → number, for those endpoints of the group and ``others`` at which a member answers."""
+        """Return the node number of each member that responds at the group's endpoints or at ``others``."""
         endpoints = list(dict.fromkeys((*self._endpoints, *others)))
         known = await self._clerk.probe(endpoints, timeout=PROBE_SECONDS)
         return {endpoint: server.node for endpoint, server in known.items() if server and server.gid == self._gid}
@@ -147,7 +147,7 @@ class GroupServers:
         return self._endpoints
 
     async def _list(self, node: int, endpoint: str) -> None:
-        """Add the endpoint of a server to the configuration before it votes: clients could not find it as leader."""
+        """Add a server's endpoint to the configuration before it votes, so that clients can find it if it leads."""
         for _ in range(LISTING_ATTEMPTS):
             listed = await self._newest_endpoints()
             if endpoint in listed or node in (await self._numbers()).values():
@@ -235,8 +235,8 @@ class ChangedEndpoints(NamedTuple):
     """Result of ``endpoints_after``.
 
     Attributes:
-        endpoints: for the configuration.
-        unclear: those of them that may be the endpoint of the removed server.
+        endpoints: the endpoints for the configuration.
+        unclear: the endpoints among them that may be the removed server's.
     """
 
     endpoints: tuple[str, ...]
@@ -252,15 +252,15 @@ def endpoints_after(
 ) -> ChangedEndpoints:
     """Return the endpoints of a group after a change of its members.
 
-    The result depends on the present members only, not on what the last command did: so a command that was interrupted
-    can be repeated.
+    The result depends only on the current members, not on what the last command did, so an interrupted command can be
+    repeated.
 
     Args:
         listed: endpoints in the configuration.
-        nodes: endpoint → number of the member that answers there; without those that do not answer.
-        members: after the change.
+        nodes: the node number of the member that responds at each endpoint, omitting unresponsive ones.
+        members: the members after the change.
         added: number and endpoint of the new server.
-        removed: number of the removed server; 0: none.
+        removed: the removed server's node number, or 0 for none.
 
     >>> from twisted_kv.state_machine.members import formed_members
     >>> after = formed_members({1: "a", 4: "d"}, {1: "inner1", 4: "inner4"})

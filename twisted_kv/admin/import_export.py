@@ -1,8 +1,8 @@
 """``load`` and ``dump``: write the entries of a file to the cluster, and all its keys to a file, as JSON lines.
 
-Keys with a lease are left out: they belong to a client that stores them again, and nobody would delete a copy.
+Keys with a lease are omitted, because they belong to a client that stores them again, and nobody would delete a copy.
 If a key occurs twice, the last value wins. A dump reads shard by shard: each page is linearizable, but the whole is not
-a snapshot. A collection of Redis is dumped and loaded as one value, and a queue keeps the order of its jobs.
+a snapshot. A Redis collection is dumped and loaded as one value, and a queue keeps the order of its jobs.
 """
 
 from __future__ import annotations
@@ -67,17 +67,17 @@ async def load(
     """Write the entries of a file to the cluster.
 
     Args:
-        lines: of the file.
-        timeout: of each request, in seconds.
+        lines: the file's lines.
+        timeout: the timeout of each request, in seconds.
         on_progress: called with the number of entries stored.
         report: called for each damaged collection, and if the file says that it is incomplete.
         note: called for each line whose meaning is not certain.
-        has_escapes: whether the backslashes in a table begin escapes; None: the user has not said it.
+        has_escapes: whether backslashes in a table start escapes, or None if the user has not specified it.
     Returns:
         the numbers of entries; a key that occurs twice counts twice.
     Raises:
         CommandRefused: an entry is invalid, or its key is empty. Those before it are stored.
-        KVError: a key is not allowed, and those before it are stored; or puts failed, and the text lists them.
+        KVError: a key is invalid, and the preceding entries are stored; or puts failed, and the message lists them.
     """
     entries, joiner = EntryReader(lines, has_escapes), CollectionJoiner()
     reading = iter(entries)
@@ -113,7 +113,7 @@ async def load(
         collections = {key: pages for key, pages in collections.items() if pages}
         is_in_order = not collections and not joiner.incomplete
         await _put_batch(clerk, batch.values(), entries.noun, timeout, is_in_order)
-        # A listener for Redis deletes pages that it finds before their key.
+        # A Redis listener deletes pages that it finds before their key exists.
         for some in _in_batches(chain.from_iterable(collections.values())):
             await _put_batch(clerk, some, entries.noun, timeout, is_in_order=False)
         await wait_for_all([Deferred.fromCoroutine(register(clerk, key, timeout)) for key in collections])
@@ -162,7 +162,7 @@ def _loaded_text(loaded: int, noun: str) -> str:
 
 
 async def _put_batch(clerk: Clerk, batch: Collection[KeyEntry], noun: str, timeout: float, is_in_order: bool) -> None:
-    """``is_in_order``: whether all other entries before the last of these are loaded."""
+    """Write a batch. ``is_in_order`` says whether all other entries before its last one are loaded."""
     errors = await write_page(clerk, KeyPage.of(batch), timeout)
     failed = {entry.number: errors[entry.key] for entry in batch if entry.key in errors} if errors else {}
     if failed:
@@ -198,9 +198,9 @@ async def dump(
     """Write every key that has a prefix as one line.
 
     Args:
-        configuration: a recent one.
-        write: gets some lines, each with its newline.
-        timeout: of each page, in seconds.
+        configuration: a recent configuration.
+        write: called with batches of lines, each ending with a newline.
+        timeout: the timeout of each page, in seconds.
         report: called for each collection that is left out.
     """
     copied = leased = 0

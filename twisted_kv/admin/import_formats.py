@@ -56,7 +56,7 @@ class StoredKey(NamedTuple):
 
 
 class KeyEntry(NamedTuple):
-    """The same, with the number of its line, or of the entry in an export, from 1."""
+    """A StoredKey with its line number, or its entry number in an export, starting at 1."""
 
     number: int
     key: str
@@ -91,7 +91,7 @@ class EntryReader:
     """Iterates over the entries of a file.
 
     Args:
-        lines: of the file. Reading them may raise a ValueError whose text says why.
+        lines: the file's lines. Reading them may raise a ValueError that says why.
         has_escapes: for a table, as in CsvTable.
 
     Attributes:
@@ -105,12 +105,12 @@ class EntryReader:
         self._count = 0
         self.noun = "line"
         self.problems: list[str] = []
-        # What was done → with which line first, and with how many.
+        # The first line number and the line count of each note.
         self._notes: dict[str, list[int]] = {}
 
     @property
     def notes(self) -> list[str]:
-        """A sentence for each kind of line so far that may have been meant otherwise than it was read."""
+        """A sentence for each kind of ambiguous line that has been read so far."""
         return [
             f"line {first}{f' and {count - 1} more' if count > 1 else ''}: {text}"
             for text, (first, count) in self._notes.items()
@@ -173,7 +173,7 @@ def _plain_entry(number: int, key: str, value: str) -> KeyEntry:
 
 
 def _unmarked(line: str) -> str:
-    """Return a line with a plain line end, and without the byte-order mark of a file that was joined to another."""
+    """Return a line with a plain newline, and without the byte-order mark that a concatenated file can have."""
     return line.removeprefix("\ufeff").rstrip("\r\n") + "\n"
 
 
@@ -377,7 +377,7 @@ def _is_etcd_export(value: Any) -> bool:
 
 
 def _parse_document(following: Iterable[str], problems: list[str]) -> Iterator[KeyEntry]:
-    """Yield the entries of all JSON values in these lines; add to ``problems`` what the exports lack."""
+    """Yield the entries of all JSON values in these lines, and add incomplete exports to ``problems``."""
     lines, size = [], 0
     for text in following:
         lines.append(text)

@@ -327,7 +327,7 @@ def json_safe(value: Any) -> Any:
 
 
 EndsOfCopy = Callable[[int, int], ExpiryTable]
-"""Returns when which keys of a copy expire, by its shard and num."""
+"""Returns the expiry table of a shard copy, given its shard and num."""
 
 
 # ── the rows of the data file, each of which is checked ────────────────────────────────────────────
@@ -407,7 +407,7 @@ DESCRIPTIONS: Final[Mapping[str, Callable[[Row, EndsOfCopy], Report | None]]] = 
     "keys": _describe_key,
     "sessions": _describe_session,
 }
-"""Table or view → describes a row as SQL cannot, or returns None."""
+"""Maps a table or view to a function that describes a row in ways that SQL cannot, or returns None to skip it."""
 
 
 def describe_rows(connection: sqlite3.Connection, path: str, table: str) -> Iterator[Report]:

@@ -1,4 +1,4 @@
-"""Pages of keys, in which ``dump``, ``load``, ``backup`` and ``restore`` move data, and their form as JSON lines.
+"""Pages of keys, in which ``dump``, ``load``, ``backup`` and ``restore`` move data, and their JSON lines format.
 
 A page is scanned, encoded, decoded and written as a whole, so a key costs only a few calls of C. What must be kept
 until the end of a shard waits in a temporary database on disk, so memory does not grow with the data.
@@ -29,21 +29,21 @@ from twisted_kv.state_machine.rows import BATCH_ROWS, Value
 
 ROUND_KEYS = 16_000
 ROUND_BYTES: Final = 4 * MIB
-"""``load`` and ``restore`` read so much before they write it. All of it can be in flight, within one timeout."""
+"""``load`` and ``restore`` read this much before writing it. All of it can be in flight, within one timeout."""
 
 _encode: Final = msgspec.json.Encoder().encode
 _pack: Final = msgspec.msgpack.Encoder().encode
 
 Progress = Callable[[int, float], None]
-"""Is called with the number of keys that are done, and with their estimated share of all; 0 if that is unknown."""
+"""Called with the number of keys done, and their estimated fraction of the total, or 0 if that is unknown."""
 
 
 class KeyPage(NamedTuple):
     """Some keys in their order, without those that have a lease.
 
     Attributes:
-        ttls: the seconds until some of the keys expire. It may name further keys.
-        leased: those that were left out, with their values.
+        ttls: the seconds until each expiring key expires. It may include keys that are not in the page.
+        leased: the leased keys that were omitted, with their values.
     """
 
     values: dict[str, Value]
@@ -52,7 +52,7 @@ class KeyPage(NamedTuple):
 
     @classmethod
     def of(cls, keys: Iterable[StoredKey | KeyEntry]) -> KeyPage:
-        """Return the page of these different keys."""
+        """Return a page of these keys, which must be distinct."""
         listed = [*keys]
         return cls(
             {each.key: each.value for each in listed if not each.has_lease},
@@ -62,17 +62,17 @@ class KeyPage(NamedTuple):
 
     @classmethod
     def with_ends(cls, values: dict[str, Value], ends: Mapping[str, tuple[int | None, int]]) -> KeyPage:
-        """Return the page of some keys. ``ends``: key → the ms until it expires or None, and its lease or 0."""
+        """Return a page of keys. ``ends`` has each key's remaining ms (or None) and its lease (or 0)."""
         leased = {key: values.pop(key) for key, (_, lease) in ends.items() if lease and key in values}
         return cls(values, {key: ttl for key, (left, _) in ends.items() if (ttl := to_seconds(left))}, leased)
 
     def only(self, is_wanted: Callable[[str], object]) -> KeyPage:
-        """Return the page of some of the keys."""
+        """Return a page with only the wanted keys."""
         values, leased = ({key: each[key] for key in each if is_wanted(key)} for each in (self.values, self.leased))
         return KeyPage(values, self.ttls, leased)
 
     def mentions(self, text: str) -> bool:
-        """Return False if no key contains a text. Most pages can skip the special cases by this."""
+        """Return False only if no key contains ``text``. This quick check lets most pages skip the special cases."""
         return text in "".join(self.values)
 
     @property
@@ -82,7 +82,7 @@ class KeyPage(NamedTuple):
 
 
 def to_seconds(remaining_ms: int | None) -> float | None:
-    """Return a time to live that a put accepts, also of a key that is due; None: the key does not expire."""
+    """Convert remaining ms to a TTL that a put accepts, even for an overdue key. None means no expiry."""
     return None if remaining_ms is None else max(remaining_ms, 1) / 1000
 
 
@@ -140,7 +140,7 @@ async def scan_pages(clerk: Clerk, shard: int, timeout: float, prefix: str = "")
 
 
 async def write_page(clerk: Clerk, page: KeyPage, timeout: float) -> Mapping[str, KVError]:
-    """Store the keys of a page. Return key → error of those that were not stored, or perhaps not."""
+    """Store a page's keys. Return the error for each key that was not stored, or may not have been."""
     writer, values = BulkWriter(clerk.router, timeout), page.values
     try:
         await writer.write(dict(values), page.ttls, in_order=bool(keys_that_offer_jobs(values)))
@@ -150,7 +150,7 @@ async def write_page(clerk: Clerk, page: KeyPage, timeout: float) -> Mapping[str
 
 
 class _TemporaryTable:
-    """A table in a file that only this process can open, which is made at the first use and then deleted with it."""
+    """A table in a private temporary file, which is created on first use and deleted when it is closed."""
 
     _COLUMNS = ""
 
@@ -191,7 +191,7 @@ class JobOrder(_TemporaryTable):
     _COLUMNS = "created, key, fields"
 
     def hold(self, page: KeyPage, created: Mapping[str, int]) -> None:
-        """Move such keys of a page here. ``created``: the revisions of their creation, as far as they are known."""
+        """Move a page's job-offering keys here. ``created`` has their creation revisions, where known."""
         if late := keys_that_offer_jobs(page.values):
             rows = [
                 (created.get(key, 0), key.encode(), _pack((page.values.pop(key), page.ttls.get(key)))) for key in late
@@ -210,7 +210,7 @@ class JobOrder(_TemporaryTable):
 
 
 class StoredEnds(_TemporaryTable):
-    """The rows of a shard that say when its keys expire (state_machine/keys/expiry)."""
+    """The expiry records of a shard's keys (state_machine/keys/expiry)."""
 
     _COLUMNS = "name PRIMARY KEY, value"
 
@@ -220,7 +220,7 @@ class StoredEnds(_TemporaryTable):
             database.executemany("INSERT INTO rows VALUES (?, ?)", [(name.encode(), rows[name]) for name in rows])
 
     def apply(self, values: dict[str, Value]) -> KeyPage:
-        """Return the page of some keys of the shard."""
+        """Return a page of these keys, with their TTLs applied and leased keys set aside."""
         names, table = [name.encode() for name in (CLOCK_ROW, *values)], ExpiryTable()
         for first in range(0, len(names), BATCH_ROWS):
             some = names[first : first + BATCH_ROWS]

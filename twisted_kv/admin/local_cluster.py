@@ -35,7 +35,7 @@ class Child(ProcessProtocol):
     Attributes:
         name: also the name of its data directory and its log file.
         endpoint: its client endpoint.
-        status: exit status of its last process, or minus the signal that ended it; None if none has ended.
+        status: its last process's exit status, or minus the signal that killed it, or None if none has ended.
     """
 
     name: str
@@ -78,7 +78,7 @@ class LocalCluster:
         self._started: dict[Child, None] = {}
 
     def start_host(self, *options: str) -> Child:
-        """Start a further kv-host without TLS. It waits for a cluster unless the options contain a token."""
+        """Start another kv-host without TLS. It waits for a cluster unless the options contain a token."""
         name, port = f"host-{len(self.hosts) + 1}", _free_port_range([host.endpoint for host in self.hosts])
         arguments = ["kv-host", "--data", str(self.directory / name), "--port", str(port), "--insecure", *options]
         self.hosts.append(Child(name, f"tcp:127.0.0.1:{port}", arguments))

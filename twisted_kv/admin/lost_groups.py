@@ -22,9 +22,9 @@ class ShardLosses(NamedTuple):
     """What happens to the shards that a lost group has, or was to receive.
 
     Attributes:
-        served: gid → shards that this group still serves, so that nothing is lost.
-        frozen: gid → shards of which this group has the copy that was frozen for the lost one.
-        unknown: gid → shards that this group may have, but it does not respond or lists too many copies.
+        served: the shards that each other group still serves, so that nothing is lost, by gid.
+        frozen: the shards of which each other group has the copy that it froze for the lost group, by gid.
+        unknown: the shards that each other group may have, if it does not respond or lists too many copies, by gid.
         emptied: shards that only the lost group had.
     """
 
@@ -35,7 +35,7 @@ class ShardLosses(NamedTuple):
     emptied: list[int]
 
     def lines(self) -> list[str]:
-        """Return the consequences for people."""
+        """Return the consequences as human-readable lines."""
         gid = self.group.gid
         lines = [
             f"{_name(shards)}: still served by group {at}; nothing is lost, but a write in flight can fail with "
@@ -77,7 +77,7 @@ class ShardLosses(NamedTuple):
 async def find_loss(
     admin: ControllerClerk, network: Any, controllers: Sequence[str], gid: int, timeout: float
 ) -> ShardLosses:
-    """Return what it would lose to abandon a group.
+    """Return what would be lost by abandoning a group.
 
     Raises:
         CommandRefused: there is no such group, it was abandoned already, or one of its servers responds.

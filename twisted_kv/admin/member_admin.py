@@ -1,7 +1,7 @@
 """Changes the servers of a group, or of the controllers, step by step.
 
-Each step can be repeated without further effect, so an interrupted command goes on when it is given again. A change of
-the voters is complete when one of them leads: then a majority knows of it, and any server may be lost.
+Each step is idempotent, so an interrupted command continues when it is run again. A change of voters is complete when
+one of the new set leads, since a majority then knows about it and any server may be lost.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ class MemberAdmin:
     """Changes the members of one group.
 
     Args:
-        gid: of the group; 0: the controllers.
-        endpoints: of its servers, as far as they are known.
+        gid: the group's gid, or 0 for the controllers.
+        endpoints: the known endpoints of its servers.
         call_leader: calls the server that leads.
         seconds: timeout of each step that does not wait for a new server.
         report: called with a line when something has to be waited for.
-        cluster: id of the cluster; servers of others refuse the requests.
-        identity: of the group; servers that have formed another one with its gid are not taken for its leader.
-        find_endpoints: returns the newest endpoints of the group, and is called while no known server leads: meanwhile
-            others may have changed the servers.
+        cluster: the cluster ID. Servers of other clusters refuse the requests.
+        identity: the group's identity, so that another group with the same gid is not mistaken for it.
+        find_endpoints: returns the group's newest endpoints. It is called while no known server leads, since another
+            command may have changed the servers.
         before_vote: called with number and endpoint of a new server before it votes, and so can lead.
         before_removal: called with the endpoints of the voters that stay before a server is removed, unless this is the
             first change.
@@ -73,11 +73,11 @@ class MemberAdmin:
         self.catch_up_seconds = CATCH_UP_SECONDS
 
     def ask_also(self, endpoint: str) -> None:
-        """Look for the leader at this endpoint, too: that of a server whose addition was interrupted."""
+        """Also look for the leader at this endpoint, which belongs to a server whose addition was interrupted."""
         self._endpoints = (*self._endpoints, endpoint)
 
     async def members(self) -> MembersReport:
-        """Return the present members, and how far each of them is."""
+        """Return the current members and their progress."""
         return await self._change("show")
 
     async def add(self, node: int, endpoint: str) -> MembersReport:
@@ -89,14 +89,14 @@ class MemberAdmin:
         return await self._wait_for("check", node)
 
     async def set_replicas(self, replicas: int) -> MembersReport:
-        """Set how many voters the group is meant to have. With 2, either of two voters may go on alone."""
+        """Set how many voters the group is meant to have. With 2, either of two voters may continue alone."""
         return await self._change("set", replicas=replicas)
 
     async def replace(self, node: int, new_node: int, endpoint: str, is_dead: bool) -> MembersReport:
         """Replace a server by another one.
 
-        A dead server is removed before the new one votes: else the majority would be larger for a moment, and all
-        others be needed. The successor of a spare is a spare.
+        A dead server is removed before the new one votes. Otherwise the majority would briefly be larger, and all other
+        voters would be needed. A spare is replaced by a spare.
 
         Raises:
             BadRequest: the new server cannot take the place of the other one; nothing was changed.
@@ -108,7 +108,7 @@ class MemberAdmin:
         if members.find(new_node) in members.spares and members.find(node) not in members.slots:
             await self._prepare_vote(new_node, endpoint)
             return await self.remove(node)
-        # A spare votes first, so that a repeated command finds that it is meant to.
+        # A spare is promoted first, so that a repeated command can see that it is meant to vote.
         if is_dead and members.find(new_node) not in members.spares:
             await self.remove(node)
             return await self._promote(new_node, endpoint)
@@ -125,7 +125,7 @@ class MemberAdmin:
         return members
 
     async def add_learner(self, node: int, endpoint: str, is_spare: bool = False) -> MembersReport:
-        """Add a server that does not vote yet. It may have been started just now, and not listen yet."""
+        """Add a server as a learner, waiting for it in case it has just started and is not listening yet."""
         return await self._wait_for_server("add", node, endpoint, is_spare=is_spare)
 
     async def replace_by_learner(self, node: int, endpoint: str) -> MembersReport:
@@ -198,7 +198,7 @@ class MemberAdmin:
         return members
 
     async def _until_led(self, changed: MembersReport) -> MembersReport:
-        """Wait until one of the changed voters leads."""
+        """Wait until a leader has been elected under the changed membership."""
         while (await self.members()).epoch < changed.epoch:
             await deferLater(self._clock, ELECTION_RETRY_SECONDS)
         return changed
@@ -212,7 +212,7 @@ class MemberAdmin:
         if isinstance(answer, ErrorOutcome):
             raise by_name(answer.error, answer.text)
         members = parse_report(answer.value)
-        # The given ones stay: clients may reach the servers at other endpoints than the servers reach each other.
+        # Keep the given endpoints, since clients may reach the servers at different ones than their peers use.
         newest = [voter.endpoint for voter in members.voters if voter.endpoint]
         self._endpoints = tuple(dict.fromkeys((*self._endpoints, *newest)))
         return members

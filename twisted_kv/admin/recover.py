@@ -1,7 +1,7 @@
-"""``twisted-kv recover``: makes a group of one voter from the directories that are left of it (membership/recovery).
+"""``twisted-kv recover``: rebuilds a group with one voter from its surviving directories (membership/recovery).
 
-The directories are opened as by a server, so none of them can be in use, and one transaction in the log of the chosen
-one makes the recovery.
+The directories are opened as a server would open them, so none can be in use. One transaction in the chosen directory's
+log performs the recovery.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ Report = dict[str, Any]
 
 
 class LostGroup:
-    """The directories that are left of a group, which are open and locked.
+    """The surviving directories of a group, open and locked.
 
     Args:
-        paths: of the directories.
+        paths: the directories' paths.
         again: the group was recovered from another directory before.
     Raises:
         StartRefused: one of them is in use or damaged, they belong to different groups, or the group has a majority.
@@ -45,7 +45,10 @@ class LostGroup:
         self._written_at = written_at
 
     def _keep_age(self, path: str, written_at: float) -> None:
-        """Opening the files changes their times: the next attempt would show an old directory as just written."""
+        """Restore the files' times, which opening changes.
+
+        Otherwise the next attempt would show them as just written.
+        """
         for kind in () if self._is_changed else (LOG, DATA):
             with suppress(OSError):
                 os.utime(os.path.join(path, kind.file), (written_at, written_at))
@@ -58,7 +61,7 @@ class LostGroup:
 
     @property
     def identities(self) -> Sequence[str]:
-        """Of the group, and of those from which it was recovered before."""
+        """The identities of the group, and of the groups from which it was recovered before."""
         members = self._recovery.survivor.members
         return (members.identity, *members.former_identities)
 
@@ -89,7 +92,7 @@ class LostGroup:
         }
 
     def recover(self) -> None:
-        """Make the group of one voter; no server can use the other directories any more.
+        """Make the chosen server the only voter. No server can use the other directories afterwards.
 
         Raises:
             SaveRefused: the disk of the chosen directory is full; nothing was changed.

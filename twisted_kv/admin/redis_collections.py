@@ -1,8 +1,8 @@
-"""Lets ``dump``, ``load`` and ``restore`` treat a large collection of Redis and its pages as one value.
+"""Lets ``dump``, ``load`` and ``restore`` treat a large Redis collection and its pages as one value.
 
-Every change of a collection deletes some of its pages, so a reader may not find all pages of the value that it has
-read. It then watches the pages and reads the key again: the history of the shard has those that are deleted from then
-on. Writers are never held up.
+Every change to a collection deletes some of its pages, so a reader may not find all pages of the value that it has
+read. It then watches the pages and reads the key again, because the shard's history has the pages that are deleted from
+then on. Writers are never delayed.
 
 ``dump`` holds one collection in memory, and ``load`` writes it when all its pages are read. If a page is missing, both
 leave the collection out, and ``restore`` writes the rest; each names it, and exits with 1. The commands count each page
@@ -33,10 +33,10 @@ PAGES_PER_READ: Final = 128
 COLLECTIONS_AT_ONCE: Final = 16
 ATTEMPTS_MAX: Final = 5
 QUIET_SECONDS: Final = 1.0
-"""If a watch returns nothing for so long, it does not have the page that is looked for."""
+"""If a watch returns nothing for this long, it does not have the missing page."""
 
 Report = Callable[[str], None]
-"""Is called with a sentence for each part of its work that a command cannot do. The command goes on."""
+"""Called with a sentence for each part of its work that a command cannot do. The command continues."""
 
 
 def refuse(problem: str) -> None:
@@ -82,7 +82,7 @@ async def _read_pages(
     timeout: float,
     was_gone: Collection[str] = (),
 ) -> set[str]:
-    """Read the missing pages of a value; return those that are not there. What is read is added to ``known``."""
+    """Read a value's missing pages into ``known``, and return the keys of the pages that were not found."""
     gone: set[str] = set()
     while wanted := [*islice((key for key in value.missing if key not in gone), PAGES_PER_READ)]:
         known |= await clerk.get_many(wanted, timeout=timeout)
@@ -104,7 +104,7 @@ async def check_collections(
     """Report written collections that are not whole, and delete the pages that they have replaced.
 
     Args:
-        former_pages: key → those of its pages that may be unused; None: any.
+        former_pages: each collection's pages that may be unused, or None if any of them may be.
     Returns:
         the number of unused pages.
     """
@@ -131,8 +131,8 @@ async def check_collections(
 
 
 async def register(clerk: Clerk, key: str, timeout: float) -> None:
-    """Let the listeners find the pages of a key when it is gone (redis/execution/sweeper)."""
-    with suppress(Conflict, NotAuthorized):  # it is registered, or the user has only the right to the collection
+    """Register a key, so that listeners can find its pages after it is gone (redis/execution/sweeper)."""
+    with suppress(Conflict, NotAuthorized):  # already registered, or the user may write only the collection
         await clerk.put(REDIS_REGISTER + key, "0", if_revision=0, timeout=timeout)
 
 
@@ -160,7 +160,7 @@ class CollectionJoiner:
         return [entry for entry, _ in self._begun.values()]
 
     def add(self, entry: KeyEntry) -> Iterator[WholeEntry]:
-        """Yield the value that is whole with this entry, if there is one."""
+        """Add an entry, and yield the value that it completes, if any."""
         if (key := owner_of_page(entry.key)) is not None:
             self._pages[entry.key], self._numbers[entry.key] = entry.value, entry.number
         elif has_pages(key := entry.key, entry.value):

@@ -35,7 +35,7 @@ _TOO_LARGE: Final = re.compile("this would (write|change) |the values that are r
 
 Words = Sequence[Any]
 Address = tuple[str, int] | None
-"""Of a node of a cluster; None: the address of the URL."""
+"""The address of a cluster node, or None for the URL's address."""
 
 
 @dataclass
@@ -58,7 +58,7 @@ class RedisCopy:
     Methods raise CommandRefused and Unavailable.
 
     Attributes:
-        total: about how many keys there are.
+        total: the approximate number of keys.
     """
 
     def __init__(self, source_url: str, target_url: str) -> None:
@@ -92,7 +92,7 @@ class RedisCopy:
                 self.total += int(databases.get(number, "keys=0").split(",")[0][5:])
 
     def run(self, on_progress: Callable[[int], None]) -> RedisCopied:
-        """Copy all keys; those that exist at the target are replaced."""
+        """Copy all keys, replacing any that exist at the target."""
         for address, source, target in self._parts:
             self.close()
             self._source, self._target = self._connect("SOURCE", source, address), self._connect("TARGET", target)
@@ -225,7 +225,7 @@ class RedisCopy:
             raise self._redis.ResponseError("it has fields that expire, and in twisted-kv only whole keys do")
 
     def _add_members(self, words: Words) -> None:
-        """Add to a collection. This rewrites the neighbours of the members, so the size of the write is not known."""
+        """Add members, halving the command if it is too large. Its size is unknown, since it rewrites neighbours."""
         (reply,) = self._ask_all("TARGET", [words])
         if isinstance(reply, Exception):
             width = _WORDS_PER_MEMBER[words[0]]
@@ -247,7 +247,7 @@ class RedisCopy:
             yield from self._consumer_group(key, _as_dict(group))
 
     def _consumer_group(self, key: bytes, facts: dict[bytes, Any]) -> Iterator[Words]:
-        """XCLAIM leaves out a pending entry that was deleted from the stream, which nobody could work on."""
+        """Yield the commands that recreate a group. XCLAIM skips pending entries that were deleted from the stream."""
         name, read = facts[b"name"], facts.get(b"entries-read")
         yield ["XGROUP", "CREATE", key, name, facts[b"last-delivered-id"], "ENTRIESREAD", -1 if read is None else read]
         for consumer in self._ask_source("XINFO", "CONSUMERS", key, name):
@@ -273,7 +273,7 @@ class RedisCopy:
         writes.clear()
 
     def _check_that_they_differ(self) -> None:
-        """Otherwise each key would be deleted before all of it is read."""
+        """Refuse to copy a database onto itself, which would delete each key before it is fully read."""
         probe = f"twisted-kv-copy-{secrets.token_hex(8)}"
         self._ask("TARGET", ["SET", probe, "", "EX", 60])
         is_same = self._ask("SOURCE", ["EXISTS", probe])
@@ -309,7 +309,7 @@ class RedisCopy:
         return reply
 
     def _ask_all(self, side: str, commands: Sequence[Words]) -> list[Any]:
-        """Return the replies; an error is an exception."""
+        """Pipeline commands and return their replies. Errors are returned as exceptions."""
         pipeline = (self._source if side == "SOURCE" else self._target).pipeline(transaction=False)
         for words in commands:
             pipeline.execute_command(*words)
@@ -323,7 +323,7 @@ class RedisCopy:
 
 
 def _read(key: bytes, kind: bytes, position: Any) -> Words:
-    """Return the command that reads a page of a value; ``position`` None: the first one."""
+    """Return the command that reads a page of a value. A ``position`` of None reads the first page."""
     if kind in _SCANS:
         return [_SCANS[kind][0], key, position or 0, "COUNT", MEMBERS_PER_STEP]
     if kind == b"list":

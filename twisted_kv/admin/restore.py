@@ -1,9 +1,9 @@
 """``twisted-kv restore``: writes the keys of a backup into a running cluster, which may have other groups and shards.
 
-Before the first write, the digest of every file, the size of every value and the keys of the cluster are checked. The
-work follows from the differences alone, so after an interruption the same command continues. Only the mode ``replace``
-deletes keys, except for the pages of a collection of Redis that is replaced. The cluster keeps its id, configurations
-and sessions. Its revisions continue above those that clients may have got from another cluster, as tokens of locks.
+Before the first write, the digest of every file, the size of every value and the cluster's keys are checked. The work
+follows from the differences alone, so the same command resumes after an interruption. Only the ``replace`` mode deletes
+keys, except for the pages of a replaced Redis collection. The cluster keeps its ID, configurations and sessions. Its
+revisions continue above any that clients may have received from another cluster as lock tokens.
 """
 
 from __future__ import annotations
@@ -65,13 +65,13 @@ class RestoreCounts:
 
     Attributes:
         keys: all keys of the backup.
-        written: written by this restore; ``replaced`` of them had another value or time to live.
-        same: already were as in the backup.
-        kept: were different, and stay so; with the pages of such collections, and the keys of jobs that have another
-            state in the cluster.
-        deleted, others: keys of the cluster that are not in the backup, and were deleted or not changed. Keys with a
-            lease do not count, because no backup has them, and each listener for Redis keeps one in a new cluster.
-        of_queues: so many of these two kinds belong to queues.
+        written: the keys that this restore wrote, of which ``replaced`` had a different value or TTL.
+        same: the keys that already matched the backup.
+        kept: the keys that differed and were kept, including the pages of such collections and the keys of jobs that
+            have another state in the cluster.
+        deleted, others: the cluster's keys that are not in the backup, and were deleted or left alone. Leased keys do
+            not count, because no backup has them and each Redis listener keeps one even in a new cluster.
+        of_queues: how many of the deleted and other keys belong to queues.
         leased: keys of locks in a backup of format 1; they were left out, and are not counted in ``keys``.
     """
 
@@ -102,17 +102,17 @@ async def restore(
     """Write the keys of a backup. Nothing else should write to them meanwhile.
 
     Args:
-        configuration: the newest one of the cluster.
+        configuration: the cluster's newest configuration.
         mode: ``empty``: refuse a cluster with other keys or values; ``merge``: write only missing keys; ``overwrite``:
             also replace keys that differ, and give each key that expires the time that it had left; ``replace``: also
             delete the other keys, and restore the order of the jobs.
-        timeout: of each call, in seconds.
+        timeout: the timeout of each call, in seconds.
         on_progress: called with the number of keys processed.
         before_writes: called last before the first write.
         run_read: runs each read of the files, which blocks. A command line lets Ctrl-C interrupt it.
         report: called for each collection that is not whole afterwards.
-        selection: other keys count as absent, in the backup and in the cluster.
-        confirm: gets the counts, except ``written``, when all checks are done. It raises to end the restore.
+        selection: the keys to restore. Other keys count as absent, both in the backup and in the cluster.
+        confirm: called with the counts, except ``written``, after all checks. It can raise to cancel the restore.
     Raises:
         CommandRefused: the text says why; nothing was written.
         KVError: the first write that failed; the text says how many keys are written.
@@ -188,10 +188,10 @@ async def _log_restore(
 
 
 class _Collections:
-    """Decides for each collection of Redis as a whole whether it is written, kept or replaced.
+    """Decides for each Redis collection as a whole whether it is written, kept or replaced.
 
     Args:
-        there: key → the hash of its value, of the cluster.
+        there: the hash of each of the cluster's values, by key.
         keeps_values: whether a key with another value is kept.
     """
 
@@ -201,14 +201,14 @@ class _Collections:
         self._written: list[str] = []
         self._kept: set[str] = set()
         self._new_pages: Counter[str] = Counter()
-        # Key → its pages that only the cluster has.
+        # Each collection's pages that only the cluster has, by key.
         self._other_pages: dict[str, set[str]] = {}
         for key in there:
             if (owner := owner_of_page(key)) is not None:
                 self._other_pages.setdefault(owner, set()).add(key)
 
     def note(self, key: str, value: Value) -> None:
-        """Take note of a key of the backup."""
+        """Record a key of the backup."""
         if (owner := owner_of_page(key)) is not None:
             self._new_pages[owner] += key not in self._there
             self._other_pages.get(owner, set()).discard(key)
@@ -266,16 +266,16 @@ def _count_keys(
 
 
 def _stage_of(key: str) -> int:
-    """Return when a key is written.
+    """Return the stage in which a key is written.
 
-    A listener for Redis deletes the pages of a collection if it finds them before their key, and the entry in its
-    register if it finds that before the pages. So the keys come first, then the pages, then the register.
+    A Redis listener deletes a collection's pages if it finds them before their key, and its registry entry if it finds
+    that before the pages. The keys are therefore written first, then the pages, then the registry.
     """
     return 2 if key.startswith(REDIS_REGISTER) else int(REDIS_PAGE_MARK in key)
 
 
 class _KeyWriter:
-    """Writes the keys, while it reads the files for the second time. ``is_needed``: None if all keys are."""
+    """Writes the keys while reading the files a second time. ``is_needed`` is None if all keys are needed."""
 
     def __init__(
         self,
@@ -351,10 +351,10 @@ class _KeyWriter:
 
 
 def following_revision(manifest: Manifest, now: datetime) -> int:
-    """Return a revision above all that clients can have got since the backup, 0 if it has none.
+    """Return a revision above any that clients can have received since the backup, or 0 if the backup has none.
 
-    The lost cluster, and others that were restored from the same backup, went on counting. None of them makes a change
-    of a shard in each microsecond.
+    The lost cluster, and others restored from the same backup, kept counting. None of them changes a shard as often as
+    once per microsecond.
     """
     since = max(timedelta(0), now - datetime.fromisoformat(manifest.begun))
     return manifest.revision and manifest.revision + since // timedelta(microseconds=1)
@@ -372,12 +372,12 @@ async def announce_revision(admin: ControllerClerk, revision: int, timeout: floa
 async def raise_revisions(
     clerk: Clerk, clock: IReactorTime, network: INetwork, revision: int, timeout: float, warn: Callable[[str], None]
 ) -> None:
-    """Continue the revisions of all shards from this number, where they are lower.
+    """Raise the revision of every shard to at least ``revision``.
 
     A group of an older version cannot do that, which is reported to ``warn``.
 
     Raises:
-        KVError: those of some shards may be lower.
+        KVError: some shards may still have lower revisions.
     """
     call_leader = LeaderPool(clock, Random(), network)
     deadline = clock.seconds() + timeout
@@ -407,7 +407,7 @@ async def raise_revisions(
 async def record_restore(
     admin: ControllerClerk, clock: IReactorTime, origin: str, timeout: float, warn: Callable[[str], None]
 ) -> None:
-    """Let running Clerks of the cluster of the backup continue with this one; warn if that is not possible."""
+    """Let running Clerks of the backed-up cluster continue with this one. Warn if that is not possible."""
     deadline = clock.seconds() + min(timeout, LEVEL_SECONDS)
     while True:
         try:
@@ -425,7 +425,7 @@ async def record_restore(
 
 
 async def wait_for_a_group(clerk: Clerk, clock: IReactorTime, timeout: float) -> Configuration:
-    """Return the first configuration with a group, or the last one within the timeout: a new kv-node joins its own."""
+    """Wait for a configuration with a group, since a new kv-node joins its own. At the timeout, return the last."""
     deadline = clock.seconds() + timeout
     while True:
         configuration: Configuration = await clerk.configuration(timeout=timeout)
@@ -435,10 +435,10 @@ async def wait_for_a_group(clerk: Clerk, clock: IReactorTime, timeout: float) ->
 
 
 class ChangedJobs:
-    """The jobs whose state in the cluster is not that in the backup.
+    """The jobs whose state in the cluster differs from their state in the backup.
 
-    Without ``--replace``, a restore deletes no key. So it leaves such a job as it is, which would otherwise be both
-    waiting and failed, say.
+    Without ``--replace``, a restore deletes no key. It therefore leaves such a job unchanged, since it could otherwise
+    be both waiting and failed, for example.
 
     Args:
         there: the keys of the cluster.
@@ -447,12 +447,12 @@ class ChangedJobs:
     def __init__(self, there: Collection[str]) -> None:
         self._there = there
         matches = [found for key in there if (found := JOB_KEY.match(key)) and found[2] in _STATES]
-        # Each job of the cluster → the number of its keys that only the backup has.
+        # For each job in the cluster, the number of its keys that only the backup has.
         self._missing = Counter({(found[1], found[3]): 0 for found in matches})
         self._changed: set[tuple[str, str]] = set()
 
     def note(self, key: str) -> None:
-        """Take note of a key of the backup."""
+        """Record a key of the backup."""
         if key not in self._there and (found := JOB_KEY.match(key)) and (job := (found[1], found[3])) in self._missing:
             self._missing[job] += 1
             if found[2] in _STATES:
@@ -469,14 +469,14 @@ class ChangedJobs:
 
 
 class RestoredUsers(NamedTuple):
-    """The names of the users of a backup that were written, and of those that the cluster had and keeps."""
+    """The names of a backup's users that were written, and of the ones that the cluster already had and kept."""
 
     written: list[str]
     kept: list[str]
 
 
 async def restore_users(admin: ControllerClerk, users: Sequence[User], replaces: bool, timeout: float) -> RestoredUsers:
-    """Create the users that the cluster lacks. ``replaces``: also replace those of the same names."""
+    """Create the users that the cluster lacks. With ``replaces``, also replace existing users of the same name."""
     present = {} if replaces else (await admin.users(timeout=timeout)).by_name
     done = RestoredUsers([], [])
     for user in users:

@@ -28,15 +28,15 @@ JOB_KEY: Final = re.compile(
     r"(queue/\{[^{}]+\}/)(value|waiting|running|worker|delayed|failed-value|failed/[^/]*)/(.+)", re.DOTALL
 )
 _OF_LISTENERS: Final = (REDIS_REGISTER, REDIS_LISTENERS)
-"""The listeners for Redis keep their own notes in these keys."""
+"""The Redis listeners keep their own metadata in these keys."""
 
 
 class KeySelection:
-    """The keys that begin with one of some prefixes; without any, all keys. The marks of restores are never selected.
+    """The keys with any of the given prefixes, or all keys if there are none. Restore marks are never selected.
 
     Attributes:
-        prefixes: none of them covers another one; all keys have the prefix "".
-        in_backup, in_cluster: the given prefixes of which a key was read there.
+        prefixes: the prefixes, none of which covers another. The prefix "" selects all keys.
+        in_backup, in_cluster: the given prefixes that matched a key in the backup, and in the cluster.
         has_jobs: whether a job was read in the backup.
     """
 
@@ -45,7 +45,7 @@ class KeySelection:
         self.prefixes = tuple(users.prefixes(self._given))
         self.in_backup, self.in_cluster = set[str](), set[str]()
         self.has_jobs = False
-        # A collection of Redis has an entry in a register.
+        # A Redis collection also has an entry in a registry.
         registers = [
             REDIS_REGISTER + prefix
             for prefix in self.prefixes
@@ -59,7 +59,7 @@ class KeySelection:
         return self.prefixes == ("",)
 
     def read_pages(self, archive: Archive, is_verified: bool = False) -> Iterator[tuple[str, KeyPage]]:
-        """Yield those of a backup, each page with the name of its file."""
+        """Yield a backup's selected keys, each page with its file name."""
         for facts in archive.manifest.shards:
             for page in archive.read_pages(facts, is_verified):
                 page = self._select(page, self.in_backup)
@@ -67,7 +67,7 @@ class KeySelection:
                 yield facts.file, page
 
     async def scan(self, clerk: Clerk, configuration: Configuration, timeout: float) -> ScannedKeys:
-        """Return those of a cluster."""
+        """Return a cluster's selected keys."""
         there = ScannedKeys()
         for (shard, holder), start in product(enumerate(configuration.holders), self._starts):
             is_elsewhere = has_whole_tag(start) and shard_of(start, len(configuration.holders)) != shard
@@ -88,8 +88,8 @@ class ScannedKeys:
 
     Attributes:
         hashes: key → the hash of its value.
-        others: the keys that ``note`` has not found in the backup. Those with a lease do not count, because no backup
-            has them, unless they say which worker has a job.
+        others: the keys that ``note`` has not found in the backup. Leased keys do not count, because no backup has
+            them, unless they record which worker has a job.
     """
 
     def __init__(self) -> None:
@@ -106,7 +106,7 @@ class ScannedKeys:
         self._leased.update(page.leased)
 
     def note(self, page: KeyPage) -> None:
-        """Take note of keys of the backup."""
+        """Record keys of the backup."""
         self.others.difference_update(page.values)
 
     def added_keys(self) -> list[str]:
@@ -114,10 +114,10 @@ class ScannedKeys:
         return sorted([key for key in self.others if not key.startswith(_OF_LISTENERS)])
 
     def is_same(self, key: str, page: KeyPage, passed_seconds: float | None) -> bool:
-        """Return whether a key of a page of the backup is here, with the same value and end.
+        """Return whether the cluster has a key of a backup page, with the same value and TTL.
 
         Args:
-            passed_seconds: by so much its time to live may be shorter. None: no key that expires is the same.
+            passed_seconds: how much shorter its TTL may be. With None, no expiring key counts as the same.
         """
         if key in self._leased or self.hashes.get(key) != hash_item(key, page.values[key]):
             return False
@@ -130,13 +130,13 @@ class ScannedKeys:
 
 @dataclass
 class CheckCounts:
-    """The keys of a backup, by what a cluster has of them.
+    """The number of a backup's keys in each state in the cluster.
 
     Attributes:
-        expired: absent, and the time that they had left has passed since the backup.
-        different: in their value, their time to live, or their place among the waiting jobs.
+        expired: keys that are absent, and whose TTL has passed since the backup.
+        different: keys that differ in their value, their TTL, or their position among the waiting jobs.
         added: keys of the cluster that ``--replace`` would delete, if they are looked for.
-        examples: some of those that are ``missing``, ``different`` or ``added``.
+        examples: some of the ``missing``, ``different`` or ``added`` keys.
     """
 
     keys: int = 0
@@ -189,7 +189,7 @@ async def _find_early_jobs(
     """Return the waiting jobs that a worker would get before the one that precedes them in the backup.
 
     Args:
-        last: prefix of a queue → the revision and the key of the last job that was looked at.
+        last: the revision and key of the last job examined in each queue, by prefix.
     """
     jobs = [job for key in keys_that_offer_jobs(keys) if (job := JOB_KEY.match(key)) and job[2] == "waiting"]
     found, early = await read_many(clerk.router, [job[0] for job in jobs], timeout, as_entries=True), []

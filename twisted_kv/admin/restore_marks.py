@@ -1,7 +1,7 @@
-"""Keys that exist from the first write of a restore until its last one. No scheduled backup is taken meanwhile.
+"""Marker keys that exist while a restore is writing. No scheduled backup is taken during that time.
 
-They are put by one transaction, one into each group. A backup contains a transaction completely or not at all. So all
-its snapshots are from before the restore, or one of them has a mark, or all are from after the last write.
+One transaction puts a mark into each group, and a backup contains a transaction completely or not at all. Its snapshots
+therefore all precede the restore, or one of them has a mark, or they all follow the last write.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequen
             break
     text = msgspec.json.encode(prefixes)
     value = text.decode() if len(text) <= configuration.value_bytes_max else ""
-    # The mistake that is undone may have filled a group.
+    # Use the reserve, since the mistake that is being undone may have filled a group.
     transaction = Transaction(then=tuple([from_reserve(Step(PUT, each, value)) for each in keys.values()]))
     try:
         await clerk.router.send_transaction(key, transaction, TRANSACTIONS.encode(transaction), timeout)
@@ -78,7 +78,7 @@ async def find_marks(clerk: Clerk, timeout: float) -> dict[str, Value]:
 
 
 async def delete_marks(clerk: Clerk, marks: Mapping[str, Value], prefixes: Sequence[str], timeout: float) -> list[str]:
-    """Delete the marks of this restore, and of earlier ones within its prefixes. Return what the others have begun."""
+    """Delete the marks of this restore and of earlier ones within its prefixes. Return messages about the rest."""
     others = {
         key: value
         for key, value in marks.items()

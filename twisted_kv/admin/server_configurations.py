@@ -1,5 +1,4 @@
-"""``twisted-kv init``: derives the configuration files of all servers, and the commands that start them, from one
-description of the cluster.
+"""``twisted-kv init``: derives all servers' configuration files and start commands from a cluster description.
 
 Each configuration is checked by the servers' own parser (``server_settings``). The same description always gives the
 same files.
@@ -82,9 +81,9 @@ class ClusterLayout:
     """Hosts and servers of a cluster.
 
     Attributes:
-        hosts: in the order of the description.
-        controllers: in the order of their nodes.
-        groups: gid → servers, in the order of their nodes.
+        hosts: the hosts, in the order of the description.
+        controllers: the controllers, in node order.
+        groups: each group's servers in node order, by gid.
     """
 
     hosts: tuple[LayoutHost, ...]
@@ -185,7 +184,7 @@ def _hosts_of(servers: Sequence[LayoutServer]) -> GroupHosts:
 
 
 def find_shared_endpoints(layout: ClusterLayout) -> list[str]:
-    """Return a line for each endpoint in the options that several servers of a host would bind: only one can."""
+    """Return a line for each configured endpoint that several servers on one host would try to bind."""
     lines = []
     for host in layout.hosts:
         for option in ("web", "etcd", "redis"):
