@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     __all__ += shared_names.__all__
 
 if sys.version_info >= (3, 12) and is_compiled():
-    # mypyc's coroutines use this form. As an error, the warning would take the place of every cancellation.
+    # mypyc's coroutines use this form. If warnings are errors, this one would replace every cancellation.
     warnings.filterwarnings("ignore", r"the \(type, exc, tb\) signature of throw", DeprecationWarning, "twisted")
 
 _MODULES: Final = {
@@ -46,11 +46,11 @@ _MODULES: Final = {
     "Once": "client.coordination.once",
     "Tx": "client.calls.optimistic",
 }
-"""Public name → its module. The others are in ``adapters.shared_names``."""
+"""The module that defines each public name. Other public names are in ``adapters.shared_names``."""
 
 
 def __getattr__(name: str) -> Any:
-    """Import a public name or a submodule when it is first used, so that commands and servers import only their own."""
+    """Import a public name or submodule on first use, so that commands and servers import only what they need."""
     if name not in _MODULES and name != "__all__" and find_spec(f"{__name__}.{name}"):
         return import_module(f"{__name__}.{name}")
     module = import_module(f"{__name__}.{_MODULES.get(name, 'adapters.shared_names')}")

@@ -1,4 +1,4 @@
-"""The version, in one place, and what the package needs to know about its compiled build."""
+"""The package's version, and helpers for its compiled build."""
 
 from functools import cache
 from importlib.util import find_spec
@@ -8,7 +8,7 @@ __version__ = "0.5.0.dev1"
 
 if TYPE_CHECKING:
     from mypy_extensions import mypyc_attr as mypyc_attr
-else:  # not in the compiled modules, where the type checker takes this branch for unreachable
+else:  # compiled modules cannot contain this, because the type checker treats it as unreachable
 
     def mypyc_attr(**_: Any) -> Any:
         """Return a decorator that only the compiler reads. It lets interpreted classes inherit from a compiled one."""
@@ -17,7 +17,7 @@ else:  # not in the compiled modules, where the type checker takes this branch f
 
 @cache
 def is_compiled() -> bool:
-    """Return whether the modules on the path of every call are compiled (see setup.py)."""
+    """Return whether the performance-critical modules are compiled (see setup.py)."""
     found = find_spec("twisted_kv.codec")
     return found is not None and not str(found.origin).endswith(".py")
 

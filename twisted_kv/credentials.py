@@ -33,7 +33,10 @@ CHECK_SECONDS: Final = 1.0
 REMINDER_SECONDS: Final = 600.0
 ROOT: Final = 0
 _SOURCE: Final = "_reread"
-"""An attribute and not a field, so that a password given to ``dataclasses.replace`` is not overridden by the file."""
+"""The name of the attribute that rereads the password.
+
+It is not a field, so that a password given to ``dataclasses.replace`` is not overridden by the file.
+"""
 
 
 @dataclass(frozen=True)
@@ -125,7 +128,7 @@ def with_source(credentials: Credentials, reread: Callable[[], Credentials | Non
     """Return a copy whose password is read again before each login.
 
     Args:
-        reread: returns the current credentials, or None if they cannot be read. It must be possible to pickle it.
+        reread: returns the current credentials, or None if they cannot be read. It must be picklable.
     """
     copied = replace(credentials)
     object.__setattr__(copied, _SOURCE, reread)
@@ -133,7 +136,7 @@ def with_source(credentials: Credentials, reread: Callable[[], Credentials | Non
 
 
 class _FileReader:
-    """Reads the certificate files, again when they have changed.
+    """Reads the certificate files, and rereads them when they change.
 
     Attributes:
         last_error: why the newest files cannot be used; empty if they are in use.
@@ -169,7 +172,7 @@ class _FileReader:
         return self._files
 
     def _log_failure(self, reason: str, now: float) -> None:
-        """Log the failure, and again once per REMINDER_SECONDS: connections work until the old certificate expires."""
+        """Log the failure at most once per REMINDER_SECONDS. Connections work until the old certificate expires."""
         if not self.last_error or now - self._logged_at >= REMINDER_SECONDS:
             self._logged_at = now
             text = "The TLS files cannot be used, the previous ones stay in use: {error}"
@@ -206,10 +209,10 @@ def _stamp(path: str | os.PathLike[str]) -> tuple[int, int, int]:
 
 
 def is_private(mode: int, owner: int) -> bool:
-    """Return whether the permissions of a key file keep it from other users.
+    """Return whether a key file's permissions protect it from other users.
 
     The file's group may read it if root owns it. Kubernetes (``fsGroup``) and systemd (``LoadCredential``, whose access
-    list shows as the group's permissions) provide keys in this way, also to processes of root.
+    list shows as the group's permissions) provide keys in this way, even to processes that run as root.
 
     Args:
         mode, owner: ``st_mode`` and ``st_uid`` of ``os.stat``.
@@ -221,7 +224,7 @@ def is_private(mode: int, owner: int) -> bool:
 
 
 def _contents(path: str | os.PathLike[str], private: bool = False) -> bytes:
-    """Return a PEM file as OpenSSL needs it, even if an editor has saved it as UTF-16 or with other line ends."""
+    """Return a PEM file's contents in the form OpenSSL needs, even if it uses UTF-16 or other line endings."""
     try:
         with open(path, "rb") as file:
             result = os.fstat(file.fileno())

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 __all__ = ["read"]
 
 TASKS_MAX = 128
-"""Partitions have about a MiB each, or more if there would be more of them than this."""
+"""The maximum number of partitions. Below this limit, each partition has about 1 MiB."""
 
 
 def read(

@@ -36,7 +36,7 @@ __all__ = [
 
 
 class Reason(Enum):
-    """Why a request or a server has failed, where this package must tell errors of one class apart.
+    """The cause of a failure, for cases where this package must distinguish errors of the same class.
 
     Errors cross the network as a class name and a text, so each reason is a phrase that the text contains. Only
     ``reasons_in`` searches for these phrases. They must never change, because other versions send them, search for
@@ -67,7 +67,7 @@ def reasons_in(text: str) -> list[Reason]:
 
 
 def reason_in(text: str) -> Reason | None:
-    """Return the first of the reasons in the text of an error, which may quote another error; None if it has none.
+    """Return the first reason in an error message, or None. The message may quote another error.
 
     >>> reason_in("node 2 rejected it: there is no remote name ctl_query").name
     'UNKNOWN_NAME'
@@ -76,7 +76,7 @@ def reason_in(text: str) -> Reason | None:
 
 
 def reason_of(error: BaseException) -> Reason | None:
-    """Return why a request was not executed; None if the error has no reason, or the outcome is unknown."""
+    """Return why a request was not executed, or None if the error has no reason or the outcome is unknown."""
     return None if isinstance(error, OutcomeUnknown) else reason_in(str(error))
 
 
@@ -137,9 +137,9 @@ FULL_TEXT: Final = (
     "the memory that is really free. Delete keys, add a group or a host, or give the servers more memory "
     "(--memory-max)"
 )
-"""It is stored in sessions, so it must never change."""
+"""The error message for a full group. It is stored in sessions, so it must never change."""
 DISK_LIMIT_BYTES: Final = 1
-"""Logged in place of the memory limit when the disks make a group full. No server has such a memory limit."""
+"""Logged in place of the memory limit when a group is short of disk space. No server has such a memory limit."""
 DISK_FULL_TEXT: Final = (
     "group {gid} is full: its servers' disks are almost out of space. Delete keys, free up disk space, or add a group "
     "or a host"
@@ -234,7 +234,7 @@ LEAVE_OUT_ADVICE: Final = "leave it out"
 MOVE_AWAY_ADVICE: Final = "move the whole directory away"
 """Follows the description of a damaged directory. A host and ``recover`` replace it with their own advice."""
 START_AGAIN_ADVICE: Final = "Start the server again"
-"""Follows the description of data that differ. A host replaces it with its own advice."""
+"""Follows the description of diverged data. A host replaces it with its own advice."""
 REPLACE_DIRECTORY_ADVICE: Final = (
     "if the other members are a majority, start the server with an empty directory, and it receives the data from "
     "them. Otherwise recover the group, or restore a backup"
@@ -253,7 +253,7 @@ _BY_NAME = _all_kinds(KVError)
 
 
 def by_name(name: str, text: str) -> KVError:
-    """Return the error with this class name; an unknown name, of a newer server, gives a plain KVError.
+    """Return the error with this class name. An unknown name, from a newer server, gives a plain KVError.
 
     >>> by_name("KeyTooLong", "5000 bytes")
     KeyTooLong('5000 bytes')

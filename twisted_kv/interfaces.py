@@ -42,14 +42,14 @@ T = TypeVar("T")
 
 
 class SaveRefused(Exception):
-    """The disk is full, and certainly nothing of this save was written. After other errors that is unknown."""
+    """The disk is full, and nothing from this save was written. After any other error, that is unknown."""
 
 
 class NotSent(Exception):
     """The request certainly did not reach the server.
 
     Attributes:
-        is_connected: whether there was a connection, so that the server has refused the request or was too slow.
+        is_connected: whether there was a connection, in which case the server rejected the request or was too slow.
     """
 
     def __init__(self, *args: object, is_connected: bool = False) -> None:
@@ -58,7 +58,7 @@ class NotSent(Exception):
 
 
 class CallNotAuthorized(NotSent):
-    """The server does not permit this request to this client; the other servers of the group would not, either."""
+    """The client is not authorized to make this request, to this server or to any other in the group."""
 
 
 class LostAnswer(Exception):
@@ -66,12 +66,17 @@ class LostAnswer(Exception):
 
 
 Handler = Callable[[bytes], "Deferred[bytes]"]
-"""Handles one kind of request: encoded request in, Deferred of the encoded reply out. Expected errors are values in the
-reply; a failure of the Deferred means a bug or a server that is stopping."""
+"""A handler for one kind of request. It takes the encoded request, and returns a Deferred for the encoded reply.
+
+Expected errors are values in the reply. A failed Deferred means a bug, or that the server is stopping.
+"""
 
 LeaderCall = Callable[[Sequence[str], str, bytes, float], "Deferred[Any]"]
-"""(endpoints, verb, body, timeout in seconds) → the answer of the server that leads, as a value of transport/protocol.
-Redirects are followed and other servers are tried until the timeout, then it fails with a KVError."""
+"""A function that sends a request to a group's leader, given (endpoints, verb, body, timeout in seconds).
+
+It fires with the leader's answer, a value from transport/protocol. It follows redirects and tries other servers until
+the timeout, and then fails with a KVError.
+"""
 
 
 class IConsensus(Protocol):
@@ -86,7 +91,8 @@ class IConsensus(Protocol):
         """Count one tick (``constants.TICK_SECONDS``)."""
 
     def step(self, message: Any) -> None:
-        """Handle a message of a peer, or a local event (SaveStalled, SnapshotInstalled and others in consensus/types).
+        """Handle a message from a peer, or a local event (SaveStalled, SnapshotInstalled and others in
+        consensus/types).
 
         Never raises. A message that is outdated, from an unknown node or for another node is ignored.
         """
@@ -95,9 +101,9 @@ class IConsensus(Protocol):
         """Append a command to the log; commands of one reactor iteration share entries.
 
         Returns:
-            the (term, index, position) of the command if it is committed.
+            the (term, index, position) that the command will have if it is committed.
         Raises:
-            NotLeader: this replica does not lead; with the leader's id if it is known.
+            NotLeader: this replica is not the leader. The error has the leader's ID, if it is known.
         """
 
     def read(self, token: int) -> None:
@@ -109,7 +115,7 @@ class IConsensus(Protocol):
         """
 
     def lone_read_index(self) -> int | None:
-        """Return the index for a linearizable read if this leader is the only voter; None if ``read`` must be used."""
+        """Return the index for a linearizable read if this leader is the only voter, or None if ``read`` is needed."""
 
     def ready(self) -> Ready | None:
         """Return what must be saved, sent and applied, or None. Must not be called again before ``advance``."""
@@ -118,7 +124,7 @@ class IConsensus(Protocol):
         """Confirm that everything in this Ready was saved durably, sent and applied."""
 
     def apply_later(self) -> None:
-        """Call before ``advance`` if the committed entries are not applied yet. Further Readys contain none."""
+        """Defer applying the committed entries. Call it before ``advance``. Later Readys contain no such entries."""
 
     def finish_applying(self, index: int) -> None:
         """Confirm after ``apply_later`` that the entries up to this index are applied."""
@@ -156,10 +162,10 @@ class IStateMachine(Protocol):
         """Answer a query without any change of state, sessions included."""
 
     def apply_in_slices(self, index: int, command: bytes) -> Work[Any]:
-        """As ``apply``. Until the work has ended, nothing else may change the state, query it or take its changes."""
+        """Like ``apply``, but in slices. Until it ends, nothing else may change or query the state, or take changes."""
 
     def query_in_slices(self, query: Any) -> Work[Any]:
-        """As ``query``. Until the work has ended, nothing may change the state."""
+        """Like ``query``, but in slices. Until it ends, nothing may change the state."""
 
     def tasks(self) -> Sequence[Any]:
         """Return the tasks for the leader, derived from the state alone; each is a frozen, hashable value."""
@@ -168,7 +174,7 @@ class IStateMachine(Protocol):
         """Return the rows changed and the shard copies dropped since the last call."""
 
     def load(self, batches: Iterable[Batch]) -> None:
-        """Add the next rows after ``clear``. They come in key order, each once, and none is a deletion."""
+        """Add the next rows after ``clear``. They must be unique and in key order, and must not be deletions."""
 
     def unchanged_keys(self) -> Mapping[SpaceKey, UnchangedRows]:
         """Return the keys that ``take_changes`` would not return, by (shard, num, space) of their rows."""
@@ -177,9 +183,9 @@ class IStateMachine(Protocol):
         """Delete the whole state before ``load``."""
 
     def free_memory(self) -> bool:
-        """Free some memory of deleted data; return whether any is left. All at once would block the reactor.
+        """Free some of the memory that deleted data uses, and return whether more is left to free.
 
-        It is called at every tick.
+        It is called at every tick, because freeing everything in one call would block the reactor.
         """
 
     def digest(self) -> int:
@@ -190,7 +196,7 @@ class IStateMachine(Protocol):
         """The feature level of the group (state_machine/feature_level)."""
 
     def status(self) -> Mapping[str, Any]:
-        """Return numbers for people: keys, bytes, shards, migrations."""
+        """Return statistics for display: keys, bytes, shards and migrations."""
 
 
 class ILogStore(Protocol):
@@ -211,14 +217,14 @@ class ILogStore(Protocol):
     ) -> None:
         """Begin an epoch (state_machine/members), durably, in one transaction.
 
-        Saves identity and hard state, and replaces the entries from ``first`` on by others.
+        Saves the identity and hard state, and replaces the entries from index ``first`` onward with ``entries``.
         """
 
     def restore(self) -> Any:
         """Return a ``consensus/types.Restored``: hard state, boundary and the entries above it."""
 
     def save(self, ready: Ready) -> None:
-        """Save hard state, cut and entries of a Ready in one transaction, which is durable on return.
+        """Save a Ready's hard state, cut and entries in one transaction, which is durable on return.
 
         First all entries from the cut on are deleted, then the new entries are inserted or replaced by index. Indexes
         may have gaps.
@@ -233,8 +239,8 @@ class ILogStore(Protocol):
     def reset(self, index: int, term: int) -> None:
         """Start a new log after (index, term), since a snapshot replaced the state. Term and vote are kept.
 
-        In Raft no earlier entry counts any more. In Paxos those after ``index`` do: a later slot may hold the last copy
-        of an accepted value.
+        Raft discards all existing entries. Paxos keeps the entries after ``index``, because a later slot may hold the
+        last copy of an accepted value.
         """
 
     def shrink(self) -> None:
@@ -247,7 +253,7 @@ class IDataStore(Protocol):
     """The data file of one replica: the rows of its state at the last checkpoint.
 
     Attributes:
-        opened_bytes: the size of the file at the start.
+        opened_bytes: the size of the file when it was opened.
     """
 
     opened_bytes: int
@@ -256,7 +262,7 @@ class IDataStore(Protocol):
         """Return (index, term) of the last checkpoint; (0, 0) in a new file."""
 
     def batches(self) -> Iterator[Batch]:
-        """Yield the present rows in key order, to load them. Outdated and deleted ones are left out."""
+        """Yield the current rows in key order, for loading. Outdated and deleted rows are left out."""
 
     def checkpoint(self, fresh: bool = False, key_counts: Mapping[SpaceKey, int] = {}) -> ICheckpoint:
         """Begin the only write transaction.
@@ -267,7 +273,7 @@ class IDataStore(Protocol):
         """
 
     def maintenance(self, key_counts: Mapping[SpaceKey, int]) -> IMaintenance | None:
-        """Return what has to be done after a checkpoint; None if nothing.
+        """Return the maintenance that is due after a checkpoint, or None if there is none.
 
         Args:
             key_counts: space → number of unchanged keys.
@@ -292,7 +298,7 @@ class ICheckpoint(Protocol):
     def write(self, batches: Sequence[Batch], unchanged: bool = False) -> None:
         """Insert or replace rows; a row with the value None is deleted. Each key may be written once.
 
-        ``unchanged``: these rows, which are written first, count only if they are not written as changed ones too.
+        If ``unchanged`` is true, these rows are written first, and a changed row with the same key overrides them.
         """
 
     def append(self, runs: Sequence[Run]) -> None:
@@ -332,7 +338,7 @@ class ISnapshot(Protocol):
         """Return the next rows in key order, about ``bytes_max`` but at least one; empty at the end."""
 
     def runs(self, first: int, bytes_max: int) -> Sequence[Run]:
-        """Return runs from number ``first`` on, oldest first, about ``bytes_max`` but at least one; none at the end."""
+        """Return about ``bytes_max`` of runs, oldest first, from number ``first``. Empty only at the end."""
 
     def close(self) -> None: ...
 
@@ -365,9 +371,9 @@ class INetwork(Protocol):
         timeout) if it may have.
 
         Args:
-            timeout: seconds without progress after which the call fails. It begins anew with each part of a large
-                request or reply that arrives.
-            seconds_max: after so long the call fails whatever its progress; only for the timeout that a user has set.
+            timeout: the number of seconds without progress after which the call fails. It restarts whenever a part of a
+                large request or reply arrives.
+            seconds_max: the time after which the call fails regardless of progress. Use it only for a user's timeout.
         """
 
     def watch(self, endpoint: str, lost: Callable[[], None]) -> None:
@@ -382,7 +388,7 @@ class INetwork(Protocol):
 
 
 class IConnections(Protocol):
-    """The connections of a network that has any, in its optional attribute ``connections``."""
+    """The optional ``connections`` attribute of a network that uses persistent connections."""
 
     def keep_open(self, endpoint: str) -> None:
         """Connect without sending a request, or keep an idle connection open for longer."""
@@ -391,13 +397,13 @@ class IConnections(Protocol):
         """Return the latest ``handshake_due`` of any endpoint. Until then, optional connections should wait."""
 
     def handshake_due(self, endpoint: str) -> float:
-        """Return the time until which the last handshake with this endpoint explains silence, or minus infinity."""
+        """Return the time until which the last handshake can explain an endpoint's silence, or minus infinity."""
 
     def ping_due(self, endpoint: str) -> float:
         """Return the time by which a connection in use is pinged unless it receives data, or infinity."""
 
     def transferred_at(self, endpoint: str) -> float:
-        """Return when a part of a large request or answer has last arrived, or minus infinity."""
+        """Return when a part of a large request or answer last arrived, or minus infinity."""
 
 
 class _NoConnections:

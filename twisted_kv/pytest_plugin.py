@@ -22,10 +22,10 @@ _DURING_IMPORTS: Final = pytest.StashKey[ExitStack]()
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
-    """Give the clients that modules make at their import a store of their own, if the tests use these fixtures.
+    """Provide a separate store for clients that are created at import time, if the tests use these fixtures.
 
-    No fixture runs that early, so their calls would reach the real store. Other tests may be meant to reach it, and
-    may read its address at their import, so the environment stays as it is.
+    No fixture runs that early, so these clients would otherwise reach the real store. Other tests may be meant to reach
+    it, and may read its address at import time, so the environment is not changed.
     """
 
     @cache
@@ -45,7 +45,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Stop that store."""
+    """Stop the store that was provided during imports, if any."""
     _end_imports(session.config)
 
 
@@ -55,7 +55,7 @@ def _end_imports(config: pytest.Config) -> None:
 
 
 def _test_files(config: pytest.Config) -> Iterator[Path]:
-    """Yield the files of the tests that were asked for, and the files conftest.py above them."""
+    """Yield the requested test files, and the conftest.py files above them."""
     here, patterns = config.invocation_params.dir, [*config.getini("python_files"), "conftest.py"]
     given = [here / name.partition("::")[0] for name in config.known_args_namespace.file_or_dir]
     for start in [path for path in given if path.exists()] or [here]:
@@ -88,7 +88,7 @@ def shared_kv_store() -> Iterator[RealStore]:
 
 @contextmanager
 def _default_store() -> Iterator[RealStore]:
-    """Run a store that all Clerks without controllers use, also those that exist already."""
+    """Run a store for all Clerks that were given no controllers, including existing ones."""
     from twisted_kv.adapters.deferred import redirect_clients
     from twisted_kv.constants import CONTROLLERS_VARIABLE
     from twisted_kv.real_store import RealStore

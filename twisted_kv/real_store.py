@@ -21,7 +21,7 @@ from twisted_kv.settings.server_settings import Settings
 START_SECONDS: Final = 60.0
 MEMORY: Final = "/dev/shm"
 MEMORY_BYTES_MIN: Final = 1 << 30
-"""A container often has only 64 MiB there, enough for a few stores."""
+"""The free space needed to use MEMORY. A container often has only 64 MiB there, which fits only a few stores."""
 
 
 class RealStore:
@@ -114,7 +114,7 @@ class RealStore:
             await server.start().asFuture(loop)
             endpoint = client_endpoint(server.address)
             clerk = twisted_kv.Clerk(endpoint, reactor)
-            await clerk.get("any", timeout=START_SECONDS).asFuture(loop)  # from now on calls are answered at once
+            await clerk.get("any", timeout=START_SECONDS).asFuture(loop)  # waits until the store is ready
             await clerk.close().asFuture(loop)
             ready.set_result(endpoint)
             await asyncio.wait([asyncio.wrap_future(self._running)])
@@ -124,6 +124,6 @@ class RealStore:
 
 
 def memory_directory() -> str | None:
-    """Return a directory in memory, where syncs are fast; None if there is none, or it is too small."""
+    """Return an in-memory directory, where syncs are fast, or None if there is none with enough space."""
     is_usable = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free >= MEMORY_BYTES_MIN
     return MEMORY if is_usable else None

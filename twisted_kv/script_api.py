@@ -30,24 +30,24 @@ from twisted_kv.transport.broker import LIMITS
 from twisted_kv.transport.jelly import to_jelly
 
 STRING_BYTES_MAX: Final = 640 * KIB
-"""Banana transmits no longer string."""
+"""The longest string that Banana transmits."""
 PAGE_ITEMS: Final = 1000
 """The default limit of ``items``, and the number of changes in an answer of ``watch``."""
 ANSWER_BYTES_MAX: Final = LIMITS.unread_bytes_together - 1 * MIB
 """Limit for the keys and values of one answer. Beyond LIMITS, the connection would be closed."""
 WATCH_SECONDS: Final = 25.0
 PRESENT_MAX: Final = 10_000
-"""Limit for the keys that are encoded at once, and so for those in one answer of ``watch``."""
+"""The maximum number of keys that are encoded in one step, and therefore in one answer of ``watch``."""
 ITEMS_MAX: Final = STRING_BYTES_MAX - 1
 """Banana has the same limit for a list, whose first item is its type."""
 ITEM_BYTES: Final = 40
-"""An encoded item has at most so many bytes beside its key and its value."""
+"""The maximum size of an encoded item, not counting its key and value."""
 SETTLING_SECONDS: Final = 0.1
 SETTLING_SECONDS_MAX: Final = 5.0
-"""How long ``watch`` waits for a position after keys that changed while they were read."""
+"""How long ``watch`` waits for a position if keys changed while they were being read."""
 
 ScriptFunction = Callable[..., Any]
-"""Its signature is the documented one; it returns a plain value or a Deferred of one."""
+"""A remote function with the documented signature. It returns a plain value, or a Deferred for one."""
 
 
 def group_functions(clerk: Clerk) -> dict[str, ScriptFunction]:
@@ -139,7 +139,7 @@ async def _read_items(found: AsyncIterable[tuple[str, Value]]) -> list[list[Any]
 
 
 async def _read_changes(clerk: Clerk, prefix: str, after: str | None) -> dict[str, Any]:
-    """Return the next changes; without ``after`` only the present position."""
+    """Return the next changes. Without ``after``, return only the current position."""
     watch = clerk.watch(prefix, after=after)
     try:
         if not after:
@@ -153,10 +153,10 @@ async def _read_changes(clerk: Clerk, prefix: str, after: str | None) -> dict[st
 async def _next_changes(watch: KeyWatch) -> list[dict[str, Any]]:
     """Return changes up to one that has a position.
 
-    While a watch reads the present keys, it has none: the next call would begin with the first key again.
+    A watch has no position while it reads the existing keys, so the next call would restart from the first key.
 
     Raises:
-        ValueTooLarge: the present keys are too many for one answer.
+        ValueTooLarge: there are too many existing keys for one answer.
     """
     changes: list[dict[str, Any]] = []
     size = 0
@@ -182,9 +182,9 @@ async def _next_changes(watch: KeyWatch) -> list[dict[str, Any]]:
 
 
 def plain_change(change: Change) -> dict[str, Any]:
-    """Return a change as a dictionary: key value revision previous resync.
+    """Return a change as a dictionary with the keys key, value, revision, previous and resync.
 
-    Values that cannot be transmitted are left out: with an error, a script could not continue after this change.
+    Values that cannot be transmitted are left out, because an error would keep a script from getting past this change.
     """
     plain = {name: getattr(change, name) for name in ("key", "value", "revision", "previous", "resync")}
     for name in ("value", "previous"):
@@ -198,7 +198,7 @@ def _size(value: Value) -> int:
 
 
 def _check_size(value: Any) -> Any:
-    """Return the result of a call that has written, or a value in it, if it can be transmitted.
+    """Return a write's result, or a value in it. Raise OutcomeUnknown if it is too large to transmit.
 
     Otherwise the transport would raise ValueTooLarge, which says that nothing was written.
     """

@@ -68,7 +68,7 @@ FIRST_GID: Final = 100
 SETTLE_SECONDS: Final = 60.0
 SECONDS_MAX: Final = 1e9
 ASYNCIO_ERRORS: Final = re.compile("no (running|current) event loop|await wasn't used with future|inside a task")
-"""Texts with which asyncio refuses to work outside its event loop."""
+"""Matches the errors that asyncio raises when it is used outside its event loop."""
 
 
 class Stuck(AssertionError):
@@ -428,7 +428,7 @@ async def _done(result: Any) -> Any:
 
 
 def _explain_asyncio(failure: Failure) -> Failure:
-    """Name the mistake if code for asyncio runs in the simulation."""
+    """Raise a helpful error if the failure was caused by asyncio code running in the simulation."""
     if isinstance(failure.value, RuntimeError) and ASYNCIO_ERRORS.search(str(failure.value)):
         raise Misused(
             f"{failure.value}: the simulation runs Deferreds, not asyncio (its sleep, gather or timeout, or a Clerk of "
