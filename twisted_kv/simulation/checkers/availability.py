@@ -1,4 +1,4 @@
-"""Checks that a group has a leader while a majority of its members works (Raft §5.2), whatever happens to the others.
+"""Checks that a group has a leader whenever a majority of its members is working (Raft §5.2).
 
 A majority works if its members run, have healthy log disks, and can reach each other over links that lose at most one
 message in ten. A violation is reported if there was such a majority for ``LEADERLESS_SECONDS``, and no leader in the
@@ -47,7 +47,7 @@ class AvailabilityChecker:
     Args:
         wiped: members that are not counted.
         report: called with the checker's name and the text of each violation.
-        slowest: speed of the slowest clock of a member.
+        slowest: the relative speed of the slowest member's clock.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class AvailabilityChecker:
         """Check the current state; called every ``CHECK_SECONDS``."""
         since: dict[tuple[str, ...], float] = {}
         for gid, members in self._cluster.groups.items():
-            # Negative: a second group with this gid, which the controllers refuse.
+            # A negative gid stands for a second group with the same gid, which the controllers reject.
             if gid < 0 or gid in self._cluster.self_changing:
                 continue
             running = [name for name in members if name in self._cluster.alive and not self._cluster.is_paused(name)]

@@ -1,4 +1,4 @@
-"""Checks what members must do while faults last: a member that cannot serve reports this.
+"""Checks how members behave during faults. In particular, a member that cannot serve must report that.
 
 What must hold after the faults is in runner/recovery.py. These checks run at every tick, on the clock of the member's
 own host, with limits that a correct member never reaches:
@@ -42,7 +42,7 @@ from twisted_kv.simulation.world.disk import method_name
 from twisted_kv.transport.protocol import ANSWERS, CTL_CHANGE, CTL_QUERY, Unsettled
 
 LIMIT_FACTOR: Final = 3
-"""Limits here are this many times those of the programs."""
+"""The limits here are this many times the production limits."""
 
 
 class ServiceChecker:
@@ -107,7 +107,7 @@ class ServiceChecker:
                 self._answered[sender] = self._ticks
 
     def on_ready(self, ready: Ready) -> None:
-        """Record the begin of a save."""
+        """Record the start of a save."""
         if ready.must_save:
             self._saving_since = self._clock.seconds()
 
@@ -168,8 +168,10 @@ def check_stopped(replica: Replica | None, report: ReportViolation, name: str) -
 
 
 class SaveCheckedDisk:
-    """The IDisk of a log: checks that nothing is saved after a failed save. An error because of a full disk is definite
-    and does not count."""
+    """Wraps a log's IDisk to check that nothing is saved after a failed save.
+
+    A full-disk error does not count, because its outcome is definite.
+    """
 
     def __init__(self, disk: IDisk, report: ReportViolation, name: str) -> None:
         self._disk = disk
@@ -191,7 +193,7 @@ class SaveCheckedDisk:
 
 
 class ForwardingChecker:
-    """The INetwork and handlers of a controller: checks that an unanswered forwarded change is reported as unknown.
+    """Wraps a controller's network and handlers to check that an unanswered forwarded change is reported as unknown.
 
     A query may be reported as refused, because it changes nothing.
 

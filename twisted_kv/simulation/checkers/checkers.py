@@ -143,15 +143,15 @@ CHECKERS: Final[Mapping[str, str]] = {
     NO_FAILED_CALLS: "no call fails in a run without faults",
     RUN_COMPLETED: "the run finished without an unexpected error",
 }
-"""Name → the property that it checks."""
+"""The property that each checker checks, by name."""
 
 
 ReportViolation = Callable[[str, str], None]
 """Called with the checker's name and the text of each violation."""
 LogPosition = tuple[int, int]
-"""Index of an entry, and position of a command in it."""
+"""An entry's index, and a command's position in that entry."""
 ChangeId = tuple[int, int]
-"""Session and sequence of a change, the same for all its attempts."""
+"""A change's session and sequence number, which are the same in all its attempts."""
 
 
 class Violation(msgspec.Struct, frozen=True):

@@ -1,8 +1,8 @@
-"""Checks the history of configurations, at the controllers and in the results of administrators.
+"""Checks the history of configurations, both at the controllers and as administrators receive it.
 
 - Numbers have no gaps. A change makes one configuration at most, and nothing else makes one.
 - After a join or leave, shards are balanced with the fewest possible moves. A move moves only its shard.
-- The content of a number and the first claim of a group never change, on all controllers and across restarts.
+- The configuration with a given number, and a group's first claim, are the same on all controllers and across restarts.
 - A change reported as done was made once, and one reported as refused never. The newest configuration is never older
   than one that any administrator received before the query.
 
@@ -109,7 +109,7 @@ class ConfigurationChecker:
     def is_valid_view(self, view: Configuration) -> bool:
         """Whether the controllers have made this configuration, apart from cancelled moves to one group.
 
-        A group that starts below feature level 4 does not see those.
+        A group that starts below feature level 4 does not see these moves.
         """
         if view.num >= len(self._known) or len(view.shards) != len(self._known[view.num].shards):
             return False
@@ -177,7 +177,7 @@ class ConfigurationChecker:
                 self._report(CONFIGURATIONS, f"{value.change} made configuration {num}, then {reply.configuration.num}")
 
     def _replace_claims(self, value: AdminCommand) -> bool:
-        """Give the claims of a group to the one that was recovered from it; return whether there were any."""
+        """Transfer a group's claims to the group that was recovered from it. Return whether there were any."""
         if isinstance(value.change, Abandon):
             own = (value.change.gid, value.change.joined)
             lost = [key for key, identity in self._claims.items() if identity == self._claims.get(own)]
@@ -205,7 +205,7 @@ class ConfigurationChecker:
         """Check the result of a query for a number.
 
         Args:
-            num: from 0; beyond the newest number, the newest configuration is returned.
+            num: the requested number, from 0. A number beyond the newest returns the newest configuration.
             newest_before: value of ``newest_num_seen`` when the query was sent.
         """
         if configuration.num != num and (configuration.num > num or num <= newest_before):
@@ -213,7 +213,7 @@ class ConfigurationChecker:
         self._on_received(configuration, name)
 
     def on_change_done(self, ids: Collection[ChangeId], configuration: Configuration, name: str) -> None:
-        """Check a change that was reported as done. ``ids``: of all its attempts."""
+        """Check a change that was reported as done. ``ids`` identifies all its attempts."""
         answers = [self._answers[known] for known in ids if known in self._answers]
         if answers != [configuration.num]:
             self._report(
@@ -222,7 +222,7 @@ class ConfigurationChecker:
         self._on_received(configuration, name)
 
     def on_change_refused(self, ids: Collection[ChangeId], name: str) -> None:
-        """Check a change that was reported as refused. ``ids``: of all its attempts."""
+        """Check a change that was reported as refused. ``ids`` identifies all its attempts."""
         self._refused.update(dict.fromkeys(ids, name))
         made = [self._answers[known] for known in ids if known in self._answers]
         if made:
@@ -244,9 +244,9 @@ def find_error(
     """Return what is wrong with the configuration that a change made, or "".
 
     Args:
-        after: ``before`` if nothing changed.
-        replaces_claim: a recovered group gets the claim; that needs a configuration too.
-        is_claimed: whether the group that gets other endpoints has the claim of a member.
+        after: the resulting configuration, which is ``before`` if nothing changed.
+        replaces_claim: whether a recovered group takes over the claim, which also needs a new configuration.
+        is_claimed: returns whether a member's claim belongs to the group that is being readdressed.
     """
     made = after.num - before.num
     gids = set(before.groups)
@@ -284,9 +284,10 @@ def find_error(
 
 
 def shards_per_group(shards: Sequence[int], gids: Collection[int]) -> Mapping[int, int]:
-    """Return gid → number of shards that it must have. The numbers differ by one at most. Groups that have the most
-    shards get the larger numbers, then those with the lower gids, so that the fewest shards move and all controllers
-    agree.
+    """Return the number of shards that each group must have, by gid.
+
+    The numbers differ by at most one. The larger numbers go to the groups that already have the most shards, and then
+    to the lowest gids, so that the fewest shards move and all controllers agree.
 
     >>> shards_per_group((1, 1, 2, 2, 3), {1, 2})
     {1: 3, 2: 2}

@@ -1,4 +1,4 @@
-"""Counts rare events of a single consensus core (world/rare_events.py), as far as all kinds of cores have them.
+"""Counts the rare events that all kinds of consensus cores have in common (world/rare_events.py).
 
 Observes the messages and local events of a core, each Ready, and the core's state, without changing anything. Events of
 one kind of core are in raft_kind.py and paxos_kind.py, and events of several members in event_coverage.py.
@@ -90,7 +90,7 @@ class CoreCoverage:
         raise NotImplementedError
 
     def on_save(self, ready: Ready) -> None:
-        """Handle what is to be saved."""
+        """Handle the state and entries that a Ready saves."""
 
     def on_send(self, message: Any) -> None:
         """Handle a message that is sent."""
@@ -102,7 +102,7 @@ class CoreCoverage:
         """Handle the loss of leadership: uncommitted commands are given up."""
 
     def on_election_started(self, term: int, handed: bool) -> None:
-        """Handle the start of an election. ``handed``: after a transfer of leadership."""
+        """Handle the start of an election. ``handed`` means that it follows a leadership transfer."""
         if 0 < self._election_term < term and self._election_term not in self._terms_led:
             self._coverage.reach("election without a winner")
         self._election_term = term

@@ -33,11 +33,11 @@ class DurableState(msgspec.Struct):
     """What a member has on disk.
 
     Attributes:
-        term, vote: the last saved ones.
+        term, vote: the last saved term and vote.
         last: index of the last entry.
         term_before: the term before the last save.
         saved: indexes of all saved entries.
-        boundary: the data contain all entries up to this index, which were chosen.
+        boundary: the data file contains all entries up to this index, all of which were chosen.
     """
 
     term: int = 0

@@ -1,7 +1,7 @@
-"""Counts the rare events of a cluster (simulation/world/rare_events.py), each where it certainly happened.
+"""Counts a cluster's rare events (simulation/world/rare_events.py) at points where they have certainly happened.
 
-Observes what passes the wrappers of nemesis/observed_member.py and the state of the cores, without changing anything.
-Events of a group are counted at the first replica that applies an entry.
+It observes the calls through the wrappers in nemesis/observed_member.py and the state of the cores, without changing
+anything. Events of a group are counted at the first replica that applies an entry.
 """
 
 from __future__ import annotations
@@ -45,8 +45,9 @@ from twisted_kv.transport.protocol import ROWS_ANSWER
 
 
 class Coverage:
-    """The observed state of a whole cluster, across all restarts. Groups have the same keys as in the cluster; 0 is the
-    controllers.
+    """The observed state of a whole cluster, across all restarts.
+
+    Groups have the same gids as in the cluster, and gid 0 stands for the controllers.
 
     Attributes:
         on_crash_point: called with the name of a crash point (nemesis/crash_points.py) and of the member that has
@@ -150,8 +151,7 @@ class Coverage:
     # ── state machines ─────────────────────────────────────────────────────────────────────────────
 
     def on_users_loaded(self, from_a_peer: bool) -> None:
-        """Handle the loading of rows that contain a table of users. ``from_a_peer``: from a snapshot, not from the own
-        disk."""
+        """Handle loading a user table, which comes from a snapshot if ``from_a_peer``, or else from disk."""
         if from_a_peer:
             self.reach("snapshot with users")
         else:

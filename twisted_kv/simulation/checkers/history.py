@@ -28,8 +28,8 @@ class RecordedCall(msgspec.Struct):
         verb, key, argument: the operation; get and delete have no argument.
         invoked, returned: numbers of the two events; ``returned`` is NEVER if the outcome is unknown.
         at: virtual seconds of the invocation.
-        result: the result: of a get the value, or None if the key is absent; of a delete whether the key existed; of a
-            put_hash the previous value, or "".
+        result: for a get, the value, or None if the key is missing. For a delete, whether the key existed. For a
+            put_hash, the previous value, or "".
     """
 
     client: str
@@ -63,7 +63,7 @@ class RecordedCall(msgspec.Struct):
 
 
 class CallHistory:
-    """All calls of a run. Each call is begun, and ended by one of ``succeeded``, ``failed`` and ``unknown``.
+    """All calls of a run. Each starts with ``begin``, and ends with ``succeeded``, ``failed`` or ``unknown``.
 
     Args:
         on_event: called with each event: client and text.
@@ -121,14 +121,14 @@ class CallHistory:
         self._on_event(call.client, f"{call.summary} unknown]")
 
     def lose(self, is_affected: Callable[[str], bool], is_lost: Callable[[RecordedCall], bool]) -> None:
-        """Some writes may be lost at this moment, although they were acknowledged.
+        """Record that some acknowledged writes may have been lost at this moment.
 
-        The calls until now are one history. In the next one, each lost write may have taken effect or not, and nothing
-        is known of earlier reads. The result of a call that has not returned can be from before the loss.
+        The calls so far are checked as one history. In the next history, each lost write may or may not have taken
+        effect, and earlier reads are left out. A pending call may still return a result from before the loss.
 
         Args:
-            is_affected: whether writes to a key may be lost.
-            is_lost: whether a write to such a key may be.
+            is_affected: returns whether writes to a key may be lost.
+            is_lost: returns whether a particular write to such a key may be lost.
         """
         for key, calls in self.by_key().items():
             if is_affected(key):

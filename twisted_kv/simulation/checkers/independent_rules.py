@@ -1,4 +1,4 @@
-"""The shard of a key, the operations, and the rights of users, written separately from the code that they check."""
+"""Reimplements sharding, operations and permissions, independently of the code that the simulator checks."""
 
 from __future__ import annotations
 
@@ -16,19 +16,20 @@ from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 from twisted_kv.state_machine.users import Users
 
 Part = tuple[str, str, str | None]
-"""Verb and key of something that an operation does; for a range also the key before which it ends."""
+"""The verb and key of one part of an operation, and the exclusive end key if it covers a range."""
 
 _LOWEST, _HIGHEST = -(2**63), 2**63 - 1
 
 RIGHTS: Final = {"r": "r", "p": "w", "a": "w", "d": "w", "h": "rw", "i": "rw", "l": "w", "j": "rw", "z": "rw"}
-"""Letter of an operation, "r" for every read → whether it needs the right to read, to write, or both."""
+"""The permissions that each verb needs: read, write or both. The verb "r" stands for every read."""
 ENDS_TTL: Final = "pd"
-"""Operations after which a key no longer expires as before."""
+"""The operations that clear a key's expiry."""
 
 
 def shard_of_key(key: str, shards: int) -> int:
-    """Return the shard of a key. It depends on the text between the first "{" and the next "}", or if there is none, on
-    the whole key.
+    """Return a key's shard.
+
+    It depends on the text between the first "{" and the next "}", or on the whole key if there is no such text.
 
     >>> shard_of_key("{a}b", 7) == shard_of_key("a", 7), shard_of_key("{}b", 7) == shard_of_key("{}c", 7)
     (True, False)
@@ -38,8 +39,7 @@ def shard_of_key(key: str, shards: int) -> int:
 
 
 def has_all_permissions(users: Users, caller: str) -> bool:
-    """Whether this caller may do everything: an administrator, a caller of a cluster without users, or a user with
-    admin rights."""
+    """Whether this caller is an administrator, an admin user, or a caller in a cluster without users."""
     kind, _, name = caller.partition(":")
     return kind in ("", "admin") or (kind == "user" and any(user.admin for user in users.users if user.name == name))
 
@@ -47,7 +47,7 @@ def has_all_permissions(users: Users, caller: str) -> bool:
 def is_permitted(users: Users, caller: str, verb: str, key: str, end: str | None = None) -> bool:
     """Whether this caller may execute the operation with this letter in ``RIGHTS``.
 
-    ``end``: the operation is about all keys from ``key`` on and before this one.
+    If ``end`` is given, the operation covers the keys from ``key`` up to but excluding ``end``.
 
     >>> from twisted_kv.state_machine.users import User
     >>> bob = Users(1, (User("bob", reads=("a",), writes=("a/",)),))
@@ -72,7 +72,7 @@ def may_execute(users: Users, caller: str, operation: Operation) -> bool:
 
 
 def _covers(prefixes: Iterable[str], start: str, end: str | None) -> bool:
-    """Whether all keys of a range begin with one of the prefixes, the same one for all."""
+    """Whether a single one of the prefixes covers the whole range."""
     for prefix in prefixes:
         if start[: len(prefix)] != prefix:
             continue
@@ -114,7 +114,7 @@ def is_refused_as_full(outcome: object) -> bool:
 
 
 def room_needed(key: str, value: Any, has_reserve: bool) -> int:
-    """Return what a full group counts for a key with this value; None: the key is absent.
+    """Return the size that a full group counts for a key with this value. None means that the key is missing.
 
     >>> room_needed("ab", "é", True), room_needed("lock/{a}/1", "", True), room_needed("queue/{a}/value/1", "", True)
     (260, 0, 273)

@@ -1,9 +1,9 @@
 """Checks the invariants of consensus, storage and sharding at every step of every member.
 
-Checked are election safety, log matching, state machine safety and the durability of promises (Raft Figures 2 and 3;
-Paxos Made Simple §2), one group per shard, and equal state on all replicas. Wrappers of the production objects call the
-methods here (nemesis/observed_member.py). What depends on the consensus core is in core_kinds.py; client results are
-checked in linearizability.py.
+The invariants are election safety, log matching, state machine safety and the durability of promises (Raft Figures 2
+and 3; Paxos Made Simple §2), one group per shard, and equal state on all replicas. Wrappers of the production objects
+call the methods here (nemesis/observed_member.py). The parts that depend on the consensus core are in core_kinds.py,
+and client results are checked in linearizability.py.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class InvariantChecker:
         on_violation: called with each violation when it is found.
         now: returns virtual seconds.
         elections: time and group of every election, except the first one of an epoch, which begins without a leader.
-        boots: name of a member → time since which it takes part after its last start.
+        boots: when each member last joined in after starting, by name.
         configurations: checks the configurations of the controllers.
         storage: checks the content of directories.
         migrations: checks what groups do with configurations, shards and client requests.
@@ -141,10 +141,10 @@ class InvariantChecker:
         self._leaders = {key: leader for key, leader in self._leaders.items() if key[0] != gid}
 
     def on_entries_lost(self, gid: int, first: int, start: int, lost: Iterable[str]) -> LostWrites:
-        """A group was recovered without the committed entries from ``first`` on, and continues with entry ``start``.
+        """Record that a group was recovered without the entries from ``first`` on, and continues at ``start``.
 
         Args:
-            lost: the other members, which may have them.
+            lost: the other members, which may have those entries.
         """
         self.excluded.update(lost)
         self._committed = {key: known for key, known in self._committed.items() if key[0] != gid or key[1] < first}
@@ -177,7 +177,7 @@ class InvariantChecker:
             )
 
     def on_snapshot_commit(self, name: str, term: int) -> None:
-        """Check a snapshot before it is committed: a log without its term would not fit."""
+        """Check that a snapshot's term is saved in the log before the snapshot is committed."""
         if term > self._durable[name].term:
             self.add_violation(
                 FILES_CONSISTENT, f"{name} commits a snapshot of term {term}, and has saved only {self._durable[name]}"
@@ -199,7 +199,7 @@ class InvariantChecker:
             self.add_violation(SAVED_BEFORE_SENT, f"{name} sends {message} and has saved only {durable}")
 
     def on_ready(self, gid: int, core: Any, ready: Ready, applied: int, name: str, epoch: int = 0) -> None:
-        """Check a Ready of a core. ``applied``: index of the last entry that was committed before it."""
+        """Check a core's Ready. ``applied`` is the index of the last entry that was committed before it."""
         if name in self.excluded:
             return
         self.check_core(gid, core, name, epoch)
@@ -224,8 +224,10 @@ class InvariantChecker:
             self.add_violation(ONE_LEADER, f"group {gid} has two leaders in term {term}: {other} and {name}")
 
     def check_core(self, gid: int, core: Any, name: str, epoch: int = 0) -> None:
-        """Check all invariants of the consensus core. The history of a group is kept across all replicas and
-        restarts, for each epoch."""
+        """Check all invariants of the consensus core.
+
+        A group's history is kept for each epoch, across all replicas and restarts.
+        """
         kind = self.kind_of(name)
         invariants = self._invariants.get((gid, epoch))
         if invariants is None:
@@ -258,8 +260,10 @@ class InvariantChecker:
             )
 
     def on_applied(self, gid: int, position: LogPosition, machine: Any, name: str, is_in_order: bool = True) -> None:
-        """Check a state machine after a command: the entry is saved, replicas are equal, and no shard is served by two
-        groups. ``is_in_order``: it has applied exactly the commands before it; only then can it be compared."""
+        """Check a state machine after a command: the entry is saved, replicas are equal, and shards have one owner.
+
+        The state is compared only if ``is_in_order``, which means that exactly the earlier commands have been applied.
+        """
         if name in self._durable and position[0] not in self._durable[name].saved:
             self.add_violation(
                 SAVED_BEFORE_APPLIED, f"{name} applies {position[0]} and has saved only {self._durable[name]}"
@@ -277,7 +281,7 @@ class InvariantChecker:
                 self._one_group_per_shard(gid, serving)
 
     def digest_of(self, machine: Any) -> int:
-        """Return what must be equal on all members: the state, with the common parts of its histories.
+        """Return a digest of what must be equal on all members: the state, and the common parts of its histories.
 
         Each member shortens a common part that is too large at its own time (state_machine/keys/history). From the
         first time that a member has done so, all digests leave out the history of that shard.
@@ -293,12 +297,12 @@ class InvariantChecker:
             return int(machine.digest())
 
     def on_overtaken(self, gid: int, position: LogPosition) -> None:
-        """A leader has applied a later command before this long one. It is checked when a member has applied it."""
+        """Record that a leader applied a later command before this long one, which is checked once it is applied."""
         self.migrations.on_overtaken(gid, position)
         self.permissions.on_overtaken(gid, position)
 
     def _on_abandoned(self, gid: int) -> None:
-        """A dead group serves nothing. If it applies another entry after all, its shards count again."""
+        """Record that an abandoned group serves nothing. If it applies another entry, its shards count again."""
         if gid in self._served:
             self._served[gid] = (self._served[gid][0], frozenset())
 

@@ -1,9 +1,9 @@
 """Checks whether a history of client calls is linearizable, with one register per key as the model.
 
 A history is linearizable if its calls on each key are (Herlihy and Wing, 1990, theorem 1), so each key is checked
-separately. The search is that of Wing and Gong (1993) with the memoization of Lowe (2017): put one call after another,
-never one that was invoked after the return of a call that is still missing, and never reach the same set of calls with
-the same value twice. A call of unknown outcome has no return: it can come anywhere after its invocation, or not at all.
+separately. The search follows Wing and Gong (1993), with the memoization of Lowe (2017). It places one call at a time,
+skips calls that were invoked after an unplaced call returned, and never visits the same set of calls with the same
+value twice. A call of unknown outcome has no return: it can come anywhere after its invocation, or not at all.
 
 If the limit of steps is reached, the verdict is UNDECIDED, which does not count as OK.
 """
@@ -24,7 +24,7 @@ STEPS_MAX: Final = 2_000_000
 UNOBSERVED: Final = "\0 a value that no client has observed"
 
 Value = str | None
-"""The value of a register; None: the key is absent."""
+"""The value of a register, or None if the key is missing."""
 
 
 class Verdict(enum.Enum):
@@ -182,8 +182,7 @@ def _search(key: str, calls: Sequence[RecordedCall], steps_max: int) -> Finding:
 
 
 class _SearchNode:
-    """A node of the search: the value, the calls placed so far as bit masks, the last of them, and the candidates for
-    the next."""
+    """A search node: the value, the calls placed so far (as bit masks), the last one placed, and the candidates."""
 
     def __init__(self, timeline: _Timeline, value: Value, known: int, unknown: int, last_placed: int | None) -> None:
         self.value = value
@@ -194,7 +193,7 @@ class _SearchNode:
 
 
 class _ObservableValues:
-    """Treats all values as equal that clients cannot distinguish.
+    """Treats values as equal if clients cannot distinguish them.
 
     A value that is not a prefix of any result can only be overwritten or deleted. This saves much work if many writes
     of unknown outcome can come in any order. A hash of unknown outcome would depend on the exact value, so then all
@@ -251,8 +250,10 @@ class _Timeline:
         self._link(last, end)
 
     def candidates(self, placed_unknown: int) -> Iterator[int]:
-        """Generate the calls that may come next: all that were invoked before the first return. Continue the generator
-        only when the timeline has the same state again."""
+        """Yield the calls that may come next, which are all calls invoked before the first return.
+
+        Resume the generator only when the timeline is back in the same state.
+        """
         event = self._next[self._end]
         while event < self._count:
             yield event

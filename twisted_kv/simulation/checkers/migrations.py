@@ -52,11 +52,11 @@ from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
 
 
 class LostWrites(NamedTuple):
-    """What a group may lack that was recovered from an old directory, although it was acknowledged.
+    """The acknowledged writes that a group may be missing after it was recovered from an old directory.
 
     Attributes:
-        shards: those whose data the group had.
-        received: those of them that it had received since the directory was written: all writes to them may be missing.
+        shards: the shards whose data the group had.
+        received: the shards that it received after the directory was written. All writes to them may be missing.
         writes: (key, value) of each lost write.
     """
 
@@ -114,7 +114,10 @@ class MigrationChecker:
         name: str,
         is_in_order: bool = True,
     ) -> None:
-        """Check a group's state machine after a command. ``is_in_order``: it has applied exactly those before it."""
+        """Check a group's state machine after a command.
+
+        ``is_in_order`` means that it has applied exactly the earlier commands.
+        """
         group = self._groups.get(gid)
         if group is None:
             group = self._groups[gid] = _GroupHistory()
@@ -136,9 +139,9 @@ class MigrationChecker:
             )
 
     def on_entries_lost(self, gid: int, first: int, start: int) -> LostWrites:
-        """A group was recovered without the committed entries from ``first`` on, and continues with entry ``start``.
+        """Record that a group was recovered without the entries from ``first`` on, and continues at ``start``.
 
-        Of the shards that it had, only the moves are checked from now on.
+        From now on, only moves are checked for the shards that it had.
         """
         held = {shard: holder.since for shard, holder in self._holders.items() if holder.gid == gid}
         before = self._groups.get(gid, _GroupHistory())
@@ -250,7 +253,7 @@ class MigrationChecker:
             )
 
     def _skip_numbers(self, machine: Any, recoveries: int) -> None:
-        """The group was recovered: it leaves out the numbers that lost servers may have used."""
+        """Skip the numbers that a recovered group's lost servers may have used."""
         for shard in self._changing_shards(machine):
             self.model.skip_numbers(shard, recoveries)
 
@@ -266,7 +269,7 @@ class MigrationChecker:
         group.chunks[copy] = -1 if value.last else value.chunk + 1
 
     def _forget_cancelled(self, machine: Any) -> None:
-        """A copy that was only offered is no longer frozen when its move is cancelled."""
+        """Forget frozen copies that were only offered, and whose moves have been canceled."""
         for copy in machine.shard_table:
             if not isinstance(copy.state, Leaving) and machine.level >= MOVES_LEVEL:
                 versions = self._frozen.get((copy.shard, copy.num), {})
@@ -314,7 +317,7 @@ class _Holder(NamedTuple):
 
     Attributes:
         since: index of the entry with which it got the shard.
-        num: of the copy.
+        num: the copy's configuration number.
     """
 
     gid: int
@@ -323,14 +326,14 @@ class _Holder(NamedTuple):
 
 
 class _GroupHistory:
-    """What one group's log has led to.
+    """The state that results from one group's log.
 
     Args:
         beginning: the command with which this history begins, if earlier ones were lost.
 
     Attributes:
-        identity: that of the members; it changes when the group is recovered from the loss of its majority.
-        serves_as: the identity with which it has last begun to serve.
+        identity: the members' identity, which changes when the group is recovered from the loss of its majority.
+        serves_as: the identity with which it last started serving.
         chunks: copy → number of the next chunk; −1 if the copy is complete.
         writes: index, key and value of each write.
         overtaken: the long commands before ``latest`` that no member has applied yet.

@@ -12,9 +12,9 @@ from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, ReadChan
 from twisted_kv.state_machine.keys import history
 
 CHANGE_BYTES_MAX: Final = 500
-"""A change takes at most so many bytes of a group's history, besides its key and values."""
+"""The maximum size of a change in a group's history, not counting its key and values."""
 Place = tuple[int, str]
-"""Revision and key of a change. Changes are in the order of their places."""
+"""A change's revision and key, which determine the order of changes."""
 
 
 class LoggedChange(NamedTuple):
@@ -36,7 +36,8 @@ class ModelHistory:
     Attributes:
         by_key: key → its changes.
         lost: the places of changes that were lost with an abandoned group.
-        kept_since: groups must have all changes after this revision, within their limit of bytes; None: none.
+        kept_since: the revision after which groups must keep all changes, up to their byte limit. None if no history is
+            kept.
     """
 
     def __init__(self) -> None:
@@ -68,7 +69,7 @@ class ModelHistory:
         return self._changes[bisect_right(self._places, after) : bisect_right(self._places, last)]
 
     def find(self, key: str, revision: int) -> tuple[LoggedChange | None, int]:
-        """Return the change of a key with this revision, and the revision of the one before it; 0: none."""
+        """Return a key's change with this revision, and the revision of its previous change, or 0 if none."""
         before = 0
         for change in self.by_key.get(key, ()):
             if change.revision >= revision:
@@ -93,7 +94,7 @@ def wrong_changes(
 ) -> Iterator[str]:
     """Yield what is wrong with the answer to a watch.
 
-    The member that answers may be behind: then its answer ends earlier than the model.
+    The answering member may be behind, in which case its answer ends before the model's history does.
     """
     served = {asked for asked in query.positions if asked.shard in machine.serving}
     if {*page.missing} != {asked.shard for asked in query.positions if asked not in served}:
@@ -118,7 +119,7 @@ def _wrong_changes_of(
     machine: Any,
     changes: ModelHistory,
 ) -> Iterator[str]:
-    """Yield what is wrong with the changes of one shard: they must be all between both positions, in order."""
+    """Yield errors in one shard's changes, which must be exactly the changes between both positions, in order."""
     answered = [(change.revision, change.key, change.new, change.old) for change in page.changes]
     found = [change for change, of in zip(answered, page.changes, strict=True) if of.shard == asked.shard]
     present = (machine.revisions([asked.shard])[0] + 1, "")

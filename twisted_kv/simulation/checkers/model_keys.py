@@ -1,8 +1,8 @@
 """The keys and leases of one shard in the reference model: what each operation must do and answer.
 
-Written separately from the state machine, after the rules in docs/programming/clients.md: only the same mistake in both
-is missed. Each command works on a copy of all keys, which is thrown away if a step is refused. What a command has
-changed is found by comparing both.
+This was written independently of the state machine, from the rules in docs/programming/clients.md, so only a mistake
+that appears in both is missed. Each command works on a copy of all keys, which is thrown away if a step is refused.
+Comparing the copy with the original shows what the command changed.
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ class ModelKey(NamedTuple):
     """A key.
 
     Attributes:
-        ttl_ms: its own time to live; 0: none.
-        left_ms: what is left of that; None: it begins with the next entry of the clock.
-        lease: the lease with which it ends; 0: none.
+        ttl_ms: its own time to live, or 0 if it has none.
+        left_ms: the remaining time to live, or None if it starts at the next clock entry.
+        lease: the lease that it is attached to, or 0.
     """
 
     value: Any
@@ -72,7 +72,7 @@ class ModelLease(NamedTuple):
 
 
 class ModelLock(NamedTuple):
-    """The lock of a transaction over several groups: its part in this shard, and the leases that it uses."""
+    """A cross-group transaction's lock, with its part in this shard and the leases that it uses."""
 
     token: int
     part: Transaction
@@ -90,17 +90,17 @@ class _OperationRefused(Exception):
 
 
 class ModelKeys:
-    """Keys with values and numbers, and leases.
+    """The keys and leases of one shard.
 
     Attributes:
-        present: key → what is known of it.
+        present: the existing keys.
         leases: number → lease.
-        revision: of the last change.
+        revision: the revision of the last change.
         changed: keys that the last command has changed.
         history: all changes.
-        locks: by the id of their transaction.
+        locks: the locks, by transaction ID.
         shares_locks: whether the group that serves it lets readers of a key lock it together.
-        lease_owners: users who ever had a lease → a key of this shard.
+        lease_owners: a key in this shard for each user who has ever had a lease.
     """
 
     def __init__(self) -> None:
@@ -117,7 +117,7 @@ class ModelKeys:
         self._postponed: set[str | int] = set()
 
     def start_history(self) -> None:
-        """Record changes. That begins with a revision without changes; in a new shard this is the present one."""
+        """Start recording changes, at a revision without changes. A new shard can use its current revision."""
         is_new = self.revision == 1 and not self.present
         self.history.kept_since = self.revision - is_new
         self.revision += not is_new
@@ -139,16 +139,16 @@ class ModelKeys:
     # ── the clock ──────────────────────────────────────────────────────────────────────────────────
 
     def stop_clock(self) -> None:
-        """The shard has moved: the time until the next entry of its new group's clock does not count."""
+        """Stop the clock after the shard has moved, until its new group's next clock entry."""
         self._group_time = None
 
     def advance_clock(self, group_time: int, kept_keys: Container[str] = (), kept_leases: Container[int] = ()) -> None:
-        """Count the time since the last entry, and delete what has none left, in one revision.
+        """Count the time since the last clock entry, and delete expired keys and leases in one revision.
 
         New times to live begin now. A group deletes only a limited number of keys in one entry, and may choose which.
 
         Args:
-            kept_keys, kept_leases: what the group has after this entry.
+            kept_keys, kept_leases: the keys and leases that the group has after this entry.
         """
         passed = 0 if self._group_time is None else group_time - self._group_time
         self._group_time = group_time
@@ -170,7 +170,7 @@ class ModelKeys:
         self._expire()
 
     def _expire(self) -> None:
-        """Delete what has no time left, and is neither locked nor postponed."""
+        """Delete the expired keys and leases that are neither locked nor postponed."""
         before = self.begin()
         ended = [
             number for number, lease in self.leases.items() if _is_overdue(lease) and number not in self._postponed
@@ -183,9 +183,9 @@ class ModelKeys:
     # ── locks ──────────────────────────────────────────────────────────────────────────────────────
 
     def must_wait(self, parts: Iterable[Condition | Step], leases: Iterable[int] = (), is_read: bool = False) -> bool:
-        """Return whether a lock has one of these keys or leases.
+        """Return whether any of these keys or leases is locked.
 
-        What is only read waits only for keys that may be written, in a read or if locks are shared.
+        If ``is_read`` is true or locks are shared, a key that is only read waits only for locks that may write it.
         """
         if not self.locks:
             return False
@@ -204,7 +204,7 @@ class ModelKeys:
         )
 
     def can_lock(self, lock: ModelLock) -> bool:
-        """Return whether a lock can be taken. It never joins others on a key or a lease that has no time left."""
+        """Return whether a lock can be taken. It cannot share an expired key or lease with other locks."""
         if not self.shares_locks:
             return not self.must_wait(lock.part.parts(), lock.leases)
         overdue = [
@@ -225,7 +225,7 @@ class ModelKeys:
         return frozenset([*of_keys, *[step.lease for step in (*part.then, *part.otherwise) if step.lease]])
 
     def finish(self, id_: Any, token: int, branch: str, value_bytes_max: int) -> None:
-        """Execute a branch of a lock if it has this token, and release it. Then what is overdue expires."""
+        """Execute a branch and release the lock, if it has this token. Then delete overdue keys and leases."""
         if id_ in self.locks and self.locks[id_].token == token:
             lock = self.locks.pop(id_)
             steps = {"then": lock.part.then, "otherwise": lock.part.otherwise, "abort": ()}[branch]
@@ -237,7 +237,7 @@ class ModelKeys:
     def execute(
         self, verb: str, key: str, value: Any, value_bytes_max: int, caller: str = "", full: SetFull | None = None
     ) -> Done | ErrorOutcome:
-        """Execute an operation, and return its outcome. ``full``: given if the group refuses growth."""
+        """Execute an operation, and return its outcome. ``full`` is given if the group rejects growth."""
         if verb == "b":
             return self._execute_singly(BULK_WRITES.decode(value), value_bytes_max, full)
         before = self.begin()
@@ -264,7 +264,7 @@ class ModelKeys:
         return outcome
 
     def _execute_singly(self, bulk: BulkWrite, value_bytes_max: int, full: SetFull | None) -> Done | ErrorOutcome:
-        """A write of many keys is a sequence of single writes. A full group accepts only deletions in this form."""
+        """Execute a bulk write as a sequence of single writes. A full group accepts it only if it just deletes."""
         self.changed, existed = set(), len([key for key in self.present if bulk.values.get(key, "") is None])
         if full and {*bulk.values.values()} - {None}:
             return FULL
@@ -278,7 +278,7 @@ class ModelKeys:
         return Done(existed)
 
     def growth(self, before: dict[str, ModelKey], parts: Iterable[Condition | Step], has_reserve: bool) -> int:
-        """Return how much more room the keys that these steps name need than before the command."""
+        """Return how much the keys in these steps have grown during the command."""
         steps = [part for part in parts if isinstance(part, Step)]
         marked = {step.key for step in steps if has_reserve and step.verb == "p" and step.lacks_values}
         return sum(
@@ -303,7 +303,7 @@ class ModelKeys:
     def execute_steps(
         transaction: Transaction, keys_of: Callable[[str], ModelKeys], value_bytes_max: int, caller: str
     ) -> Done | ErrorOutcome:
-        """Execute a transaction over several shards, in each of which a command has begun."""
+        """Execute a cross-shard transaction. ``begin`` must have been called for each of its shards."""
         succeeded = all(keys_of(condition.key)._holds(condition) for condition in transaction.when)
         steps = transaction.then if succeeded else transaction.otherwise
         try:
@@ -320,19 +320,19 @@ class ModelKeys:
         return Done(TRANSACTION_RESULTS.encode(self._transact(transaction, 0, caller)))
 
     def begin(self) -> dict[str, ModelKey]:
-        """Return the keys before a command, which then changes a copy."""
+        """Start a command on a copy of the keys, and return the original keys."""
         before, self.present, self.changed = self.present, dict(self.present), set()
         return before
 
     def conclude(self, before: dict[str, ModelKey]) -> None:
-        """Count a command that has changed something."""
+        """End a command. If it changed anything, advance the revision and record the changes."""
         if self.changed:
             self.revision += 1
             for key in sorted(self.changed):
                 self.history.add(self.revision, key, _plain(key, self.present), _plain(key, before))
 
     def _change(self, verb: str, key: str, argument: Any, value_bytes_max: int, keeps_end: bool = False) -> Any:
-        """Execute one change; return its result. ``keeps_end``: of a put: the key ends when it would have ended."""
+        """Execute one change and return its result. With ``keeps_end``, a put keeps the key's expiry."""
         old = self.present.get(key, _ABSENT)
         value, outcome = execute(old.value, verb, argument, value_bytes_max)
         if isinstance(outcome, ErrorOutcome):
@@ -381,7 +381,7 @@ class ModelKeys:
             del self.leases[number]
 
     def _lease_facts(self, number: int, caller: str) -> Any:
-        """Return what a user can learn of a lease, or the numbers of all leases. Those of others are not told."""
+        """Return the details of a lease, or all lease numbers if ``number`` is 0. Other users' leases are hidden."""
         own = {number: lease for number, lease in self.leases.items() if lease.owner == caller}
         if not number:
             return sorted(own)
@@ -438,7 +438,10 @@ class ModelKeys:
     def _transact(
         self, transaction: Transaction, value_bytes_max: int, caller: str, held: Iterator[bool] | None = None
     ) -> TransactionResult:
-        """``held``: whether the conditions of this and the following inner transactions held before the first step."""
+        """Execute a transaction and its inner transactions.
+
+        ``held`` yields whether the conditions of each one held before the first step.
+        """
         held = held or iter([*self._decide(transaction)])
         succeeded = next(held)
         results = [
@@ -512,12 +515,12 @@ def _left_after(ends: ModelKey | ModelLease, passed: int) -> int:
 
 
 def _plain(key: str, keys: dict[str, ModelKey]) -> Entry | None:
-    """Return a key as watches tell it: without the time until it expires."""
+    """Return a key as watches report it, without its time to live."""
     return Entry(key, *keys[key][:4], None, keys[key].lease) if key in keys else None
 
 
 def _by_age(entries: Sequence[Entry | None], step: Step) -> Sequence[Entry | None]:
-    """Return the entries that a step reads in the order of their creation; all if it reads by key."""
+    """Return the entries that a step reads by age, in creation order. A step that reads by key gets them all."""
     if step.by_age is None:
         return entries
     below = step.by_age.created_below
@@ -527,7 +530,7 @@ def _by_age(entries: Sequence[Entry | None], step: Step) -> Sequence[Entry | Non
 
 
 def _trees(value: Any) -> int:
-    """Return the number of trees of a stream of Redis. The second one has its consumer groups."""
+    """Return the number of trees in a Redis stream. The second tree holds its consumer groups."""
     item = from_stored("", value)
     return len(item.roots) if item.kind == "stream" else 0
 

@@ -37,7 +37,7 @@ def execute_together(
     is_kept: bool = True,
     full: SetFull | None = None,
 ) -> Done | ErrorOutcome:
-    """Execute a transaction in all its shards, and return its outcome. ``is_kept``: whether its changes stay."""
+    """Execute a transaction in all its shards, and return its outcome. Its changes are undone unless ``is_kept``."""
     before = {keys: keys.begin() for keys in shards_used(transaction, keys_of)}
     outcome = ModelKeys.execute_steps(transaction, keys_of, value_bytes_max, caller)
     if full and sum(keys.growth(before[keys], transaction.parts(), full.has_reserve) for keys in before) > 0:
@@ -51,7 +51,7 @@ def execute_together(
 
 
 def new_locks(id_: Any, part: Transaction, keys_of: KeysOf, caller: str) -> dict[ModelKeys, ModelLock]:
-    """Return the locks that a part lacks."""
+    """Return the locks that a part still needs."""
     return {
         keys: ModelLock(keys.revision, some, caller, keys.leases_used(some))
         for keys, some in shards_used(part, keys_of).items()

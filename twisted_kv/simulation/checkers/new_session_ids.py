@@ -18,7 +18,7 @@ from twisted_kv.transport.protocol import ANSWERS, KV_OPEN, KV_WRITE, Outcomes
 
 
 class SessionIdChecker:
-    """The INetwork of one Clerk.
+    """Wraps one Clerk's INetwork.
 
     Args:
         report: called with the checker's name and the text of each violation.

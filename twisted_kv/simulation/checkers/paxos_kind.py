@@ -1,5 +1,6 @@
-"""Paxos for checkers and the nemesis (core_kinds.py): its safety properties, the purpose of its messages, what they
-promise, and its rare events.
+"""Describes Paxos for the checkers and the nemesis (core_kinds.py).
+
+It covers the safety properties, the purpose of each message and what it promises, and the rare events.
 
 Source: Lamport, Paxos Made Simple §2.1 (one value is chosen), §2.2 (P2c, phases 1 and 2), §2.4 (each ballot has one
 owner), §2.5 (promises are on disk before they are sent), §3 (one instance per slot).

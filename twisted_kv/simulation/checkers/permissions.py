@@ -1,15 +1,15 @@
-"""Checks permissions: who may do what, which tables of users exist, and which of them each group uses.
+"""Checks permissions, the history of user tables, and which table each group uses.
 
-- Only changes of administrators make a new table, and it follows from the one before.
+- Only an administrator's change creates a new table, which is derived from the previous one.
 - All members of a group use the same table at the same log position, never an older one than before, and never an older
   one than their configuration was made with. So a group that joins later uses no removed permissions.
 - A write is executed and answered only for the caller who sent it, and only if the table at its log position permits
   it, or it was executed before. A refusal is final.
-- A client may get the answer that an operation was done if some table that its group can have used meanwhile permits
-  it, and the answer that it was refused if one does not.
+- A client may be told that an operation succeeded only if a table that its group could have used in the meantime
+  permits it, and that it was forbidden only if such a table forbids it.
 
-Source: docs/operate/security.md. Senders are recorded where requests leave, not taken from
-commands, and tables are evaluated by code of its own (reference_model.py).
+Source: docs/operate/security.md. Senders are recorded where requests leave, not taken from commands, and tables are
+evaluated by separate code (independent_rules.py).
 """
 
 from __future__ import annotations

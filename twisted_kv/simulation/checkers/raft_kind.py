@@ -1,5 +1,6 @@
-"""Raft for checkers and the nemesis (core_kinds.py): its safety properties, the purpose of its messages, what they
-promise, and its rare events.
+"""Describes Raft for the checkers and the nemesis (core_kinds.py).
+
+It covers the safety properties, the purpose of each message and what it promises, and the rare events.
 
 Source: Raft Figures 2 and 3.
 """
@@ -53,9 +54,9 @@ class _LastRaftCheck:
         self.entries: dict[int, Entry] = {}
 
     def has_same_log(self, state: State) -> bool:
-        """Whether commit index and log are those of the last check.
+        """Whether the commit index and log are unchanged since the last check.
 
-        Entries do not change, and no entry follows another one than before, so the last one stands for all.
+        An entry and its predecessors never change, so comparing the last entry is enough.
         """
         log, last = state.log, self.last
         return (

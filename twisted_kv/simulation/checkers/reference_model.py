@@ -1,4 +1,4 @@
-"""A simple model of what groups do for clients: a table of sessions and a map of values for each shard.
+"""A simple model of the groups' behavior, with a session table and a map of values for each shard.
 
 The model executes every command again in log order, wherever the shard is at that time, and compares results and stored
 values with those of the group. So it detects what a group lost or invented when a shard moved, and wrong answers to
@@ -75,7 +75,7 @@ class ReferenceModel:
 
     Attributes:
         sessions_max, results_max: limits of a shard's table of sessions.
-        lost_changes: number of answers to watches that said that changes are lost.
+        lost_changes: the number of watch responses that reported lost changes.
         rolled_back: the shards that have lost changes with an abandoned group.
         early_revisions: (shard, revision) of the changes that were visible to a watch while a long command held their
             shard. The model executes that command only when it ends.
@@ -94,7 +94,7 @@ class ReferenceModel:
         self._forgotten: set[int] = set()
 
     def forget(self, shards: Iterable[int]) -> None:
-        """Check nothing any more of these shards: their group was recovered without all writes."""
+        """Stop checking these shards, because their group was recovered without some of its writes."""
         self._forgotten.update(shards)
 
     @property
@@ -115,12 +115,11 @@ class ReferenceModel:
         return self._shard(shard).keys.revision
 
     def skip_numbers(self, shard: int, recoveries: int) -> None:
-        """A group that has lost servers begins new revisions and sessions of a shard 2³² higher for each recovery, and
-        a new history."""
+        """Skip 2³² revisions and session numbers in a shard for each recovery, and start a new history."""
         self._shard(shard).skip_numbers(recoveries << 32)
 
     def begin_generation(self, shard: int, floor: int) -> None:
-        """A recovered group that begins to serve has no new numbers below ``floor``."""
+        """Raise a shard's numbers to at least ``floor``, as a recovered group does when it starts serving."""
         self._shard(shard).raise_numbers(floor)
 
     def freeze(self, shard: int, num: int) -> None:
@@ -149,7 +148,7 @@ class ReferenceModel:
         self._shards[shard] = new
 
     def raise_revisions(self, revision: int, machine: Any, name: str) -> None:
-        """A group continues the revisions of its shards from this number, where they are lower, with a new history."""
+        """Raise the revisions of a group's shards to this number where they are lower, and restart their histories."""
         for shard in sorted(machine.serving - self._forgotten):
             keys = self._shard(shard).keys
             if keys.revision < revision:
@@ -270,7 +269,7 @@ class ReferenceModel:
                 self._report(MATCHES_MODEL, f"{name} applies {step} to {transaction}; {wrong}")
 
     def _check_conclusion(self, step: Conclude, outcome: Outcome, machine: Any, name: str) -> bool:
-        """Return whether the step has decided its transaction. It must equal a lock and a decision in one moment."""
+        """Check that a Conclude acts like a lock and a decision together. Return whether it decided the transaction."""
         own, tokens = {step.id[0], *step.shards}, [token for vote in step.votes for token in vote.tokens]
         if not own <= machine.serving:
             self._compare(isinstance(outcome, WrongGroup), step, outcome, "WrongGroup", name)
@@ -327,7 +326,7 @@ class ReferenceModel:
         self._compare(is_right and machine.level >= 3, eviction, outcome, f"{removed} sessions evicted", name)
 
     def check_clock(self, now: int, machine: Any, name: str, shards: Sequence[int] = ()) -> None:
-        """Check which keys and leases end when the clock of a group has advanced in these shards; none: in all."""
+        """Check which keys and leases expire when a group's clock advances in these shards, or in all by default."""
         for shard in sorted(machine.serving.intersection(shards or machine.serving) - self._forgotten):
             keys = self._shard(shard).keys
             ending = keys.ending
@@ -362,7 +361,7 @@ class ReferenceModel:
         """Compare some keys with those that a group has stored, and the revision of their shard."""
         keys = self._shard(shard).keys
         entries: list[Outcome] = []
-        while len(entries) < len(names):  # large values end an answer
+        while len(entries) < len(names):  # large values truncate an answer
             entries += machine.query(Read(tuple(names[len(entries) :]), entries=True))
         for key, stored in zip(names, entries, strict=True):
             expected = LOCKED if keys.must_wait([Step("g", key)], is_read=True) else keys.entry(key)
@@ -394,8 +393,7 @@ class ReferenceModel:
             self._report(MATCHES_MODEL, f"{name} keeps the changes of shard {shard}: {is_kept}, expected: {expected}")
 
     def check_query(self, query: Any, answer: Any, machine: Any, name: str, is_newest: bool = False) -> None:
-        """Check the answer to a query: only shards that the group serves are answered, and only to permitted
-        callers.
+        """Check that a query is answered only for shards that the group serves, and only to permitted callers.
 
         Args:
             is_newest: whether no other member of the group has applied more commands.
@@ -485,7 +483,7 @@ class _ShardModel:
         return max(self.keys.revision, self._opened)
 
     def skip_numbers(self, count: int) -> None:
-        """Leave out numbers that may have been used."""
+        """Skip numbers that may have been used."""
         self._opened += count
         self.keys.revision += count
         self.keys.history.kept_since = None
@@ -498,8 +496,7 @@ class _ShardModel:
             self.keys.revision, self.keys.history.kept_since = lowest, None
 
     def open(self, nonce: bytes, caller: str = "") -> int:
-        """Return the session of this caller and nonce, opening it if necessary. Beyond the limit another session is
-        evicted."""
+        """Return the session for this caller and nonce, opening it if needed. That may evict another session."""
         known = self._sessions.items()
         number = next((number for number, session in known if (session.nonce, session.caller) == (nonce, caller)), 0)
         if not number:
@@ -524,7 +521,7 @@ class _ShardModel:
         return session is not None and session.used <= used and self.close(number, session.caller)
 
     def _find_evicted(self) -> int:
-        """Return the session to evict: the least recently used one of the callers that have the most sessions."""
+        """Return the least recently used session among the callers that have the most sessions."""
         counts = Counter(session.caller for session in self._sessions.values())
         most = max(counts.values())
         candidates = [number for number, session in self._sessions.items() if counts[session.caller] == most]
@@ -539,8 +536,10 @@ class _ShardModel:
         run: Callable[[], Outcome] | None = None,
         full: SetFull | None = None,
     ) -> Outcome:
-        """Return the expected outcome of an operation. It is executed if it is permitted, and neither a retry nor too
-        late. ``run`` executes a transaction over several shards."""
+        """Return an operation's expected outcome, executing it if it is permitted and neither a retry nor too late.
+
+        ``run`` executes a cross-shard transaction.
+        """
         session = self._sessions.get(operation.session)
         if session is None or session.caller != caller:
             return Expired()
@@ -595,7 +594,7 @@ class _ModelSession:
 
 
 def _is_equal(expected: Outcome, outcome: Outcome) -> bool:
-    """Whether two outcomes are equal. Of refusals only the names of the errors are compared."""
+    """Whether two outcomes are equal. Errors are compared only by name."""
     if isinstance(expected, ErrorOutcome) and isinstance(outcome, ErrorOutcome):
         return expected.error == outcome.error
     return expected == outcome

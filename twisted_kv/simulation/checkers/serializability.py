@@ -213,7 +213,7 @@ def _impossible_ranges(committed: list[RecordedTransaction], adders: _Adders) ->
 def _add_ranges(
     before: defaultdict[_Node, dict[_Node, str]], committed: list[RecordedTransaction], adders: _Adders
 ) -> None:
-    """Order each read of a range and each addition to it. Numbers show an order if the adder has counted too."""
+    """Order each range read relative to each addition. Counts give an order only if the adder also counted."""
     for reader in committed:
         for (prefix, key), adder in adders.items():
             keys = reader._ranges.get(prefix)
@@ -234,7 +234,7 @@ def _add_ranges(
 def _dependencies(
     committed: list[RecordedTransaction], orders: _Orders, writers: _Writers, adders: _Adders
 ) -> dict[_Node, dict[_Node, str]]:
-    """Return node → those that must come before it, with the reasons."""
+    """Return the nodes that must precede each node, with the reasons."""
     before: defaultdict[_Node, dict[_Node, str]] = defaultdict(dict)
     # A transaction with an unknown outcome has committed if any of its items was read.
     observed = {(key, item): writers[key, item] for key, order in orders.items() for item in order}
@@ -273,7 +273,7 @@ def _add_real_time(
     committed: list[RecordedTransaction],
     effective: Iterable[RecordedTransaction],
 ) -> None:
-    """Order each transaction after all that returned before it began. Moments save an edge for each pair."""
+    """Order each transaction after all that returned before it began. Moment nodes avoid an edge per pair."""
     events = [(each._ended, each) for each in committed] + [(each._begun, each) for each in effective]
     last = 0
     for moment, each in sorted(events, key=lambda event: event[0]):

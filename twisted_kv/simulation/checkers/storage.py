@@ -24,7 +24,7 @@ from twisted_kv.simulation.checkers.core_kinds import CoreKind
 from twisted_kv.simulation.checkers.raft_kind import RAFT
 
 _EMPTY_WRITE: Final = "DELETE FROM position WHERE 0"
-"""Needs a connection that can write, and changes nothing."""
+"""A statement that needs a writable connection, but changes nothing."""
 
 
 class StorageChecker:
@@ -56,7 +56,7 @@ class StorageChecker:
         self._logs[name] = deepcopy(self._copied.get(name, _ExpectedLog()))
 
     def on_restored(self, name: str, restored: Restored, position: Position) -> bool:
-        """Check the log of a member that starts. ``position``: where its rows end.
+        """Check a starting member's log. ``position`` is where its rows end.
 
         Returns whether the log was reset with good reason: the member had stopped while it installed a snapshot.
         """
@@ -105,19 +105,20 @@ class StorageChecker:
         known.boundary, known.entries = position, remaining
 
     def _chosen_up_to(self, name: str, state: HardState) -> int | None:
-        """Return up to which slot a Paxos log is known to be chosen; it is stored in place of the vote. None for
-        Raft."""
+        """Return the slot up to which a Paxos log is known to be chosen, or None for Raft. It is stored as the vote."""
         return None if self._kind_of(name).chained else state.vote
 
     def _remaining_entries(self, name: str, known: _ExpectedLog, position: Position) -> dict[int, int]:
-        """Return the entries that remain when a log is reset: none in Raft, where they may follow another history; all
-        later slots in Paxos."""
+        """Return the entries that remain after a log reset.
+
+        Paxos keeps all later slots. Raft keeps nothing, because the entries may follow a different history.
+        """
         if self._kind_of(name).chained:
             return {}
         return {index: term for index, term in known.entries.items() if index > position.index}
 
     def on_changes_taken(self, digest: int, name: str) -> None:
-        """Record the state of which changes are about to be written."""
+        """Record the digest of the state whose changes are about to be written."""
         self._taken_digests[name] = digest
 
     def on_rows_committed(self, gid: int, index: int, name: str) -> None:
@@ -126,7 +127,7 @@ class StorageChecker:
             self.check_state(gid, index, self._taken_digests[name], name)
 
     def forget_digests(self) -> None:
-        """Later digests cannot be compared with the earlier ones."""
+        """Forget all digests, because later ones cannot be compared with them."""
         self._digests.clear()
         self._taken_digests.clear()
 
@@ -151,8 +152,11 @@ class StorageChecker:
 
 
 class _ExpectedLog(msgspec.Struct):
-    """The expected content of a log file: its boundary, index → term of the entries after it, and the slot up to which
-    a Paxos log is known to be chosen (None in Raft)."""
+    """The expected content of a log file.
+
+    It has a boundary, the term of each later entry by index, and the slot up to which a Paxos log is known to be chosen
+    (None in Raft).
+    """
 
     boundary: Position = Position(0, 0)
     entries: dict[int, int] = {}

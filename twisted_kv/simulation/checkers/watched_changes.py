@@ -1,7 +1,7 @@
 """Compares the changes that a client receives from watches with all changes of the model.
 
-Between two changes of a key that a watch returns there must be no other one. A watch may also begin again with the
-present state, if it says so; then each key continues with the revision that was read.
+A watch must not skip a change of a key. It may restart from the current state if it reports a resync. Each key then
+continues from the revision that was read.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ MISSING_MAX: Final = 3
 
 
 class WatchedChanges:
-    """What one client knows of the keys with a prefix, from one watch after the other.
+    """What one client has learned from successive watches about the keys with a prefix.
 
     Args:
         shards: number of shards.
@@ -33,31 +33,32 @@ class WatchedChanges:
         self._prefix = prefix
         self._known: dict[str, int] = {}
         self._last: dict[int, Place] = {}
-        # Revisions: of the request, and those after which no change can be missed; None: not known yet.
+        # Each shard's revision when the watch was requested, and the revision after which no change can be missed (None
+        # until that is known).
         self._requested: list[int] = []
         self._complete_since: list[int] | None = None
         self._has_state = False
         self._lost_before = 0
 
     def begin(self) -> None:
-        """A watch is requested that returns what changes from now on."""
+        """Record a request for a watch that returns only future changes."""
         self._forget()
         self._has_state = False
 
     def begin_with_state(self) -> None:
-        """A watch is requested that begins with the present state."""
+        """Record a request for a watch that starts with the current state."""
         self._forget()
         self._lost_before = -1
 
     def started(self) -> None:
-        """The watch has said that no later change can be missed."""
+        """Record the watch's confirmation that no later change can be missed."""
         if self._complete_since is None and not self._has_state:
             self._complete_since = self._revisions()
             for shard, revision in self._model.early_revisions:
                 self._complete_since[shard] = max(self._complete_since[shard], revision)
 
     def is_early(self, change: Change) -> bool:
-        """Return whether a change is of a long command, which the model executes only at its end."""
+        """Return whether a change comes from an unfinished long command, which the model has not executed yet."""
         shard = shard_of_key(change.key, self._shards)
         return (shard, change.revision) in self._model.early_revisions and change.revision > self._model.revision_of(
             shard
@@ -78,7 +79,7 @@ class WatchedChanges:
             self._has_state = True
 
     def missing(self) -> str:
-        """Return some keys of which the client does not know the last change."""
+        """Return some of the keys whose last change the client has not seen."""
         found = [
             f"{key} (revision {changes[-1].revision}, known: {self._known.get(key)})"
             for shard in range(self._shards)
