@@ -27,7 +27,7 @@ RUNS_PER_RECORD: Final = 50
 
 
 class CampaignError(Exception):
-    """The file is no campaign, or cannot be read or written. The text has the reason."""
+    """The file is not a campaign, or cannot be read or written. The message gives the reason."""
 
 
 class CampaignRecord(msgspec.Struct):
@@ -89,7 +89,7 @@ def remaining_seeds(
 
 
 class Campaign:
-    """Continues where the file ends.
+    """Runs the seeds that the file does not contain yet, and records their results.
 
     Args:
         seconds: a monotonic clock.
@@ -124,7 +124,7 @@ class Campaign:
         Raises:
             CampaignError: the results cannot be written.
         """
-        # One pool of processes for all records: to start one takes as long as several short runs.
+        # All records share one process pool, because starting one takes as long as several short runs.
         with closing(run_seeds(seeds, self._plan, jobs, wanted)) as reports:
             while True:
                 tally, finished, began = Tally(), list[int](), self._seconds()

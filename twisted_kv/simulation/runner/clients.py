@@ -65,9 +65,12 @@ SHARED_HOST: Final = "clients"
 WATCHED_PREFIXES: Final = ("", f"{{{SHARED_TAG}}}/")
 LEASED_TAGS: Final = (SHARED_TAG, "key1", "key2")
 SHORT_RUN_SHARE: Final = 0.4
-"""Probability that a short run has something that takes long."""
+"""The probability that a short run includes a given slow feature."""
 OUTAGE_CHURN_SECONDS: Final = (0.3, 3.0)
-"""A run with a lost destination is several times as long, and has about as many configurations as the others."""
+"""The delay between configuration changes in a run with a lost destination.
+
+Such a run is several times longer than the others, but should have about as many configurations.
+"""
 HOLDERS_MAX: Final = (1, 1, 2)
 
 _CHECKERS: Final[dict[type, str]] = {
@@ -89,13 +92,13 @@ class RunClients:
     """Makes all clients.
 
     Args:
-        users: None: the cluster has no users.
+        users: the user workload, or None if the cluster has no users.
 
     Attributes:
         callers: clients that call from the beginning.
-        watchers: those of them that watch keys.
+        watchers: the callers that watch keys.
         administrators: clients that change the configuration.
-        transactions: those over several shards.
+        transactions: the history of cross-shard transactions.
         hosts: names of the hosts of all Clerks.
         clerks: Clerks that are closed and replaced during the run.
     """
@@ -125,7 +128,7 @@ class RunClients:
 
     @property
     def all(self) -> Sequence[Any]:
-        """All clients, with those that change users."""
+        """All clients, including the ones that change users."""
         changing = self._users.actors if self._users is not None else ()
         return [*self.callers, *self.administrators, *changing]
 
@@ -136,7 +139,7 @@ class RunClients:
             self._replace_clerk_later(clerks)
 
     def stop_replacing_clerks(self) -> None:
-        """Keep the Clerks from now on."""
+        """Stop replacing Clerks."""
         self._is_replacing = False
 
     def _make_clients(self) -> Iterator[Client]:
@@ -262,7 +265,7 @@ class RunClients:
         return self.clerks[-1]
 
     def _clerk_maker(self, name: str, identity: ClientIdentity = ANONYMOUS) -> Callable[[], Clerk]:
-        """Return a function that makes a new Clerk on a host of its own at each call."""
+        """Return a function that creates a Clerk on a new host each time it is called."""
         names = (f"{name}~{number}" if number else name for number in count())
 
         def make() -> Clerk:

@@ -1,4 +1,4 @@
-"""A run of consensus cores alone: random faults, then their end and the recovery, several times.
+"""Runs the consensus cores alone, through several rounds of random faults and recovery.
 
 It has no Clerks, state machines, stores or request handlers, so thousands of steps take little time. Faults are in
 ``fuzzer.faults``, checks in ``fuzzer.checker`` and ``checkers.invariants``. After the faults, the cluster must
@@ -32,9 +32,9 @@ ENDINGS: Final = (ALL_HEALS, ALL_HEALS, POWER_FAILS, MAJORITY_HEALS, EQUAL_DELAY
 RECOVERY_ELECTIONS: Final = 40
 """The recovery may take this many election timeouts, each the longest possible one."""
 ENTRY_TURNS: Final = 4
-"""Additional turns for each entry that a member may lack, because with small limits entries are sent one by one."""
+"""Additional turns for each entry that a member may be missing, because small limits send entries one by one."""
 MESSAGE_TURNS_MAX: Final = 25
-"""No message takes longer (``fuzzer.faults``)."""
+"""The longest message delay (``fuzzer.faults``)."""
 STABLE_ELECTIONS: Final = 2
 """After the recovery, the leader must stay for this many election timeouts."""
 COMMANDS_MIN: Final = 20
@@ -42,7 +42,7 @@ ELECTIONS_MIN: Final = 2
 """A run with fewer answered commands and reads, or fewer elections, proves nothing."""
 
 EXTRA_RECOVERIES_MAX: Final = 4
-"""A run with too little load continues for at most this many more times."""
+"""The maximum number of extra rounds for a run that has had too little load."""
 
 
 class CorePlan(msgspec.Struct, frozen=True):
@@ -206,8 +206,7 @@ class CoreRun:
         cluster.restart_all(self._isolated)
 
     def _check_recovery(self) -> None:
-        """Wait until all members follow one leader, have the same state and answer requests, and check that this
-        lasts."""
+        """Wait until all members follow one leader, agree and answer requests, and check that this lasts."""
         cluster = self.cluster
         logs = [member.log.disk for member in cluster.members]
         backlog = max(disk.last for disk in logs) - min(disk.boundary.index for disk in logs)

@@ -1,9 +1,9 @@
 """Runs one seed with a cluster of hosts, and returns the report.
 
-The cluster grows from one host. Then clients call while hosts are added, removed, killed, wiped and cut off, and the
-leader of the controllers is killed or paused. A machine is lost for good only if each group can spare its voter there.
-Afterwards the cluster must come to rest by itself, with all rules of placement met and nothing lost. Then it meets
-one fault that lasts (lasting_host_faults).
+The cluster grows from one host. Then clients make calls while hosts are added, removed, killed, wiped and cut off, and
+the leader of the controllers is killed or paused. A machine is lost permanently only if each group can spare the voter
+on it. Afterwards the cluster must settle by itself, with all placement rules met and nothing lost. Finally, one lasting
+fault is injected (lasting_host_faults).
 """
 
 from __future__ import annotations
@@ -54,14 +54,14 @@ T = TypeVar("T")
 SHARDS: Final = 6
 VOTERS: Final = 3
 REST_SECONDS: Final = 240.0
-"""A group whose founder has died is given up only after a minute."""
+"""How long the cluster may take to settle. A group whose first server has died is given up only after a minute."""
 BACKUP_INTERVAL_SECONDS: Final = 20
 CHECK_SECONDS: Final = 0.5
 CLIENT_PAUSE_SECONDS: Final = (0.0, 1.2)
 ROUND_TRIP_SECONDS: Final = 0.3
-"""Fewer heartbeats make the run shorter, which has to last for several times ``--replace-after``."""
+"""A long round trip means fewer heartbeats, which speeds up a run that must last several times ``--replace-after``."""
 LOAD_MIN: Final = balance.ShardLoad(balance.LOAD_MIN.size_bytes, 1.0)
-"""The few clients of a run are enough to have shards exchanged."""
+"""A low threshold, so that a run's few clients cause shard exchanges."""
 FAULTS: Final[Mapping[str, float]] = {
     "add_host": 3.0,
     "remove_host": 3.0,
@@ -158,7 +158,7 @@ class HostsRun:
         for _ in range(one_of(random, (2, 3, 3, 4))):
             self.add_host()
         self._start_clients()
-        # Most runs begin with a complete cluster, since only that can spare a machine.
+        # Most runs begin with a complete cluster, since only a complete one can spare a machine.
         self._wait_for_rest() if chance(random, 0.8) else world.run_for(between(random, 0.0, 5.0))
         self.cluster.hub.conditions = one_of(random, (RELIABLE, RELIABLE, UNRELIABLE))
         for _ in range(int(between(random, self._plan.faults[0], self._plan.faults[1] + 1))):
@@ -193,7 +193,7 @@ class HostsRun:
     # ── faults and changes ─────────────────────────────────────────────────────────────────────────
 
     def add_host(self) -> None:
-        """Start a further machine with the token."""
+        """Start another machine with the token."""
         zone = self._zones[len(self.cluster.machines) % len(self._zones)]
         self.cluster.add_machine(zone, self._places).start(self._fresh_token())
 
@@ -205,7 +205,7 @@ class HostsRun:
             self._removals[-1].addErrback(lambda failure: failure.trap(KVError))
 
     def lose_host(self) -> None:
-        """Kill a machine for good."""
+        """Kill a machine permanently."""
         if machine := self._spare_machine():
             machine.stop_all(is_power_cut=True)
             machine.is_gone = True
@@ -241,7 +241,7 @@ class HostsRun:
             )
 
     def pause_leader(self) -> None:
-        """Pause the leader of the controllers, which then goes on with what it knew before."""
+        """Pause the controllers' leader, which later continues with outdated state."""
         if (found := self.cluster.leader(CONTROLLERS)) and not (clock := found[1].host.clock).is_paused:
             clock.pause(frozen=chance(self._random, 0.5))
             self._undo_later(lambda: clock.resume() if clock.is_paused else None)
@@ -268,7 +268,7 @@ class HostsRun:
         self._disturbed_until = max(self._disturbed_until, self._world.clock.seconds() + seconds)
 
     def _fresh_token(self) -> JoinToken:
-        """An operator makes a token with the hosts of that moment. Those that are off may return."""
+        """Return a token that lists the current hosts, including stopped ones, which may return."""
         assert self._token is not None
         machines = [each for each in self.cluster.machines.values() if each.record and not each.is_gone]
         return msgspec.structs.replace(self._token, gateways=tuple([each.address.endpoint() for each in machines]))
@@ -277,7 +277,7 @@ class HostsRun:
         return [machine for machine in self.cluster.machines.values() if machine.process is not None]
 
     def _spare_machine(self) -> SimulatedMachine | None:
-        """Return a machine whose disk may be lost: no other fault lasts, and each group has three voters that run."""
+        """Return a machine whose disk may be lost, if no other fault is active and each group has three live voters."""
         cluster, table = self.cluster, self.cluster.controller_machine()
         if table is None or self._world.clock.seconds() < self._disturbed_until + SILENT_SECONDS / 2:
             return None
@@ -356,7 +356,7 @@ class HostsRun:
         return [each for each in self._running() if each.record is None or each.record.row.state == "active"]
 
     def _wait_for_rest(self) -> None:
-        """Wait until nothing is left to do. An operator helps only if there are too few machines, or half are lost."""
+        """Wait until the cluster settles. An operator helps only if there are too few machines, or half are lost."""
         deadline, overview = self._world.clock.seconds() + REST_SECONDS, None
         admin = self._admin()
         while self._world.clock.seconds() < deadline:
@@ -376,14 +376,14 @@ class HostsRun:
         raise RecoveryTimeout(checkers.SETTLES, f"no rest after {REST_SECONDS} s: {steps}")
 
     def _lost_half(self, overview: Overview) -> list[str]:
-        """Return the hosts that are lost and not replaced, if they are so many that the cluster changes nothing."""
+        """Return the lost and unreplaced hosts, if there are too many for the cluster to repair by itself."""
         gone = {machine.address.name for machine in self.cluster.machines.values() if machine.is_gone}
         active = [host for host in overview.hosts if host.state == "active" and host.name in gone]
         lost = [host.name for host in active if {server.role for server in host.servers} != {"unneeded"}]
         return lost if len(lost) >= len(self._staying()) else []
 
     def _is_at_rest(self, overview: Overview) -> bool:
-        """The overview can be some seconds old, so it must also agree with the machines."""
+        """Return whether the cluster has settled. The overview may be stale, so it must also match the machines."""
         answering = [host for host in overview.hosts if not host.silent_seconds and host.state != "removed"]
         listed = Counter([server.gid for host in answering for server in host.servers])
         return (

@@ -1,6 +1,6 @@
-"""Faults that last, on a cluster of hosts that is at rest, and the checks of what the cluster does about them.
+"""Injects lasting faults into a settled cluster of hosts, and checks how the cluster responds.
 
-The clients go on calling meanwhile. Leaders and servers are looked up at the machines, not at the controllers.
+The clients keep making calls meanwhile. Leaders and servers are looked up at the machines, not at the controllers.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ class LastingHostFaults:
         self._machines = [machine for machine in cluster.machines.values() if machine.process is not None]
 
     def slow_disk(self) -> None:
-        """The host of a leader needs long for each sync."""
+        """Slow down the disk syncs on a leader's host."""
         machine = self._leading_machine()
         machine.set_disk_speed(SLOW_SECONDS)
         self._check_avoided(machine)
         machine.set_disk_speed()
 
     def far_host(self) -> None:
-        """The host of a leader is far from all others."""
+        """Add latency between a leader's host and all other hosts."""
         machine, hub = self._leading_machine(), self._cluster.hub
         for other in [each for each in self._machines if each is not machine]:
             for link in ((machine.name, other.name), (other.name, machine.name)):
@@ -66,7 +66,7 @@ class LastingHostFaults:
         hub.heal()
 
     def all_slow(self) -> None:
-        """All disks are slow and unsteady, as on one busy machine. That is no reason to move a leader."""
+        """Make all disks slow and erratic, as on one busy machine. No leader may move because of that."""
         before = self._leaders()
         for machine in self._machines:
             machine.set_disk_speed((0.03, 0.12))
@@ -76,7 +76,7 @@ class LastingHostFaults:
             machine.set_disk_speed()
 
     def broken_link(self) -> None:
-        """The host of a leader does not reach that of a follower, for longer than it takes to replace either."""
+        """Cut the link between a leader's and a follower's host, for longer than it takes to replace either."""
         gid = one_of(self._random, [*self._leaders()])
         one = self._leaders()[gid]
         other = one_of(self._random, [machine for machine, _ in self._cluster.children(gid) if machine is not one])
@@ -98,7 +98,7 @@ class LastingHostFaults:
         self._run_call(partial(self._admin.change_settings, allow_leaders=thirds))
 
     def maintenance(self) -> None:
-        """A host is announced and switched off, for longer than it takes to replace another one."""
+        """Put a host into maintenance and switch it off, for longer than it normally takes to replace a host."""
         machine = self._leading_machine()
         gid = next(gid for gid, leader in self._leaders().items() if leader is machine)
         other = next(each for each, _ in self._cluster.children(gid) if each is not machine)

@@ -35,12 +35,11 @@ from twisted_kv.simulation.runner.reports import Report
 from twisted_kv.simulation.world.world import Event
 
 ALL: Final = "all"
-"""In place of a plan's name: all plans in turn, one for each seed."""
+"""The plan name that selects all plans in turn, one for each seed."""
 
 
 CORE_SUFFIXES: Final = ("paxos", MIXED)
-"""Suffixes of a plan's name that select other consensus cores; the default is Raft. Plans for cores alone have no
-"mixed"."""
+"""The plan name suffixes that select consensus cores other than Raft. Core-only plans do not support "mixed"."""
 
 AnyPlan = Plan | HostsPlan | CorePlan | NeighboursPlan | OverloadPlan
 
@@ -53,7 +52,7 @@ PLANS: Final[Mapping[str, AnyPlan]] = {
 }
 """The plans of ``ALL`` by name: those for clusters, hosts, neighbours, overload, and consensus cores alone."""
 NAMED_PLANS: Final[Mapping[str, AnyPlan]] = {**PLANS, **NEIGHBOURS_PLANS}
-"""Also the plans that run only if they are named."""
+"""All plans, including the ones that run only when they are named."""
 
 
 def run_seed(seed: int, plan: AnyPlan, sink: Callable[[Event], None] | None = None) -> Report:
@@ -65,7 +64,7 @@ def run_seed(seed: int, plan: AnyPlan, sink: Callable[[Event], None] | None = No
     report = _run_plan(seed, plan, sink)
     if report.violations:
         # Such a run can end with calls in progress. They log errors when they are collected, and the next run would
-        # report those.
+        # report them.
         gc.collect()
     return report
 
@@ -86,7 +85,7 @@ def plan_of(name: str, seed: int) -> AnyPlan:
     """Return the plan for a seed.
 
     Args:
-        name: of a plan, or ``ALL``; with "/" and one of ``CORE_SUFFIXES`` for other cores.
+        name: a plan's name or ``ALL``, optionally followed by "/" and one of ``CORE_SUFFIXES``.
 
     Raises:
         KeyError: there is no such plan.
@@ -110,8 +109,8 @@ def run_seeds(
     Args:
         seeds: may be endless; seeds are taken only when a process is free.
         plan: name, or ``ALL``.
-        jobs: number of processes; 1: this process.
-        wanted: called before each run; once it returns False, no more runs start, and those in progress are finished.
+        jobs: the number of processes. With 1, the seeds run in this process.
+        wanted: called before each run; once it returns False, no more runs start, and the runs in progress finish.
     """
     runs = ((seed, plan_of(plan, seed)) for seed in seeds)
     if jobs <= 1:
@@ -144,8 +143,10 @@ def run_seeds(
 
 @contextmanager
 def delay_interrupts() -> Iterator[None]:
-    """Delay Ctrl-C and SIGTERM until the end of a run, because a KeyboardInterrupt within a callback would count as an
-    error of the run. A second signal ends the process at once. Ignored signals stay ignored.
+    """Delay Ctrl-C and SIGTERM until the end of a run.
+
+    A KeyboardInterrupt inside a callback would count as an error in the run. A second signal ends the process
+    immediately. Ignored signals stay ignored.
 
     Raises:
         KeyboardInterrupt: at the end, if there was a signal.

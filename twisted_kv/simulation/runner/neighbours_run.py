@@ -1,8 +1,9 @@
 """Runs one seed in which something is slow, large or cut off, and checks a light client while that lasts.
 
-Links have a bandwidth, disks a speed, and the work that slices count takes time. The members use the production
-transport. After a lasting fault (cluster/lasting_faults.py) has begun, the calls of the light client must succeed. From
-``NOTICE_SECONDS`` later, and during large work (workloads/neighbours.py), they must also end within a bound.
+Links have limited bandwidth, disks have limited speed, and sliced work takes virtual time. The members use the
+production transport. After a lasting fault (cluster/lasting_faults.py) has begun, the calls of the light client must
+succeed. From ``NOTICE_SECONDS`` later, and during large work (workloads/neighbours.py), they must also end within a
+bound.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from twisted_kv.simulation.world.world import Event, World, one_of
 from twisted_kv.state_machine.slices import Work
 
 BOUND_SECONDS: Final = 0.5
-"""For a small call, besides what the fault and the work allow. Alone it takes up to a tenth of this."""
+"""The time limit for a small call, plus allowances for the fault and the work. It normally needs a tenth of this."""
 NOTICE_SECONDS: Final = 3.0
 """Time to notice a fault."""
 CALLS_MIN: Final = 3
@@ -57,12 +58,14 @@ SCALED_LIMITS: Final = (
     "_CHECKED_AT_ONCE",
     "_CHUNK_WORK",
 )
-"""Names of the constants of state machines and replicas that divide work. They shrink with the speed of processors.
-None of them may be declared ``Final``, or compiled modules would keep its real value."""
+"""The names of the state machine and replica constants that divide work. They are scaled with the processor speed.
+
+None of them may be declared ``Final``, or compiled modules would keep its real value.
+"""
 
 
 class NeighboursPlan(msgspec.Struct, frozen=True):
-    """A plan from which each run draws one lasting fault and one kind of large work; "": none."""
+    """A plan from which each run draws one lasting fault and one kind of large work. "" means none."""
 
     name: str
     faults: tuple[str, ...] = ("",)

@@ -1,8 +1,8 @@
-"""Runs one seed in which many callers send more long work than a group can do, and checks that every party advances.
+"""Runs one seed in which callers overload a group with long work, and checks that every party makes progress.
 
-Machines and limits are those of runner/neighbours_run.py. The parties are each heavy caller, a light client, and the
-system commands of the group (workloads/overload.py). The run lasts until all system commands are done, and each caller
-has finished some work. Together the callers must finish nearly as much as they would one after the other.
+Machines and limits are the same as in runner/neighbours_run.py. The parties are each heavy caller, a light client, and
+the system commands of the group (workloads/overload.py). The run lasts until all system commands are done, and each
+caller has finished some work. Together the callers must finish nearly as much as they would if they ran sequentially.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from twisted_kv.simulation.world.world import Event, World, chance, one_of
 KNOBS: Final = Knobs(fragment_bytes=proposals.FRAGMENT_BYTES // SCALE)
 LOG_BYTES_MAX: Final = 100_000
 LIGHT_SECONDS: Final = 2.0
-"""For a small call. A transaction over two groups takes several log entries, each behind a full window."""
+"""The time limit for a small call. A cross-group transaction takes several log entries, each behind a full window."""
 CALLERS: Final = (30, 60)
-"""So many have the main kind of work, besides one of each other kind."""
+"""The possible numbers of callers with the main kind of work. There is also one caller of each other kind."""
 IMPATIENT_CALLERS: Final = 5
 FINISHED_SHARE_MIN: Final = 0.8
-"""Of the work that the callers would finish one after the other."""
+"""The share of their sequential throughput that the callers must achieve together."""
 
 
 class OverloadPlan(msgspec.Struct, frozen=True):

@@ -6,13 +6,12 @@ these steps must take at most ``RECOVERY_SECONDS`` of virtual time, the third on
 1. All calls of the clients return.
 2. An administrator can join all groups.
 3. Each group and the controllers have a leader, and their members have applied the same index. All groups use the
-   newest configuration, and no shard is moving.
-   Keys that expire are deleted, and those who watch keys have received all changes.
+   newest configuration, and no shard is moving. Keys that expire are deleted, and watchers have received all changes.
 4. All keys ever used can be read, and all shards scanned. A scan counts as a read of each key.
 5. The members of each group have equal digests.
 
 Each group may have at most one election later than ``GRACE_SECONDS`` after the end of the faults or the last restart.
-Until then, old messages have arrived and all running election timers have ended; one more election may follow when a
+By then, old messages have arrived and all running election timers have ended; one more election may follow when a
 member with a newer term returns. The first election after a change of the voters is not counted. After that, leaders
 must stay, and an idle cluster must send few messages.
 """
@@ -54,14 +53,16 @@ FORM_SECONDS: Final = 30.0
 """New groups must elect leaders and apply the first configuration within this virtual time."""
 RECOVERY_SECONDS: Final = 60.0
 SETTLE_SECONDS: Final = 20.0
-"""Usually it takes less than 5 s. With a higher limit, a shard that is copied very slowly would not be noticed."""
+"""The time limit for settling, which usually takes under 5 s. A higher limit would hide very slow shard copies."""
 CONFIGURATION_SECONDS: Final = 1.0
-"""In addition for each configuration that a group has to apply first. Administrators can have made more than fifty, and
-each can move shards in very small chunks."""
+"""The extra settling time for each configuration that a group has yet to apply.
+
+Administrators may have made more than fifty, and each can move shards in very small chunks.
+"""
 HISTORY_BYTES_PER_SECOND: Final = 2 * MIB
-"""Each configuration can also move the histories of the shards, which large values fill."""
+"""The assumed rate for moving shard histories, which each configuration can move and large values can fill."""
 SETTLED_CHECK_SECONDS: Final = 0.01
-"""How often is checked whether all work is finished: more often, this would take a tenth of the time of a run."""
+"""How often to check whether all work is finished. Checking more often would take a tenth of a run's time."""
 IDLE_SECONDS: Final = 3.0
 IDLE_CHECKS_MAX: Final = 5
 """The cluster must be idle after this many attempts. Together they last longer than a clean stop of a server."""
@@ -132,7 +133,8 @@ class RecoveryPhase:
             clients: names of hosts that the other members cannot reach either.
 
         Returns:
-            gid → connected members. Wiped members do not vote, so they are no part of a majority. A group of two, or
+            gid → connected members. Wiped members do not vote, so they are not part of a majority. A group of two, or
+                one with spares, loses one server if it can survive that.
             one with spares, lacks one server, if it can.
         """
         healed: dict[int, Sequence[str]] = {}
@@ -161,7 +163,7 @@ class RecoveryPhase:
             RecoveryTimeout: a step took too long.
         """
         self._started_at = self._world.clock.seconds()
-        # Made only now: all controllers can have been replaced since the beginning.
+        # Create the Clerk only now, because all controllers may have been replaced since the run began.
         self._auditor = self._cluster.clerk("auditor")
         self.wait_for_calls(actors)
         self.join_all_groups()
@@ -185,7 +187,7 @@ class RecoveryPhase:
         self._wait_until(lambda: all(actor.idle for actor in actors), CALLS_RETURN, "calls have not returned")
 
     def _wait_for_changes(self, watchers: Sequence[WatchingClient]) -> None:
-        """Wait until those who watch keys have received all changes."""
+        """Wait until the watchers have received all changes."""
         for watcher in watchers:
             watcher.finish()
         if not self._world.run_until(lambda: all(watcher.is_complete for watcher in watchers), RECOVERY_SECONDS):
@@ -213,7 +215,7 @@ class RecoveryPhase:
             return "" if (failure := result.pop()) is None else failure.getErrorMessage()
 
         error = attempt()
-        if "its memory can hold" in error:  # the controllers know a limit that has ended with the faults
+        if "its memory can hold" in error:  # the controllers still report a limit that ended with the faults
             self._world.run_for(3 * CONFIGURATION_POLL_SECONDS)
             error = attempt()
         if error:

@@ -14,18 +14,18 @@ from twisted_kv.simulation.world.world import Event
 
 EVENT_LINES_MAX: Final = 40
 PER_CHECKER_MAX: Final = 3
-"""Violations of one checker that are shown."""
+"""The maximum number of violations shown per checker."""
 TEXT_LINES_MAX: Final = 12
-"""Lines of one violation. Of a traceback, the last ones are shown."""
+"""The maximum number of lines shown per violation. For a traceback, the last lines are shown."""
 TEXT_CHARS_MAX: Final = 140
-"""Characters of one event. The trace has the whole text."""
+"""The maximum number of characters shown per event. The trace has the full text."""
 RUN: Final = "run"
 """Actor of the events that begin a phase."""
 NEMESIS: Final = "nemesis"
 CHECKER: Final = "checker"
 """Actor of the events that report a violation."""
 PHASE_LINES: Final = 6
-"""Lines for a phase without the first violation."""
+"""The number of lines shown for a phase that does not contain the first violation."""
 
 OK: Final = "ok"
 VIOLATED: Final = "VIOLATION"
@@ -38,7 +38,7 @@ class Report(msgspec.Struct, frozen=True):
     Attributes:
         violations: empty if there was none.
         notable_events: the notable events, shortened.
-        digest: of the whole trace; always the same for the same seed, plan and program version.
+        digest: a hash of the whole trace, which is always the same for the same seed, plan and program version.
         figures: how much was done.
         reached: rare event (simulation/world/rare_events.py) → how often it happened.
         void: why a run without violations proves nothing, or "".
@@ -113,7 +113,7 @@ def _first_violation_phase(phases: Sequence[list[str]]) -> int | None:
 
 
 def _format_phases(phases: Sequence[list[str]], lines_max: int) -> list[str]:
-    """Return some lines of each phase. They can be more than ``lines_max`` if there are many phases."""
+    """Return some lines from each phase. The total can exceed ``lines_max`` if there are many phases."""
     finding = _first_violation_phase(phases)
     lines: list[str] = []
     for number, phase in enumerate(phases):
@@ -149,8 +149,7 @@ def _format_violation(violation: Violation) -> list[str]:
 
 
 def _names_in(violations: Sequence[Violation]) -> set[str]:
-    """Return the members that the violations name, and for each named group the common beginning of its members'
-    names."""
+    """Return the members that the violations name, and the member name prefix of each group that they name."""
     text = "\n".join(violation.text for violation in violations)
     members = set(re.findall(r"\b(?:g\d+|rival\d+|ctl)-\d+\b", text))
     for gid in map(int, re.findall(r"\bgroups? (-?\d+)\b", text)):
@@ -161,7 +160,7 @@ def _names_in(violations: Sequence[Violation]) -> set[str]:
 def _relevant_events(phase: Sequence[Event], named: set[str]) -> Iterator[Event]:
     """Yield the events of phases, checkers and named members.
 
-    Events of the nemesis are left out if they happen at the same time as events of other members only.
+    Nemesis events are left out if they coincide only with events of unnamed members.
     """
     for _, group in groupby(phase, key=lambda event: event.at):
         simultaneous = list(group)

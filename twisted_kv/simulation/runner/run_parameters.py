@@ -19,12 +19,15 @@ from twisted_kv.simulation.world.world import one_of
 TIMEOUT_SECONDS_MAX: Final = 10.0
 CLOSING_SECONDS: Final = (0.3, 2.0)
 SELF_CHANGING: Final = ((2, 0), (2, 0), (2, 1), (3, 1))
-"""Voters and spares of a group that changes its voters by itself."""
+"""The (voters, spares) choices for a group that changes its voters by itself."""
 
 Ending = Literal["all heals", "a majority heals", "the power fails"]
 ENDINGS: Final[Sequence[Ending]] = ("all heals", "the power fails", "a majority heals", "a majority heals")
 FRAGMENT_BYTES_MIN: Final = LARGE_VALUE_CHARACTERS[1] * FRAGMENT_BYTES // COMMAND_BYTES_MAX
-"""With large values. The largest one then has as many fragments as the largest command of a real server."""
+"""The smallest fragment size in runs with large values.
+
+The largest value then has as many fragments as a real server's largest command.
+"""
 
 
 class Shape(msgspec.Struct, frozen=True):
@@ -37,7 +40,8 @@ class Shape(msgspec.Struct, frozen=True):
         random_clients: clients that use shared keys.
         keys: number of shared keys.
         full_mix: use all operations, not only those of the public Raft courses.
-        timeouts: in seconds, for one client or administrator after the other. Short ones cause unknown outcomes.
+        timeouts: the timeouts in seconds, assigned to clients and administrators in rotation. Short ones cause unknown
+            outcomes.
         seconds: virtual duration of the faults.
         administrators: number of clients that change configurations, if the plan has such changes.
         reads: share of reads among the calls; None: as in the mix.
@@ -173,7 +177,8 @@ def _with_mistake(random: Random, shape: Shape, mistake: str) -> Shape:
 def _with_parts(random: Random, shape: Shape) -> Shape:
     """Let messages be sent in parts, because values are large or parts are small."""
     if random.random() < 0.4:
-        # With thousands of fragments a value would still be on its way when the run ends. No real command has so many.
+        # With thousands of fragments a value would still be on its way when the run ends. No real command has that
+        # many.
         knobs = msgspec.structs.replace(shape.knobs, fragment_bytes=max(shape.knobs.fragment_bytes, FRAGMENT_BYTES_MIN))
         return msgspec.structs.replace(shape, large_value_clients=1, knobs=knobs)
     part_bytes = one_of(random, (150, 400, 2_000))

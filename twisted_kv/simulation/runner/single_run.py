@@ -1,8 +1,9 @@
 """Runs one seed with a whole cluster, and returns the report.
 
-A run has three phases. First, clients call while the faults of the plan are injected, and nothing may be violated. Then
-the faults end in one of three ways: everywhere; for a majority of each group, while the other members stay down or
-isolated until later; or after a power failure of all members. Finally, the cluster must recover (``recovery``).
+A run has three phases. First, clients make calls while the faults of the plan are injected, and nothing may be
+violated. Then the faults end in one of three ways: everywhere; for a majority of each group, while the other members
+stay down or isolated until later; or after a power failure of all members. Finally, the cluster must recover
+(``recovery``).
 """
 
 from __future__ import annotations
@@ -61,10 +62,9 @@ from twisted_kv.simulation.world.tcp_network import TcpHub
 from twisted_kv.simulation.world.world import Event, World, chance
 
 WARMUP_SECONDS: Final = 0.5
-"""Virtual time in which clients call before the faults begin."""
+"""The virtual time for which clients run before the faults begin."""
 EXTRA_SECONDS_MAX: Final = 12.0
-"""With too little load, the time without faults and the one with faults are each extended by at most this virtual
-time."""
+"""If the load is too low, the phases before and during the faults are each extended by up to this virtual time."""
 WRITES_BEFORE_MIN: Final = 5
 WRITES_DURING_MIN: Final = 10
 """A run with fewer writes before or during the faults proves nothing."""
@@ -177,8 +177,7 @@ class ClusterRun(ABC):
         self.world.trace.record_notable(CHECKER, f"reports: {violation.checker}")
 
     def _log_text(self, event: LogEvent) -> str:
-        """Return the text of a log event in one line, without paths and addresses, so that it is the same in every
-        run."""
+        """Return a log event's text as one line, without paths and addresses, so that it is the same in every run."""
         line = formatEvent(event).replace(self._path, "…").partition("\n")[0]
         return re.sub(r"0x[0-9a-f]+", "0x…", line)
 
@@ -300,8 +299,7 @@ class SingleRun(ClusterRun):
             yield Violation(NO_FAILED_CALLS, f"{failures} calls failed without any fault")
 
     def notable_events(self) -> Sequence[Event]:
-        """Return the notable events, including those of violations that were found at the end. Call ``violations``
-        first."""
+        """Return the notable events, including violations found at the end. Call ``violations`` first."""
         return sorted([*self.world.trace.notable_events, *self._late_events], key=lambda event: event.at)
 
     def void(self) -> str:
@@ -419,7 +417,7 @@ def _observing_logs(run: ClusterRun) -> Iterator[None]:
 
 @contextmanager
 def collecting_afterwards(handler_errors: list[Failure]) -> Iterator[None]:
-    """Collect garbage only at the end: that runs code of killed servers, at a time that depends on earlier runs.
+    """Defer garbage collection to the end, because it runs killed servers' code at times that depend on earlier runs.
 
     Errors of handlers during this collection are dropped, since all servers are dead by then. The collector closes
     coroutines in any order, and the ``finally`` of one can wake another that is closed already.

@@ -1,7 +1,7 @@
 """The summary of many runs: numbers by plan, rare events, and whether the runs together prove anything.
 
-A series of runs has failed after a violation, if more than one run in ``VOID_ONE_IN`` was void, if there were no runs,
-and, on demand, if a rare event never happened.
+A series fails if it has a violation, if more than one run in ``VOID_ONE_IN`` was void, or if it has no runs. On
+request, it also fails if a rare event never happened.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class PlanCount(msgspec.Struct):
     faults: int = 0
 
     def add(self, other: PlanCount) -> None:
-        """Add the numbers of another one."""
+        """Add another count to this one."""
         for name in self.__struct_fields__:
             setattr(self, name, getattr(self, name) + getattr(other, name))
 
@@ -40,7 +40,7 @@ class RareCount(msgspec.Struct):
     runs: int = 0
 
     def add(self, other: RareCount) -> None:
-        """Add the numbers of another one."""
+        """Add another count to this one."""
         self.times += other.times
         self.runs += other.runs
 
