@@ -21,7 +21,7 @@ CALLS_PER_INSTANT_MAX: Final = 200_000
 
 
 class Runaway(AssertionError):
-    """More than ``CALLS_PER_INSTANT_MAX`` calls ran at one instant: something schedules itself without end."""
+    """More than ``CALLS_PER_INSTANT_MAX`` calls ran at one instant: something keeps rescheduling itself."""
 
 
 @implementer(IReactorTime)
@@ -31,7 +31,7 @@ class VirtualClock:
     Attributes:
         running: name of the host whose call is running.
         calls: number of calls that were due so far.
-        jumped_seconds: by how much the clocks of hosts have jumped ahead, added up.
+        jumped_seconds: the total time by which the hosts' clocks have jumped ahead.
     """
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ class VirtualClock:
         self._run_first()
 
     def run_due(self) -> None:
-        """Run all calls that are due at the current time, also those that are requested meanwhile.
+        """Run all calls that are due at the current time, including calls that are scheduled meanwhile.
 
         Raises:
             Runaway: see ``step``.
@@ -142,9 +142,8 @@ class VirtualClock:
 class HostClock:
     """The clock of one host: its delayed calls can be paused, resumed and cancelled, and its time can drift.
 
-    Everything that a host does runs as a call on this clock, received messages too. So a paused host behaves like
-    a process that was stopped by SIGSTOP, whose sockets still accept connections; a stopped one does nothing more from
-    this instant on.
+    Everything that a host does runs as a call on this clock, received messages too. So a paused host behaves like a
+    process that was stopped by SIGSTOP, whose sockets still accept connections; a stopped host never runs again.
 
     The time never goes back, because the programs use a monotonic clock. It can run fast or slow, stand still while the
     host is paused, and jump ahead.
@@ -180,7 +179,7 @@ class HostClock:
         self._local_time, self._updated_at, self._rate = self.seconds(), self._clock.seconds(), rate
 
     def set_processor(self, work_per_second: float) -> None:
-        """Let counted work (state_machine/slices) take time. Calls that become due meanwhile wait for its end."""
+        """Make counted work (state_machine/slices) take time. Calls that become due meanwhile wait until it ends."""
         self._owner.work_per_second = work_per_second
 
     def jump(self, seconds: float) -> None:
@@ -238,8 +237,7 @@ class HostClock:
 
 @implementer(IDelayedCall)
 class VirtualCall:
-    """One delayed call. ``order`` orders calls of equal due time; it is ``INACTIVE`` once the call has run or was
-    cancelled."""
+    """One delayed call. ``order`` breaks ties in due time, and is ``INACTIVE`` once it has run or been canceled."""
 
     __slots__ = ("_args", "_called", "_clock", "_kwargs", "_work", "due", "host", "order", "owner")
 
@@ -312,8 +310,7 @@ INACTIVE: Final = 0
 
 
 class _CallOwner:
-    """The delayed calls of one host, in the order of request. While the host is paused, ``paused_calls`` has those
-    that are due."""
+    """One host's delayed calls, in scheduling order. While it is paused, due calls wait in ``paused_calls``."""
 
     def __init__(self, name: str) -> None:
         self.name = name

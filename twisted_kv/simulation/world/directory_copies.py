@@ -38,8 +38,7 @@ class DirectoryCopies:
     def can_restore(
         self, path: str, log: Restored, leader: Restored, others: Sequence[Restored], chained: bool
     ) -> bool:
-        """Whether a directory can be replaced by its older copy: all other members have everything that its log has
-        now.
+        """Whether a directory can be replaced by its older copy, because all other members have its whole log.
 
         Args:
             log: the content of its log now.
@@ -60,8 +59,7 @@ def _copy_path(path: str) -> str:
 
 
 def has_log_of_leader(log: Restored, leader: Restored, before: Restored) -> bool:
-    """Whether a log has the leader's term and all its entries, without a gap, and the leader's log is no older than
-    ``before``."""
+    """Whether a log has the leader's term and all its entries, and the leader's log is no older than ``before``."""
     if log.hard_state.term != leader.hard_state.term or leader.hard_state.term < before.hard_state.term:
         return False
     begin = max(log.boundary.index, leader.boundary.index)

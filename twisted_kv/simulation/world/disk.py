@@ -1,8 +1,8 @@
 """A simulated disk: real files, with virtual latency and injected errors.
 
-Work runs one piece after the other, in the order of the calls. An injected error comes before or after the work was
-done, because a commit that fails may have succeeded. When the host dies, work that has not run is lost together with
-the delayed calls of its clock.
+Pieces of work run one at a time, in call order. An injected error comes before or after the work was done, because a
+commit that fails may have succeeded. When the host dies, work that has not run is lost together with the delayed calls
+of its clock.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ class SimulatedDisk:
     """The IDisk of one process. All attributes can be changed at any time.
 
     Attributes:
-        seconds: (least, most) duration of a piece of work; NO_LATENCY: it is done before ``run`` returns.
-        bytes_per_second: work takes longer by its size at this speed, unless ``seconds`` is NO_LATENCY.
+        seconds: the (minimum, maximum) duration of a piece of work. With NO_LATENCY, it is done before ``run`` returns.
+        bytes_per_second: the transfer speed, which adds to that duration unless ``seconds`` is NO_LATENCY.
         size_of: returns the bytes that a piece of work has written or read, given its result.
         stalled: the disk hangs: nothing runs until ``resume``.
         full: work that needs space is not done, and fails with SaveRefused.
@@ -146,7 +146,7 @@ class SimulatedDisk:
 
 
 def method_name(work: Callable[[], Any]) -> str:
-    """Return the name of the method that a piece of work calls, also of a ``partial``; "" if it has none."""
+    """Return the name of the method that a piece of work calls, even through a ``partial``, or "" if it has none."""
     return str(getattr(getattr(work, "func", work), "__name__", ""))
 
 

@@ -25,7 +25,7 @@ _FRAME_HEADER_BYTES: Final = 24
 
 
 def power_cut(path: str, close: Callable[[], None], unsynced: Collection[str] = ()) -> None:
-    """Close a directory, and leave its files as they were before.
+    """Close a directory, and restore its files to their state before the close.
 
     Args:
         unsynced: files whose commits are not synced one by one: everything in their write-ahead logs is lost.
@@ -115,7 +115,7 @@ def _read(path: str) -> bytes | None:
 
 
 def _write(path: str, content: bytes | None) -> None:
-    """Write the file; None: delete it."""
+    """Write the file, or delete it if ``content`` is None."""
     if content is None:
         if os.path.lexists(path):
             os.unlink(path)

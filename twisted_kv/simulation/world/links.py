@@ -17,8 +17,9 @@ from twisted_kv.simulation.world.name_resolver import LookupFault
 
 
 class Conditions(msgspec.Struct, frozen=True, kw_only=True):
-    """How a link treats messages. Pairs are (least, most) seconds, uniformly distributed; fields without a unit
-    are probabilities.
+    """How a link treats messages.
+
+    Pairs are (minimum, maximum) seconds, uniformly distributed. Fields without a unit are probabilities.
 
     Attributes:
         request_seconds, reply_seconds: latency.
@@ -57,7 +58,7 @@ class Links:
     """All links of a network.
 
     Attributes:
-        conditions: of all links without conditions of their own.
+        conditions: the default conditions, for links that have none of their own.
         names: (resolving host, name) → current fault of its name look-ups; only with simulated TCP.
     """
 
@@ -68,8 +69,7 @@ class Links:
         self.names: dict[tuple[str, str], LookupFault] = {}
 
     def cut(self, source: str, target: str) -> None:
-        """Drop all messages from source to target, also those that are on their way. The other direction is not
-        changed."""
+        """Drop all messages from source to target, including ones in flight. The other direction is unaffected."""
         self._cuts.add((source, target))
 
     def partition(self, *sides: Iterable[str]) -> None:
@@ -86,7 +86,7 @@ class Links:
         self.partition([name for name in one if name != both], [name for name in other if name != both])
 
     def ring(self, hosts: Sequence[str]) -> None:
-        """Cut all links but those between neighbours in this list, first and last included."""
+        """Cut all links except between neighbors in this list. The first and last hosts are also neighbors."""
         for position, source in enumerate(hosts):
             neighbours = (hosts[position - 1], hosts[(position + 1) % len(hosts)])
             self._cuts.update((source, target) for target in hosts if target != source and target not in neighbours)

@@ -30,15 +30,15 @@ DISCONNECT_SECONDS_MAX: Final = 0.1
 SILENCE_SECONDS: Final = 1.0
 """A caller notices a silent loss after this time, unless the link is cut."""
 PING_SECONDS: Final = (TIMEOUTS.ping_after + TIMEOUTS.ping) / 2
-"""A server that is silent for two of these in a row has lost its connections."""
+"""A server that is silent for two of these intervals in a row has lost its connections."""
 
 
 class Traffic(msgspec.Struct):
     """Counters of the network traffic.
 
     Attributes:
-        attempts: by verb: all messages and calls, delivered or not.
-        served: by endpoint: all that reached a handler.
+        attempts: the number of messages and calls by verb, whether or not they were delivered.
+        served: the number of messages and calls that reached a handler, by endpoint.
         bytes: size of all requests sent and all answers received.
     """
 
@@ -111,7 +111,7 @@ class Hub(Links):
             watcher.clock.callLater(0, lost)
 
     def is_silent(self, source: Host, endpoint: str) -> bool:
-        """Whether the server at this endpoint answers no ping of this host, although it has closed no connection."""
+        """Whether the server at this endpoint would ignore this host's pings, while its connections stay open."""
         listener = self._listeners.get(endpoint)
         if listener is None:
             return False
@@ -142,7 +142,7 @@ class Hub(Links):
         """Deliver the withheld messages.
 
         Args:
-            of: selects sending hosts; None: all.
+            of: selects the sending hosts. None selects all.
             twice: keep the messages, to deliver them again later.
             elected: the reason is the election of a leader.
         """
@@ -208,7 +208,7 @@ class Listener:
         self.in_progress: dict[SimulatedRequest, None] = {}
 
     def accept(self, request: SimulatedRequest, hub: Hub) -> None:
-        """Accept a request. Its handler is called on the clock of the host, which may be held."""
+        """Accept a request. Its handler is called on the clock of the host, which may be paused."""
         self.in_progress[request] = None
         self.host.clock.callLater(0, self._serve, request, hub)
 
@@ -285,8 +285,11 @@ class SimulatedRequest:
         self._fail_later(self._link.error_seconds, self._not_sent_error(f"{self.endpoint} refused the connection"))
 
     def lose(self, reason: str) -> None:
-        """Lose the request or its answer. The caller sees a lost connection, soon or after some silence; if the link
-        is cut, it may also get NotSent."""
+        """Lose the request or its answer.
+
+        The caller sees a lost connection, either soon or after some silence. If the link is cut, it may get NotSent
+        instead.
+        """
         self.record(reason)
         outcome = self._hub.random.random()
         if reason == "cut" and outcome < 0.25:
@@ -384,7 +387,7 @@ class SimulatedNetwork:
     def _wait_for_answer(
         self, request: SimulatedRequest, seconds: float, timed_out: LostAnswer, was_silent: bool = False
     ) -> None:
-        """End the call after so many seconds, or as soon as a ping would detect that the server is silent."""
+        """End the call after ``seconds``, or as soon as a ping would detect that the server is silent."""
         if seconds <= PING_SECONDS:
             self._open_calls[request] = self._host.clock.callLater(seconds, request.fail, timed_out)
             return

@@ -1,7 +1,7 @@
-"""Simulates a power failure while a directory is being opened: changes of names that were not synced may be lost.
+"""Simulates a power failure while a directory is being opened, which may undo unsynced file name changes.
 
-A created, renamed or deleted file is durable under its new name once its directory was synced, and its content once the
-file was; POSIX promises no more. This is applied to the files that SQLite creates too.
+A created, renamed or deleted file is durable under its new name once its directory has been synced, and its content
+once the file itself has been synced; POSIX promises no more. This is applied to the files that SQLite creates too.
 
 ``fail_while_opening`` replaces the module ``os`` in ``storage.directory`` and fails right before one of its syncs.
 Damage to a directory that is in use is in disk_corruption.py.
@@ -98,8 +98,7 @@ class _RecordingOS:
             self._unsynced.pop(path, None)
 
     def undo_unsynced(self, random: Random) -> int:
-        """Restore the files as of the power failure, undo a random part of the unsynced changes, and return their
-        number."""
+        """Restore the files as of the power failure, undo some unsynced changes at random, and return how many."""
         if not os.path.isdir(self._path):
             return 0
         for name in os.listdir(self._path):

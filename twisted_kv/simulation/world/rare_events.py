@@ -11,8 +11,10 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 VERY_RARE: Final = frozenset({"copy continued by a replica behind", "no-op in a hole"})
-"""Events that one run in twenty of two plans reaches: too few to demand them of a short series of runs. Each branch has
-a test of its own (tests/state_machine/test_shard_export.py, tests/consensus/test_paxos_election.py)."""
+"""Events that only two plans reach, in about one run in twenty, so a short series cannot demand them.
+
+Each has its own test (tests/state_machine/test_shard_export.py, tests/consensus/test_paxos_election.py).
+"""
 
 RAFT_EVENTS: Final = frozenset(
     {
@@ -32,7 +34,7 @@ PAXOS_EVENTS: Final = frozenset(
         "snapshot below accepted slots",
     }
 )
-"""Events of only one kind of consensus core: demanded if such cores were used."""
+"""Events that only one kind of consensus core has. They are demanded only if that kind was used."""
 
 RARE_EVENTS: Final[Mapping[str, str]] = {
     # ── elections ──────────────────────────────────────────────────────────────────────────────────
@@ -140,7 +142,7 @@ MISTAKE_EVENTS: Final[Mapping[str, str]] = {
     "number of a server used again": "A server was replaced by one with its number, at another address.",
     "all addresses changed after a replacement": "A group with a replaced server was restarted at other addresses.",
 }
-"""Counted too, but demanded by a test for each (tests/simulation/test_sim_mistake_workload.py)."""
+"""Events that are counted, and each demanded by its own test (tests/simulation/test_sim_mistake_workload.py)."""
 
 TRANSACTION_EVENTS: Final[Mapping[str, str]] = {
     "write met a lock": "A write was not executed, because a transaction had locked its key.",
@@ -150,12 +152,12 @@ TRANSACTION_EVENTS: Final[Mapping[str, str]] = {
     "lock moved with its shard": "A shard arrived at its new group with a lock.",
     "backup during transactions": "A backup was completed while clients made transactions over several groups.",
 }
-"""Counted too. They are not rare in the plan "transactions", and a test demands them of it."""
+"""Events that are common in the "transactions" plan. They are counted, and a test demands them."""
 
 OUTAGE_EVENTS: Final[Mapping[str, str]] = {
     "call beside a group that is down": "A call that needed only healthy groups and keys was checked for its time.",
 }
-"""Counted too, in the plan "outages"."""
+"""Events that are counted in the "outages" plan."""
 
 MEMORY_EVENTS: Final[Mapping[str, str]] = {
     "write refused by a full group": "A write was refused, because it needed more memory than its group had.",
@@ -164,7 +166,7 @@ MEMORY_EVENTS: Final[Mapping[str, str]] = {
     "reserve used up": "A full group began to refuse the keys of locks and queues, too.",
     "group has room again": "A group that had been full accepted further data.",
 }
-"""Likewise, of the plan "memory"."""
+"""Events that are counted in the "memory" plan."""
 
 DESTINATION_EVENTS: Final[Mapping[str, str]] = {
     "destination lost without a whole shard": "A new group died for good before it had completed a move.",
@@ -176,7 +178,7 @@ DESTINATION_EVENTS: Final[Mapping[str, str]] = {
     "frozen copy rescued": "A group received the copy that was frozen for an abandoned one.",
     "abandoned group returned": "The servers of an abandoned group were started again.",
 }
-"""Likewise, of the plan "destinations"."""
+"""Events that are counted in the "destinations" plan."""
 
 COUNTED_EVENTS: Final = frozenset(
     {*RARE_EVENTS, *MISTAKE_EVENTS, *TRANSACTION_EVENTS, *OUTAGE_EVENTS, *MEMORY_EVENTS, *DESTINATION_EVENTS}
@@ -213,7 +215,7 @@ LIKELY_PLANS: Final[Mapping[str, str]] = {
     "both servers left an epoch": "pairs",
     "spare took a place": "pairs",
 }
-"""Event that few plans reach → the one that reaches it most often."""
+"""For each event that few plans reach, the plan that reaches it most often."""
 
 
 def likely_plans(missing: Iterable[str]) -> frozenset[str]:

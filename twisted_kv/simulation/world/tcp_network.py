@@ -30,8 +30,10 @@ from twisted_kv.transport.protocol import PEER_STEP
 UNKNOWN_ERROR_TEXT: Final = "the handler failed with an error type that the client does not know"
 
 PEER_PORT: Final = 7000
-"""Port for the members of a group. All others connect to the next port, which changes with each new address of the
-group."""
+"""The port on which a group's members connect to each other.
+
+Everyone else connects to the next port, which changes with each new address of the group.
+"""
 
 
 class TcpHub(Hub):
@@ -80,8 +82,10 @@ class TcpHub(Hub):
         self._transports.pop(host, None)
 
     def close_host(self, host: Host) -> Deferred[None]:
-        """Close all connections of a process; fires when they are closed, and then ``leaks`` lists what was not
-        released. Does nothing for a dead process."""
+        """Close all of a process's connections, unless it is dead.
+
+        Fires when they are closed and ``leaks`` lists anything that was not released.
+        """
         transport = self._transports.get(host)
         if transport is None:
             return succeed(None)
@@ -107,8 +111,7 @@ class TcpHub(Hub):
         return list(self._transports)
 
     def _with_unknown_errors(self, handler: Handler) -> Handler:
-        """Wrap a handler so that it sometimes fails after it was executed, with an error type that the client does not
-        know."""
+        """Wrap a handler so that it sometimes fails after executing, with an error type unknown to the client."""
 
         def fail_sometimes(answer: bytes) -> bytes:
             if chance(self.random, self.conditions.unknown_error):
@@ -137,8 +140,7 @@ class TcpHub(Hub):
 
 
 class UnknownError(KVError):
-    """An error whose type the client does not know, as a server of another implementation could send it
-    (transport/wire_errors.py)."""
+    """An error type unknown to the client, as another implementation might send (transport/wire_errors.py)."""
 
     definite = False
 
@@ -183,7 +185,7 @@ class _ObservedNetwork:
         return self._network.call(endpoint, verb, body, timeout, seconds_max).addErrback(self._check_error, verb)
 
     def _check_error(self, failure: Failure, verb: str) -> Failure:
-        """Report an unknown error that was taken for NotSent: the outcome of such a call is unknown."""
+        """Report an unknown error that was mistaken for NotSent. The outcome of such a call is unknown."""
         if failure.check(NotSent) is not None and UNKNOWN_ERROR_TEXT in str(failure.value):
             self._hub.wrong_refusals.append(f"{self._host.name} takes a {verb} for not sent: {failure.value}")
         return failure

@@ -62,7 +62,7 @@ READ_BYTES: Final = 1 << 16
 WINDOW_BYTES: Final = 1 << 17
 """Receive window: the most that can be in flight or unread in one direction."""
 PACKET_BYTES: Final = 1 << 14
-"""The most that arrives at once over a link with a bandwidth."""
+"""The largest piece of data that arrives over a bandwidth-limited link."""
 
 RETRANSMIT_SECONDS: Final = (0.2, 0.4)
 """Time until lost data is sent again; it doubles with each further loss."""
@@ -72,8 +72,8 @@ GIVE_UP_SECONDS: Final = (3.0, 20.0)
 WHOLE_WRITES_SHARE: Final = 0.7
 """Share of the writes that are sent in one piece."""
 
-# A fault of a stream affects all messages that follow. So only this share of the faults that a link has for single
-# messages is applied to a write: it is delayed, frozen, or its connection breaks.
+# A stream fault affects all later messages. So only these shares of a link's per-message faults are applied to a write,
+# to delay it, freeze it, or break its connection.
 DELAYED_SHARE: Final = 0.1
 FROZEN_SHARE: Final = 0.05
 BROKEN_SHARE: Final = 0.05
@@ -102,7 +102,7 @@ class Direction:
 
         Args:
             delay: seconds in addition to the latency of the link.
-            sure: repeated until it arrives; otherwise it is lost if the link is cut.
+            sure: whether to retransmit it until it arrives. Otherwise it is lost if the link is cut.
         """
         source, target = self.source_name, self._source.peer_name
         now = self._streams.world.clock.seconds()
@@ -502,7 +502,7 @@ class TcpConnections:
         """Continue the delivery of frozen data.
 
         Args:
-            of: selects sending hosts; None: all.
+            of: selects the sending hosts. None selects all.
 
         Returns:
             the number of connections that had data waiting.
@@ -534,13 +534,13 @@ class TcpConnections:
         self._frozen[way] = None
 
     def occupy(self, source: str, target: str, seconds: float) -> float:
-        """Occupy a link for so long, after what it carries already. Return the seconds until then."""
+        """Occupy a link for ``seconds``, after the data that it already carries. Return the time until it is free."""
         now = self.world.clock.seconds()
         free_at = self._link_free_at[source, target] = max(now, self._link_free_at.get((source, target), 0.0)) + seconds
         return free_at - now
 
     def draw_latency(self, source: str, target: str, asking: bool) -> float:
-        """Draw the latency from source to target. ``asking``: the source is the client of the connection."""
+        """Draw the latency from source to target. ``asking`` means that the source is the client of the connection."""
         link = self.links.link(source, target)
         return between(self.random, *(link.request_seconds if asking else link.reply_seconds))
 

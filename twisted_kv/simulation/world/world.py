@@ -61,7 +61,7 @@ class World:
         """Run events until the predicate holds. It is checked whenever time is about to advance.
 
         Args:
-            interval: check only after so much virtual time, since the check is expensive.
+            interval: the minimum virtual time between checks, for an expensive predicate.
 
         Returns:
             whether it held within ``seconds_max`` seconds of virtual time.
@@ -125,7 +125,7 @@ class Trace:
         self.notable_events: deque[Event] = deque(maxlen=EVENTS_KEPT)
 
     def record(self, actor: str, what: str, **facts: object) -> None:
-        """Record an event. Fields must be printed alike in every run: numbers, names, digests."""
+        """Record an event. Its fields must print the same in every run, as numbers, names and digests do."""
         at = self._clock.seconds()
         self._unhashed.append(_line_of(at, actor, what, facts))
         if len(self._unhashed) >= _HASHED_LINES:
@@ -154,8 +154,10 @@ def between(random: Random, low: float, high: float) -> float:
 
 
 def chance(random: Random, probability: float) -> bool:
-    """Return True with this probability. Always draws a number, so that a changed probability does not shift later
-    draws."""
+    """Return True with this probability.
+
+    It always draws a number, so that changing a probability does not shift later draws.
+    """
     return random.random() < probability
 
 
