@@ -16,8 +16,7 @@ from twisted_kv.simulation.checkers.history import Verb
 
 
 class IClerk(Protocol):
-    """The calls of a Clerk that clients use. Each returns a Deferred that fires with the result or fails with a
-    KVError."""
+    """The Clerk methods that clients use. Each returns a Deferred for the result, which may fail with a KVError."""
 
     def put(self, key: str, value: str, *, ttl: float | None = ..., timeout: float) -> Deferred[None]: ...
     def append(self, key: str, value: str, *, timeout: float) -> Deferred[None]: ...
@@ -37,7 +36,7 @@ class IClosableClerk(IClerk, Protocol):
 
 
 def passed_on(name: str, verb: Verb) -> Callable[..., Deferred[Any]]:
-    """Return a method that passes a call on one key to the Clerk. ``verb``: a call that needs the same permissions."""
+    """Return a method that forwards a single-key call to the Clerk. It needs the same permissions as ``verb``."""
 
     def call(self: ClerkWrapper, key: str, *arguments: Any, **options: Any) -> Deferred[Any]:
         return self._call(verb, key, lambda clerk: getattr(clerk, name)(key, *arguments, **options))
@@ -67,7 +66,7 @@ class ClerkWrapper(ABC):
 
 
 class ReplaceableClerk(ClerkWrapper):
-    """A Clerk that can be closed and replaced at any time. All calls of a closed Clerk must return at once.
+    """A Clerk that can be closed and replaced at any time. All calls of a closed Clerk must return immediately.
 
     Args:
         make: returns a new Clerk with an id of its own.
@@ -105,10 +104,10 @@ class ReplaceableClerk(ClerkWrapper):
 
 
 class Actor(ABC):
-    """Does the same again and again, until it is stopped.
+    """Repeats an action until it is stopped.
 
     Attributes:
-        idle: it does nothing now: it was not started, or was stopped and its last call has returned.
+        idle: whether it has not started, or has been stopped and its last call has returned.
         violations: wrong results that it detects itself, as texts.
     """
 
@@ -135,16 +134,16 @@ class Actor(ABC):
 
     @abstractmethod
     async def _act(self) -> None:
-        """Do it once, with a pause before or after it."""
+        """Act once, with a pause before or after."""
 
 
 class ClientContext(NamedTuple):
-    """What a client needs that makes its own Clerks.
+    """The dependencies of a client that creates its own Clerks.
 
     Attributes:
-        name: of the client, in the history of calls.
+        name: the client's name in the call history.
         make_clerk: returns a new Clerk.
-        timeout: of each call, in seconds.
+        timeout: the timeout for each call, in seconds.
     """
 
     name: str

@@ -25,7 +25,7 @@ from twisted_kv.transport.protocol import ADMINISTER, CTL_CHANGE
 
 FAVOURITE_SHARE: Final = 0.6
 FAVOURITE_PAUSE_FACTOR: Final = 0.3
-"""An ``Administrator`` with favourites: the share of changes that move one of them, and the factor for its pauses."""
+"""For an ``Administrator`` with favorite shards: the share of changes that move one, and the factor for its pauses."""
 OLD_QUERY_SHARE: Final = 0.3
 """Share of changes before which an ``Administrator`` also queries an old configuration."""
 
@@ -37,8 +37,8 @@ class CheckedControllerClerk:
     sequence of every change that was sent.
 
     Args:
-        name: of the administrator's host.
-        identity: of the administrator, which decides about permissions.
+        name: the name of the administrator's host.
+        identity: the administrator's identity, which determines its permissions.
     """
 
     def __init__(self, cluster: Cluster, name: str, identity: ClientIdentity = ANONYMOUS) -> None:
@@ -128,7 +128,7 @@ class IControllerClerk(Protocol):
 
 
 class Administrator(Actor):
-    """Joins groups, lets them leave and moves shards, one change after the other. At times all groups leave.
+    """Adds and removes groups and moves shards, one change at a time. Sometimes it removes all groups.
 
     Args:
         groups: gid → endpoints of every group, joined or not.

@@ -1,7 +1,7 @@
-"""Checks that a failure stays where it is: while one group is down, calls that do not need it succeed in bounded time.
+"""Checks failure isolation: while one group is down, calls that do not need it succeed in bounded time.
 
-A bystander uses the accounts of the other clients. Its Clerk also has calls that insist on the group that is down, and
-on the keys that this group has left locked, so that both kinds share every queue of the Clerk and of the leaders.
+A bystander uses the other clients' accounts. Its Clerk also keeps making calls that need the failed group, or keys that
+the group left locked, so that both kinds of calls share every queue in the Clerk and the leaders.
 """
 
 from __future__ import annotations
@@ -22,11 +22,14 @@ from twisted_kv.simulation.world.world import between, one_of, shuffled
 from twisted_kv.state_machine.key_shards import shard_of
 
 GRACE_SECONDS: Final = 2.5
-"""After a group has gone down, the first transactions that need it keep their other locks until they are aborted."""
+"""The delay before checks start. Until they abort, the first transactions that need a failed group keep their locks."""
 PAUSED_SECONDS: Final = 1.5
-"""If a backup is running when a group goes down, it pauses new locks for so long. Transactions then begin later."""
+"""If a backup is running when a group goes down, it pauses new locks for this long. Transactions then begin later."""
 BOUND_SECONDS: Final = 1.5
-"""Enough for one more such transaction, of a leader that had not yet needed the group."""
+"""The time limit for a call.
+
+It allows for one more such transaction, from a leader that had not yet needed the group.
+"""
 INSISTING_CALLS: Final = 6
 INSISTING_SECONDS: Final = 3.0
 KEYS: Final = [*ACCOUNTS, *[f"{PREFIX}spare{number}" for number in range(7)]]
@@ -34,7 +37,7 @@ QUEUES: Final = [f"bystanders{number}" for number in range(4)]
 
 
 class Bystander(ClerkOwner):
-    """Makes one call after the other that needs only healthy groups and keys. It only adds 0 to an account.
+    """Repeatedly makes calls that need only healthy groups and keys. It never changes an account's balance.
 
     Args:
         on_checked: called for each call that had to succeed.

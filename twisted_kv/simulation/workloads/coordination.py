@@ -1,7 +1,7 @@
 """Clients that use watches, leases and locks, and check what these promise.
 
-A watch must receive every change once and in order. The keys of a lease must exist as long as its client has not lost
-it. A lock or a semaphore must never have too many holders.
+A watch must receive every change once and in order. The keys of a lease must exist until its client knows that the
+lease is lost. A lock or a semaphore must never have too many holders.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from twisted_kv.simulation.workloads.fenced_writes import FencedWriter
 from twisted_kv.simulation.world.world import between, chance, one_of
 
 WATCH_SECONDS: Final = (0.3, 4.0)
-"""A client watches for a time between these; then another one continues."""
+"""The range of times for which a client watches before another one takes over."""
 NEW_WATCH_SHARE: Final = 0.2
-"""Share of clients that do not continue, but begin again."""
+"""The share of clients that start a new watch instead of resuming the previous one."""
 SHARED_WATCH_SHARE: Final = 0.5
 """Share of clients that have another watch of the same keys."""
 WATCH_WAIT_SECONDS: Final = (0.05, 0.5)
@@ -40,25 +40,25 @@ WATCH_PAUSE_SECONDS: Final = (0.0, 1.0)
 TTL_SECONDS: Final = (0.5, 1.0, 2.0)
 """The times to live of leases and locks."""
 LEASED_KEYS_MAX: Final = 2
-"""In each shard."""
+"""The maximum number of leased keys in each shard."""
 READS_MAX: Final = 6
 PUT_ATTEMPTS: Final = 2
-"""A put is tried again after a timeout: its lease may exist already."""
+"""A put is retried after a timeout, because its lease may already exist."""
 REVOKED_SHARE: Final = 0.5
-"""Share of leases that are revoked. The clients of the others disappear."""
+"""The share of leases that are revoked. For the rest, the client just disappears."""
 
 LOCK_WAIT_SECONDS: Final = (None, None, 0.5, 3.0)
 WRITES_MAX: Final = 5
 WRITE_SECONDS: Final = (0.0, 0.4)
-"""A write arrives after a time between these."""
+"""The range of delays before a write arrives."""
 RELEASED_SHARE: Final = 0.7
-"""Share of locks that are released. The clients of the others disappear."""
+"""The share of locks that are released. For the rest, the client just disappears."""
 FENCED_SHARE: Final = 0.5
 """Share of holders that end with a transaction that requires the lock."""
 
 
 class WatchingClient(ClerkOwner):
-    """Watches all keys with a prefix, with one Clerk after the other.
+    """Watches all keys with a prefix, through a series of Clerks.
 
     Args:
         changes: checks what is received.
@@ -127,7 +127,7 @@ class WatchingClient(ClerkOwner):
         await clerk.close()
 
     async def _receive(self, watch: KeyWatch) -> None:
-        """Wait for a change, but not for long: a cancelled call must not lose it."""
+        """Wait briefly for a change. Canceling the wait must not lose the change."""
         waiting = watch.next()
         timeout = self._clock.callLater(between(self._random, *WATCH_WAIT_SECONDS), waiting.cancel)
         try:
@@ -157,11 +157,11 @@ async def _read_all(watch: KeyWatch) -> None:
 
 
 class LeaseClient(ClerkOwner):
-    """Has one lease after the other, each with keys in several shards.
+    """Holds a series of leases, each with keys in several shards.
 
     Args:
-        prefixes: of the keys, one for each shard.
-        ahead: the clocks of servers run faster by up to this share; ``inf``: they also jump.
+        prefixes: the key prefixes, one for each shard.
+        ahead: the fraction by which server clocks may run fast, or ``inf`` if they also jump.
         is_undisturbed: there are no faults, so no lease may be lost.
     """
 
@@ -209,7 +209,7 @@ class LeaseClient(ClerkOwner):
         return False
 
     async def _check(self, clerk: Clerk, key: str, lease: Lease) -> None:
-        """Read a key, which must exist unless the lease is lost, or will be as soon as clocks allow it."""
+        """Check that a key exists, unless its lease is lost or is reported lost within the clock drift."""
         try:
             value = await clerk.get(key, None, timeout=self._timeout)
         except (KVError, CancelledError):
@@ -223,7 +223,7 @@ class LeaseClient(ClerkOwner):
 
 
 class ProtectedResource:
-    """Is used by those who hold a lock. It refuses a token that is lower than the highest one it has seen.
+    """A resource that lock holders use. It rejects a token that is lower than the highest one it has seen.
 
     Args:
         holders_max: how many clients can hold the lock at the same time.
@@ -231,9 +231,9 @@ class ProtectedResource:
             their clocks jump, so nothing is certain.
 
     Attributes:
-        violations: as texts.
+        violations: descriptions of the violations.
         uses: number of clients that have held the lock.
-        tokens: of these clients.
+        tokens: the tokens of those clients.
     """
 
     def __init__(self, clock: IReactorTime, holders_max: int = 1, ahead_seconds: float = 0.0) -> None:
@@ -248,7 +248,7 @@ class ProtectedResource:
         self._writer: Lock | None = None
 
     def enter(self, lock: Lock) -> None:
-        """A client holds the lock now."""
+        """Record that a client has acquired the lock."""
         self.uses += 1
         self.tokens.append(lock.token)
         self._holders[lock] = lock.token
@@ -258,11 +258,11 @@ class ProtectedResource:
             self._report_if_held(holding, f"{len(holding)} clients hold a lock of {self.holders_max}: {tokens}")
 
     def leave(self, lock: Lock) -> None:
-        """A client releases the lock."""
+        """Record that a client is releasing the lock."""
         del self._holders[lock]
 
     def write(self, lock: Lock, token: int) -> None:
-        """A write of a client arrives, perhaps late."""
+        """Check a client's write, which may arrive late."""
         if token < self._highest:
             self._report_if_held([lock], f"the holder of token {token} comes after {self._highest}")
         elif token == self._highest and lock is not self._writer:
@@ -271,7 +271,7 @@ class ProtectedResource:
             self._highest, self._writer = token, lock
 
     def _report_if_held(self, locks: Sequence[Lock], text: str) -> None:
-        """Report a violation, unless one of these locks will be lost as soon as clocks allow it."""
+        """Report a violation, unless one of these locks is reported lost within the clock drift."""
         if not self._ahead_seconds:
             self._report(locks, text)
         elif self._ahead_seconds != inf:
@@ -283,7 +283,7 @@ class ProtectedResource:
 
 
 class LockClient(ClerkOwner):
-    """Holds a lock again and again."""
+    """Repeatedly acquires and holds a lock."""
 
     def __init__(self, context: ClientContext, lock_name: str, resource: ProtectedResource) -> None:
         super().__init__(context)

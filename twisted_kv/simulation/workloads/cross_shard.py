@@ -32,15 +32,15 @@ from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.transactions import Condition, Step, Transaction
 
 PREFIX: Final = "spanning/"
-"""Of all keys of these clients."""
+"""The prefix of all keys that these clients use."""
 LISTS: Final = [f"{PREFIX}list{number}" for number in range(6)]
 ACCOUNTS: Final = [f"{PREFIX}account{number}" for number in range(5)]
-"""All begin with 0, and can be overdrawn."""
+"""The accounts, which start at 0 and can be overdrawn."""
 TAGS: Final = [f"{PREFIX}{{key{number}}}/" for number in range(4)]
 RANGES: Final = [f"{PREFIX}{{range{number}}}/" for number in range(3)]
-"""Keys are only added to these."""
+"""The prefixes of ranges to which keys are only added."""
 COINS: Final = f"{PREFIX}{{coins}}/"
-"""Keys whose values have the sum 0, and which are replaced by others."""
+"""The prefix of keys whose values add up to 0, and which are repeatedly replaced."""
 PAUSE_SECONDS: Final = (0.0, 0.15)
 BUYERS: Final = 8
 BURST_PAUSE_SECONDS: Final = (0.1, 0.8)
@@ -50,7 +50,7 @@ BACKUP_SECONDS: Final = 1.0
 
 
 class CrossShardClient(ClerkOwner):
-    """Makes one transaction after the other, and ignores errors."""
+    """Runs one transaction at a time, and ignores errors."""
 
     def __init__(self, context: ClientContext, history: TransactionHistory) -> None:
         super().__init__(context)
@@ -178,7 +178,7 @@ class RangeClient(CrossShardClient):
 
 
 async def _scan_and_add(read: Mapping[str, bool], added: Sequence[str], tx: Tx) -> dict[str, list[str] | int]:
-    """``read``: prefix → whether its keys are only counted."""
+    """Read ranges and add keys. ``read`` maps each prefix to whether its keys are only counted."""
     found: dict[str, list[str] | int] = {}
     for prefix, is_counted in read.items():
         found[prefix] = await tx.count(prefix) if is_counted else [key async for key in tx.keys(prefix)]
@@ -240,9 +240,9 @@ class BackupClient(CrossShardClient):
     """Takes backups, and records the balances in each.
 
     Args:
-        controllers: returns their present endpoints.
+        controllers: returns the controllers' current endpoints.
         path: a directory for the backups.
-        on_backup: called for each complete one.
+        on_backup: called for each completed backup.
     """
 
     def __init__(
@@ -274,7 +274,7 @@ class BackupClient(CrossShardClient):
 
 @asynccontextmanager
 async def taking_backup(clerk: Clerk, controllers: Sequence[str], path: str, seconds: float) -> AsyncIterator[Archive]:
-    """Take a backup with the network of a Clerk, into a folder below ``path`` that ends with the block."""
+    """Take a backup over a Clerk's network, into a temporary folder under ``path``."""
     router = clerk.router
     with tempfile.TemporaryDirectory(dir=path) as folder:
         archive = ArchiveWriter(Path(folder, "backup"))

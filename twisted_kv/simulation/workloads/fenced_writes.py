@@ -16,21 +16,21 @@ from twisted_kv.errors import BadRequest, KVError, LeaseLost
 from twisted_kv.simulation.world.world import between, chance, one_of
 
 PREFIX: Final = "fenced/"
-"""Of all keys that these transactions write."""
+"""The prefix of all keys that these transactions write."""
 FROZEN_SHARE: Final = 0.25
 FROZEN_SECONDS: Final = (0.0, 1.5)
-"""A client is frozen for so much longer than its time to live."""
+"""The range of times by which a freeze outlasts the client's time to live."""
 KILLED_SHARE: Final = 0.15
 KILLED_SECONDS: Final = (0.0, 0.03)
-"""A client is killed so long after its function has returned."""
+"""The range of delays between a function's return and its client's death."""
 
 
 class FencedWriter:
     """Makes the transactions of one client, and checks their results.
 
     Args:
-        tags: of the keys; one is in the shard of the queue.
-        violations: gets them, as texts.
+        tags: the tags of the keys. One of them is in the queue's shard.
+        violations: the list to which descriptions of violations are added.
     """
 
     def __init__(
@@ -43,7 +43,10 @@ class FencedWriter:
         self._violations = violations
 
     async def finish(self, clerk: Clerk, job: Any, tokens: list[int]) -> bool:
-        """Finish a job together with a write; return whether that is certain. ``tokens``: of its workers so far."""
+        """Finish a job together with a write, and return whether that certainly committed.
+
+        ``tokens`` are the tokens of the job's workers so far.
+        """
         keys = [f"{PREFIX}{{{tag}}}/{job.value}" for tag in self._tags]
         mark = f"{job.token};"
 
@@ -61,7 +64,7 @@ class FencedWriter:
         return bool(is_committed)
 
     async def write_under(self, clerk: Clerk, lock: Any, tokens: list[int]) -> None:
-        """Store the token of a lock for one holder. ``tokens``: of its holders so far."""
+        """Store a lock's token while requiring the lock. ``tokens`` are the tokens of its holders so far."""
         key, token, before = f"{PREFIX}{{{one_of(self._random, self._tags)}}}/holder", lock.token, 0
 
         async def write(tx: Tx) -> None:
@@ -77,7 +80,7 @@ class FencedWriter:
             self._violations.append(f"the refused write of the holder of token {token} was executed")
 
     async def _transact(self, clerk: Clerk, lease: Lease, write: Any, token: int, tokens: list[int]) -> bool | None:
-        """Return whether the transaction has committed, False after LeaseLost, and None if that is unknown."""
+        """Return True if the transaction committed, False after LeaseLost, and None if the outcome is unknown."""
         frozen = lease.ttl + between(self._random, *FROZEN_SECONDS) if chance(self._random, FROZEN_SHARE) else 0.0
         is_killed, newest = chance(self._random, KILLED_SHARE), 0
 

@@ -37,7 +37,7 @@ ARGUMENT_BYTES: Final = (60 * KIB, 250 * KIB, 600 * KIB)
 
 
 class HostileClient:
-    """Connects to one server after the other.
+    """Connects to random servers and sends them invalid calls.
 
     Args:
         servers: returns the current endpoints.
@@ -149,8 +149,10 @@ class _LargeCallClient(Protocol):
 
 
 def wrong_order(random: Random, count: int) -> Iterator[int]:
-    """Yield the numbers of ``count`` parts in a wrong order; some may be missing or repeated. The first part comes
-    first, to begin an upload."""
+    """Yield the numbers of ``count`` parts in a wrong order, possibly with some missing or repeated.
+
+    Part 0 always comes first, to start an upload.
+    """
     order = [0, *shuffled(random, range(1, count))]
     if random.random() < 0.3:
         order[-1] = order[1]

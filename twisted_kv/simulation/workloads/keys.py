@@ -1,9 +1,9 @@
-"""Clients that read and write keys again and again.
+"""Clients that repeatedly read and write keys.
 
 As in the public Raft courses, a ``SingleWriterClient`` is the only writer of its key, so it knows what each read must
-return; a ``RandomClient`` uses shared keys, and only the linearizability checker can check its results. Further clients
-add large values, deletions, expiry, scans, calls on many keys and transactions. Those derived from ``Client`` may share
-a Clerk, which may be closed and replaced during their calls.
+return; a ``RandomClient`` uses shared keys, and only the linearizability checker can check its results. Other clients
+add large values, deletions, expiry, scans, calls on many keys and transactions. Subclasses of ``Client`` may share a
+Clerk, which may be closed and replaced during their calls.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ UNKNOWN_PER_KEY_MAX: Final = 4
 linearizability check down."""
 
 CANCEL_SECONDS: Final = (0.01, 0.1)
-"""A call that is cancelled is cancelled within one of these times, usually during an attempt."""
+"""A canceled call is canceled within one of these times, which is usually during an attempt."""
 
 LAB_MIX: Final[Mapping[Verb, float]] = {"append": 0.5, "put": 0.05, "get": 0.45}
 FULL_MIX: Final[Mapping[Verb, float]] = {"append": 0.35, "put": 0.1, "get": 0.4, "delete": 0.05, "put_hash": 0.1}
@@ -50,7 +50,7 @@ CREATE_SHARE: Final = 0.5
 """Share of calls that create a key, unless there are ``SHORT_LIVED_KEYS_MAX`` keys."""
 SHORT_LIVED_MIX: Final[Mapping[Verb, float]] = {"delete": 0.6, "put_hash": 0.25, "get": 0.15}
 SHORT_LIVED_VALUE_CHARACTERS: Final = 60
-"""A few of them are larger than the smallest chunk of a moving shard (nemesis/random_limits.py)."""
+"""The size of these values. A few of them exceed the smallest chunk of a moving shard (nemesis/random_limits.py)."""
 
 KEY_TTL_SECONDS: Final = (0.2, 1.0, 3.0)
 EXPIRING_PUTS_MAX: Final = 4
@@ -70,7 +70,7 @@ INNER_SHARE: Final = 0.2
 
 
 def with_reads(mix: Mapping[Verb, float], reads: float | None) -> Mapping[Verb, float]:
-    """Return the mix with this share of reads, and the other operations in proportion. None: no change.
+    """Return the mix with this share of reads, and the other operations in proportion. None leaves it unchanged.
 
     >>> with_reads({"append": 0.5, "put": 0.5, "get": 1.0}, 0.2)
     {'append': 0.4, 'put': 0.4, 'get': 0.2}
@@ -82,11 +82,11 @@ def with_reads(mix: Mapping[Verb, float], reads: float | None) -> Mapping[Verb, 
 
 
 class Client(Actor):
-    """Makes one call after the other. Subclasses choose the calls.
+    """Makes calls in a loop. Subclasses choose the calls.
 
     Args:
         pause_seconds: (least, most) time between two calls.
-        timeout: of each call, in seconds.
+        timeout: the timeout for each call, in seconds.
         cancels: share of the calls that are cancelled.
     """
 
@@ -127,8 +127,7 @@ class Client(Actor):
         """Called after a call with an unknown outcome."""
 
     def token(self) -> str:
-        """Return a text that is unique in this run, and cannot result from other texts that are appended to each
-        other."""
+        """Return a token that is unique in this run, and cannot be formed by concatenating other tokens."""
         self._tokens += 1
         return f"<{self.name}.{self._tokens}>"
 
@@ -238,7 +237,7 @@ class RandomClient(Client):
     """Runs random operations on random shared keys.
 
     Args:
-        concurrent_calls: number of concurrent calls, if there are as many keys.
+        concurrent_calls: the maximum number of concurrent calls, each on a different key.
         conditional: share of the appends that are made by an update or a transaction, with the same effect.
     """
 
@@ -300,11 +299,11 @@ class LargeValueClient(Client):
 class ShortLivedKeyClient(Client):
     """Creates keys in one shard, and deletes them again.
 
-    Each key is created once, perhaps read or replaced, and deleted for good. Other clients use the same shard. So there
-    are always keys that are deleted while their shard moves, and must not exist at the new owner.
+    Each key is created once, perhaps read or replaced, and deleted permanently. Other clients use the same shard. So
+    there are always keys that are deleted while their shard moves, and must not exist at the new owner.
 
     Args:
-        tag: the part of all its keys that decides about their shard.
+        tag: the tag in all its keys, which determines their shard.
     """
 
     def __init__(self, *arguments: Any, tag: str, **named: Any) -> None:
@@ -331,15 +330,15 @@ class ShortLivedKeyClient(Client):
 
 
 class ExpiringKeyClient(Client):
-    """Puts one key after the other, up to ``EXPIRING_PUTS_MAX`` times each, and reads it.
+    """Puts a series of keys, up to ``EXPIRING_PUTS_MAX`` times each, and reads them back.
 
     A key that is read before its time to live is over must exist. These calls are not in the history, since no client
     deletes the keys.
 
     Args:
-        tag: the part of all its keys that decides about their shard.
-        drift: the clock of a server gains up to this share.
-        jumped: returns by how many seconds the clocks of servers have jumped ahead until now, added up.
+        tag: the tag in all its keys, which determines their shard.
+        drift: the fraction by which a server's clock may run fast.
+        jumped: returns the total number of seconds by which server clocks have jumped ahead so far.
     """
 
     def __init__(
@@ -389,12 +388,12 @@ class ExpiringKeyClient(Client):
         return value is not None
 
     def _fastest_time(self) -> float:
-        """Return the time of a clock that has made all jumps: a key may be gone earlier by the jumps since its put."""
+        """Return the current time plus all clock jumps, because jumps since a put can make its key expire early."""
         return self._clock.seconds() + self._jumped()
 
 
 class ScanningClient(ClerkOwner):
-    """Reads pages of scans, which followers answer, too. Each counts as a get of some shared keys, present or not."""
+    """Reads scan pages, which followers may serve. Each counts as a get of some shared keys, existing or not."""
 
     def __init__(self, context: ClientContext, history: CallHistory, keys: SharedKeys) -> None:
         super().__init__(context)
@@ -477,7 +476,7 @@ class TransactionClient(ClerkOwner):
     The reference model checks their results where they are executed, so this client need not know them.
 
     Args:
-        prefix: of all its keys; it contains a tag.
+        prefix: the prefix of all its keys, which contains a tag.
     """
 
     def __init__(self, context: ClientContext, prefix: str) -> None:
@@ -519,6 +518,6 @@ class TransactionClient(ClerkOwner):
         return (self._prefix + one_of(self._random, TRANSACTION_KEYS),)
 
     def _draw_ends(self, count: int | None = None) -> list[str]:
-        """Return so many ends of ranges, by default none to two."""
+        """Return ``count`` range ends, or by default up to two."""
         number = int(3 * self._random.random()) if count is None else count
         return [self._prefix + one_of(self._random, TRANSACTION_KEYS) + "~" for _ in range(number)]

@@ -1,4 +1,4 @@
-"""A destination dies for good during a move, and an operator removes it later, while configurations keep changing.
+"""Permanently kills a move's destination, which an operator later removes, while configurations keep changing.
 
 In between, the other faults pause. Each shard that does not depend on the dead group must stay available. A
 destination that serves before it dies may also outlast a restore and the retirement of a source.
@@ -35,16 +35,19 @@ _PHASES: Final[Mapping[str, Callable[[Mapping[str, Any], int], bool]]] = {
     "frozen": lambda copy, gid: copy["phase"] == "leaving" and copy["taker"][0] == gid and not copy.get("is_offered"),
     "serving": lambda copy, gid: copy["at"] == gid and copy["phase"] == "serving",
 }
-"""Phase → whether a copy at some member shows that a move to a group has reached it.
+"""For each phase, a function that returns whether a member's shard copy shows that a move to a group has reached it.
 
 Before it is serving, a new group has acknowledged nothing. So nothing may be lost, and all checkers apply.
 """
 PHASE_SECONDS_MAX: Final = 8.0
 GRACE_SECONDS: Final = 1.0
 LAST_REQUEST_SECONDS: Final = 0.3
-"""The last request of the dead group can still commit a move."""
+"""How long to wait for the dead group's last request, which can still commit a move."""
 REMOVAL_DELAYS: Final = (0.0, 0.0, 0.0, NEW_OWNER_TIMEOUT_SECONDS)
-"""The controllers wait some more seconds. A long outage shows that no source gives up and freezes its shards."""
+"""The delays before removal, to which the controllers add a few seconds.
+
+A long outage checks that no source gives up and freezes its shards.
+"""
 REMOVAL_SECONDS_MAX: Final = 90.0
 SERVING_SECONDS: Final = (0.0, 0.3, 1.0)
 RESTORED_BITS: Final = (20, 44, 48)
@@ -171,7 +174,7 @@ class LostDestination:
             cluster.forget_group(gid)
 
     def _lose(self, lost: Collection[int], administrators: Sequence[Administrator]) -> None:
-        """Kill the group, which has the only data of these shards, and check the others until it is abandoned."""
+        """Kill the group, which has the only copy of these shards, and check the other shards until it is abandoned."""
         world, cluster = self._world, self._cluster
         world.trace.record_notable("operator", "loses a destination", gid=self.gid, phase=self._phase)
         world.reach("destination lost with its own shards" if lost else "destination lost without a whole shard")
@@ -212,7 +215,7 @@ class LostDestination:
         return is_independent
 
     async def _probe(self, shard: int) -> None:
-        """Read a key of a shard again and again, with a new Clerk now and then."""
+        """Repeatedly read a key in a shard, occasionally with a new Clerk."""
         cluster, random = self._cluster, self._world.random_for(f"probe-{shard}")
         key = next(key for n in count() if shard_of_key(key := f"probe{n}", cluster.shards) == shard)
         for number in count():

@@ -80,9 +80,9 @@ class _Mistaken(Operator):
         return True
 
     async def _is_claim_refused(self, gid: int, name: str) -> bool:
-        """Ask for the claim of a group for a recovered copy, and return whether controllers and command both refuse.
+        """Request a group's claim for a recovered copy. Return whether both the controllers and the command reject it.
 
-        The checks of the command would hide a missing rule of the controllers, which any program can call directly.
+        The command's own checks would hide a missing rule in the controllers, which any program can call directly.
         """
         is_refused = True
         for request in (self._request_claim_unchecked, self._run_readdress_command):
@@ -142,7 +142,7 @@ class OtherCluster(_Mistaken):
         strays.stop(*strays.running)
 
     def _answer(self, verb: str, handler: Handler, body: bytes) -> Deferred[bytes]:
-        """Answer all but new clients: these must trust the only controller that they reach (routing/cluster_vote)."""
+        """Answer all but new clients, which must trust the only controller they reach (routing/cluster_vote)."""
         is_client = verb in (CTL_ENROLL, CTL_CHANGE) or (
             verb == CTL_QUERY and not CONFIGURATION_QUERIES.decode(body).gid
         )
@@ -150,7 +150,7 @@ class OtherCluster(_Mistaken):
 
 
 class NeedlessRecovery(_Mistaken):
-    """A server is recovered although the majority of its group lives. It must get nothing, and stop nobody."""
+    """A server is recovered while its group's majority is alive. It must not get the claim or stop any server."""
 
     async def _change(self) -> None:
         cluster, gid = self._cluster, self._choose_gid()
@@ -204,7 +204,7 @@ class TwoRecoveries(_Mistaken, GroupRecoverer):
 
 
 class OlderCopies(_Mistaken):
-    """A group is stopped, and a majority or all of it are started on older copies. None of these may lead."""
+    """A group is stopped, and most or all members restart on older directory copies. None of them may lead."""
 
     async def _change(self) -> None:
         cluster, gid = self._cluster, self._choose_gid(1)
@@ -214,7 +214,7 @@ class OlderCopies(_Mistaken):
         names = shuffled(self._random, members)[: len(members) if chance(self._random, 0.5) else len(members) // 2 + 1]
         paths = {name: cluster.copy_for_stray(name) for name in names}
         last = max(map(cluster.checker.last_saved, names))
-        # What the controllers do not know of can be lost silently.
+        # Entries that were never reported to the controllers can be lost without detection.
         await self._until(lambda: self._stopping or cluster.report_of(gid).committed[1] > last)
         if cluster.report_of(gid).committed[1] <= last or cluster.without_disk(gid):
             return
@@ -277,7 +277,7 @@ class NewAddresses(_Mistaken, ServerReplacer):
 
 
 def wipe_founder(world: World, cluster: Cluster) -> None:
-    """Let a server lose its directory while its group forms; mostly the one that writes the first record."""
+    """Wipe a server's directory while its group forms. Usually it is the one that writes the first record."""
     random = world.random_for("founder")
     members = cluster.groups[one_of(random, [gid for gid in cluster.groups if gid not in cluster.self_changing])]
     name = members[0] if chance(random, 0.5) else one_of(random, members)

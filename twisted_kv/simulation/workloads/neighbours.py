@@ -26,7 +26,7 @@ from twisted_kv.state_machine.transactions import Step, Transaction
 
 SCALE: Final = 100
 LARGE_PREFIX: Final = "{large}/"
-"""Of keys in the one shard that large work may hold."""
+"""The prefix of keys in the one shard that large work may hold."""
 PAUSE_SECONDS: Final = (0.02, 0.1)
 WORK_SECONDS_MAX: Final = 60.0
 """The timeout of each large request."""
@@ -34,10 +34,10 @@ _TRANSACTION: Final = "a transaction over two groups"
 
 
 class LightClient(ClerkOwner):
-    """Reads and increments two counters, one in each group, one call after the other.
+    """Reads and increments two counters, one in each group, one call at a time.
 
     Attributes:
-        calls, longest_seconds: of the calls since ``set_bound``.
+        calls, longest_seconds: the number of calls since ``set_bound``, and the duration of the longest.
         paused_seconds: returns for how long backups have paused new locks so far. A transaction may wait for that.
     """
 
@@ -96,9 +96,9 @@ class LargeWork(ABC):
     """Work that takes seconds. Its errors are violations.
 
     Attributes:
-        speeds: of the machines.
-        log_bytes_max: of the members.
-        delay_seconds: by which it may delay a small call.
+        speeds: the machines' speeds.
+        log_bytes_max: the members' log size limit.
+        delay_seconds: how long the work may delay a small call.
         lacks_member: whether a member is down, so that its group needs every link.
     """
 

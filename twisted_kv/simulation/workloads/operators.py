@@ -23,10 +23,10 @@ from twisted_kv.simulation.world.world import World, between, chance, one_of, sh
 CALL_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.3
 STOP_SECONDS: Final = (0.0, 3.0)
-"""Time in which a removed server can stop by itself, or disturb the others."""
+"""The range of times for which a removed server keeps running, and can stop by itself or disturb the others."""
 
 OFF_SECONDS: Final = ((0.0, 0.1), (0.5, 5.0))
-"""How long a server is off before the others are lost, whose directory is used."""
+"""How long the server whose directory is used for a recovery has been off when the others are lost."""
 CHECK_SECONDS: Final = 0.2
 
 
@@ -59,7 +59,7 @@ class Operator(Actor):
         """Make one change."""
 
     async def _repeat(self, work: Callable[[], Awaitable[Any]]) -> None:
-        """Do it until it has succeeded."""
+        """Retry the work until it succeeds."""
         while True:
             try:
                 await work()
@@ -79,7 +79,7 @@ class Operator(Actor):
     async def _run_readdress_command(
         self, gid: int, endpoints: Sequence[str], newer_servers_lost: bool = False
     ) -> None:
-        """Run ``twisted-kv readdress``, and decline if it asks whether to continue without an answer of a server."""
+        """Run ``twisted-kv readdress``, and decline if it offers to continue without an unresponsive server."""
         await group_changes.readdress(
             self._clerk,
             self._clock,
@@ -92,7 +92,7 @@ class Operator(Actor):
 
 
 class ServerReplacer(Operator):
-    """Replaces one server after the other. Half of them are lost at that moment, the others work."""
+    """Replaces servers one at a time. Half of them are lost just before, and the rest keep running."""
 
     async def _change(self) -> None:
         await self._replace_one(one_of(self._random, [gid for gid in self._cluster.groups if gid >= 0]))

@@ -1,6 +1,6 @@
 """Callers that send more long work than a group can do, and an operator who times its system commands meanwhile.
 
-The sizes are those of real programs, divided by ``SCALE`` (workloads/neighbours.py).
+The sizes come from real programs, divided by ``SCALE`` (workloads/neighbours.py).
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ LARGE_BYTES: Final = 2_000_000 // SCALE
 IMPATIENT_SECONDS: Final = 5.0
 """The timeout of a caller whose work often cannot begin in time."""
 SYSTEM_COMMAND_SECONDS: Final = 3.0
-"""For a system command that takes one log entry."""
+"""The time limit for a system command that takes one log entry."""
 TRANSFER_SECONDS: Final = 12.0
-"""For a system command that copies data."""
+"""The time limit for a system command that copies data."""
 LEASE_SECONDS: Final = 1.0
 MOVED_TAG: Final = "{moved}"
 POLL_SECONDS: Final = 0.05
@@ -50,8 +50,8 @@ def busy_gid(cluster: Cluster) -> int:
 def timing_pauses(seconds: Callable[[], float]) -> Iterator[Callable[[], float]]:
     """Yield a function that returns how long backups have been taking snapshots, at most SYSTEM_COMMAND_SECONDS.
 
-    The groups are paused for nearly all of that time: until the transactions that have locks have ended, also a long
-    one, and all snapshots exist.
+    The groups are paused for nearly all of that time, until every transaction with locks has ended, even a long one,
+    and all snapshots exist.
     """
     take, pauses = GroupSnapshots.take, list[list[float]]()
 
@@ -69,7 +69,7 @@ def timing_pauses(seconds: Callable[[], float]) -> Iterator[Callable[[], float]]
 class HeavyCaller(Actor):
     """Repeats one kind of work, on keys of its own. Each call must succeed, unless the caller is impatient.
 
-    Its error must then be definite, unless a leader has changed meanwhile, as one does when its memory is too small.
+    An impatient caller's error must be definite, unless a leader has changed meanwhile, for example for lack of memory.
 
     Attributes:
         finished: the number of its calls that have succeeded.
@@ -117,7 +117,7 @@ class HeavyCaller(Actor):
 
 
 class SystemCommandTimer:
-    """Gives the busy group each of its system commands, and waits for the effect.
+    """Triggers each kind of system command in the busy group, and checks how soon it takes effect.
 
     Attributes:
         violations: the system commands that have taken too long, as texts.
@@ -135,7 +135,7 @@ class SystemCommandTimer:
         await self._clerk.put_many({f"{MOVED_TAG}{number}": "x" * 100 for number in range(LONG_KEYS)})
 
     async def time_all(self) -> None:
-        """Time one system command after the other, and stop at the first one that is late."""
+        """Time the system commands in sequence, and stop at the first one that is late."""
         for command in (self._move, self._move, self._change_user, self._expire, self._back_up, self._add, self._fill):
             if not self.violations:
                 await command()
@@ -152,7 +152,7 @@ class SystemCommandTimer:
         await self._wait("a change of the users", lambda: self._machine().users.version > 0)
 
     async def _expire(self) -> None:
-        """The lease is in the shard that is held most."""
+        """Time the expiry of a lease in the shard that is held most often."""
         lease = await self._clerk.lease(SYSTEM_COMMAND_SECONDS)
         await self._clerk.put(LARGE_PREFIX, "", lease=lease)
         lease.close()
@@ -167,7 +167,7 @@ class SystemCommandTimer:
         await self._finish("a backup", back_up())
 
     async def _add(self) -> None:
-        """The log is short, so the new member needs a snapshot."""
+        """Time adding and removing a member. The log is short, so the new member needs a snapshot."""
         cluster, context, name = self._cluster, self._context, self._cluster.add_server(self._gid)
         call_leader = LeaderPool(self._clock, context.random, self._clerk.router.network)
         admin = MemberAdmin(

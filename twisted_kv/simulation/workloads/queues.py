@@ -1,4 +1,4 @@
-"""Clients that add and do the jobs of one queue, and check that a job has one worker at a time and ends only once.
+"""Clients that add and run a queue's jobs, and check that a job has one worker at a time and finishes only once.
 
 The reference model checks each request where it is executed.
 """
@@ -24,9 +24,9 @@ from twisted_kv.simulation.workloads.fenced_writes import FencedWriter
 from twisted_kv.simulation.world.world import between, chance, one_of
 
 PREFIX: Final = "queue/"
-"""Of all keys of these clients."""
+"""The prefix of all keys that these clients use."""
 JOBS_MAX: Final = 3
-"""Of one Clerk."""
+"""The maximum number of jobs per Clerk."""
 WAIT_SECONDS: Final = (0.0, 1.5)
 WORK_SECONDS: Final = (0.0, 0.4)
 OLDER_SHARE: Final = 0.25
@@ -44,7 +44,7 @@ class JobRecords:
         has_lost_writes: returns whether the queue's shard has lost writes, so that finished jobs can return.
 
     Attributes:
-        resources: by the value of a job, which the job protects like a lock.
+        resources: the resource that each job protects like a lock, by the job's value.
         finished: value of a finished job → the token of its last worker.
     """
 
@@ -62,10 +62,10 @@ class JobRecords:
 
 
 class QueueClient(ClerkOwner):
-    """Adds jobs and does them, with one Clerk after the other.
+    """Adds and runs jobs, through a series of Clerks.
 
     Args:
-        other_tag: of another shard, for transactions that lock keys of the queue.
+        other_tag: a tag in another shard, for cross-shard transactions that lock the queue's keys.
     """
 
     def __init__(self, context: ClientContext, queue: str, other_tag: str, records: JobRecords) -> None:

@@ -1,7 +1,7 @@
 """Clients that are users, and administrators who change their permissions during the run.
 
 At first no user has any permission, then all have every permission. During the faults, a ``UserAdmin`` sets and removes
-users, and a ``EscalationClient`` tries to make itself an administrator, which is permitted only while it is one. After
+users, and an ``EscalationClient`` tries to make itself an administrator, which is permitted only while it is one. After
 the recovery, each user tries every operation once more: then all groups use the same table, so the results must match
 it exactly (``checkers.permissions``).
 """
@@ -90,8 +90,10 @@ class UserWorkload:
         return clerk if identity == ANONYMOUS else CheckedClerk(clerk, identity.caller, self._permissions)
 
     def permit_everything(self) -> None:
-        """Check that no user has a permission at first, then give them all permissions and wait until all groups know
-        it."""
+        """Check that no user has any permission yet.
+
+        Then grant all permissions, and wait until every group has them.
+        """
         self._try_all_operations("permissions-before", PREPARE_SECONDS)
         result: list[Any] = []
         ensureDeferred(self._user_admin.permit_everything()).addBoth(result.append)
