@@ -1,4 +1,4 @@
-"""Crash points: steps of a member at which a crash is most likely to break a promise, and the faults there.
+"""Crash points, which are the steps where a crash is most likely to break a promise, and the faults injected there.
 
 Random kills rarely hit these steps. A fault waits until a member reaches its step (observed_member.py); some steps are
 rare. Most of these faults kill the member.
@@ -45,11 +45,10 @@ MIGRATION_STEPS: Final[Mapping[bytes, str]] = {
 """Tag of a group's command → crash point."""
 
 SHARD_READ_POINTS: Final = ("give walk", "give round", "give rest")
-"""Reading rows of a moving shard for its new group: of the initial copy, of changes since then, or of the frozen
-rest."""
+"""The crash points while a moving shard's rows are read: the initial copy, later changes, and the frozen rest."""
 
 EPOCH_POINTS: Final = ("before promotion", "before epoch", "after epoch", "before leave", "after leave")
-"""Another voter is committed, and not applied yet; saving the beginning of an epoch, or having left one."""
+"""The crash points before applying a committed promotion, and around saving the start of an epoch or leaving one."""
 CRASH_POINTS: Final[tuple[str, ...]] = (
     *(f"{when} {what}" for what in _STEPS for when in ("before", "after")),
     *(f"save {what}" for what in MIGRATION_STEPS.values()),
@@ -74,8 +73,10 @@ MIGRATION_POINTS: Final = (
 
 
 def tag_of(command: bytes) -> bytes:
-    """Return the tag of an encoded command (codec.py). It comes after the version, the checksum, and the msgpack
-    headers of an array and of a string of one letter."""
+    """Return an encoded command's tag (codec.py).
+
+    It follows the version, the checksum, and the msgpack headers of an array and a one-letter string.
+    """
     return command[7:8]
 
 
@@ -99,8 +100,7 @@ class CrashPoints(Faults):
         self._kill_at(("after cut",))
 
     def kill_at_snapshot(self) -> None:
-        """Kill the next member that writes a checkpoint, truncates its log or installs a snapshot, at any of the
-        steps."""
+        """Kill the next member at any step of writing a checkpoint, truncating its log or installing a snapshot."""
         self._kill_at(SNAPSHOT_POINTS)
 
     def kill_at_log_reset(self) -> None:
@@ -116,13 +116,11 @@ class CrashPoints(Faults):
         self._handlers["begin install"] = self._leader_of
 
     def kill_at_install_end(self) -> None:
-        """Kill the leader when a member has installed its snapshot: the group then needs this member to commit
-        anything."""
+        """Kill the leader when a member has installed its snapshot, so that the group needs that member to commit."""
         self._handlers["end install"] = self._leader_of
 
     def kill_at_shard_chunk(self) -> None:
-        """Kill the leader when a member of its group saves or applies a chunk of a shard: another leader has to
-        continue."""
+        """Kill the leader when a member saves or applies a shard chunk, so that another leader must continue."""
         self._handlers[one_of(self._random, ("save take", "after take"))] = self._leader_of
 
     def kill_at_migration(self) -> None:
@@ -130,12 +128,11 @@ class CrashPoints(Faults):
         self._kill_at(MIGRATION_POINTS)
 
     def kill_at_shard_read(self) -> None:
-        """Kill a member that reads rows of a moving shard, now or some chunks later: of the initial copy, of changes,
-        or of the frozen rest."""
+        """Kill a member that reads a moving shard's rows, now or a few chunks later, in any phase of the copy."""
         self._kill_at_nth(one_of(self._random, SHARD_READ_POINTS), one_of(self._random, (0, 1, 3)))
 
     def kill_at_shard_changes(self) -> None:
-        """Kill a whole group when it sends changes of a moving shard: it has to continue with what is in its rows."""
+        """Kill a whole group while it sends a moving shard's changes, so that it must continue from its rows."""
         self._handlers["give round"] = self._kill_group_of
 
     def kill_destination(self) -> None:
@@ -152,8 +149,7 @@ class CrashPoints(Faults):
         self._handlers[one_of(self._random, MIGRATION_POINTS)] = choose
 
     def fill_disk_at_install(self) -> None:
-        """Fill the log disk of the next member that begins to install a snapshot, while the snapshot itself still has
-        space."""
+        """Fill the log disk of the next member that starts installing a snapshot. The data disk still has space."""
 
         def fill_disk(member: str) -> None:
             if member in self._cluster.alive:

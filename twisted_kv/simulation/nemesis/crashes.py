@@ -44,7 +44,7 @@ class Crashes(Faults):
             self._kill(name)
 
     def crash_all(self) -> None:
-        """Kill all members at once."""
+        """Kill all members simultaneously."""
         for name in list(self._cluster.alive):
             self._kill(name)
 
@@ -59,7 +59,7 @@ class Crashes(Faults):
         self._kill(self._choose_member(), torn=True)
 
     def power_failure(self) -> None:
-        """Cut the power of all members at once."""
+        """Cut the power of all members simultaneously."""
         for name in list(self._cluster.alive):
             self._kill(name, torn=True)
 
@@ -78,12 +78,14 @@ class Crashes(Faults):
             self._kill(running, torn=True)
 
     def wipe(self) -> None:
-        """Destroy the disk of a member, which returns as a non-voting copy and votes later. Only a minority of a
-        group is ever without its disk: the others must keep what was acknowledged."""
+        """Destroy a member's disk. It returns as a non-voting copy, and votes again later.
+
+        Only a minority of a group is ever without its disks, because the others must keep what was acknowledged.
+        """
         self._destroy_disk(self._cluster.wipe)
 
     def flip_bit(self) -> None:
-        """Flip a bit in a file of a member. It may lose its disk by that, so this counts as a wipe."""
+        """Flip a bit in one of a member's files. That may cost the member its disk, so it counts as a wipe."""
         self._destroy_disk(self._cluster.flip_bit, is_certain=False)
 
     def outdated_directory(self) -> None:
@@ -114,7 +116,7 @@ class Crashes(Faults):
         members = self._cluster.groups[gid]
         wiped = self._cluster.without_disk(gid)
         if gid in self._cluster.self_changing:
-            # A flipped bit may be found only after its server has gone on alone.
+            # A flipped bit may be found only after its server has continued alone.
             has_enough = is_certain and self._cluster.survives_loss(gid)
         else:
             has_enough = len(wiped) < (len(members) - 1) // 2

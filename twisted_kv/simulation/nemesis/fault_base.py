@@ -14,8 +14,7 @@ from twisted_kv.simulation.world.world import World, between, one_of
 
 
 class TargetCluster(Protocol):
-    """A cluster into which faults can be injected: what the nemesis uses of ``cluster.Cluster``. Members are identified
-    by name."""
+    """The part of ``cluster.Cluster`` that the nemesis uses to inject faults. Members are identified by name."""
 
     hub: Hub
     on_crash_point: Callable[[str, str], None]

@@ -28,7 +28,7 @@ def fail_once(disk: SimulatedDisk, which: str) -> None:
     """Let only the next piece of work fail.
 
     Args:
-        which: "fails_before" or "fails_after" it was done.
+        which: "fails_before" or "fails_after", for failing before or after the work is done.
     """
 
     def end_fault() -> None:

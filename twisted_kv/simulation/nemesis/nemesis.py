@@ -1,7 +1,7 @@
 """Injects the faults of a plan at random times.
 
-Each fault is a method of ``Nemesis`` or its base classes. It is undone after some time; ``calm`` undoes all of them at
-once. The cluster is used through the protocol ``TargetCluster``.
+Each fault is a method of ``Nemesis`` or its base classes. It is undone after some time; ``calm`` undoes all of them
+immediately. The cluster is used through the protocol ``TargetCluster``.
 """
 
 from __future__ import annotations
@@ -40,8 +40,10 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
             self._schedule_next()
 
     def calm(self) -> None:
-        """Stop injecting faults and undo all of them: restore links, resume and restart members, repair disks, and
-        deliver withheld messages."""
+        """Stop injecting faults and undo them all.
+
+        This restores links, resumes and restarts members, repairs disks, and delivers withheld messages.
+        """
         self._next.stop()
         self._network_fault += 1
         self._is_calm = True
@@ -61,8 +63,7 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
             self._restart(name)
 
     def kill_at_shard_copy(self) -> None:
-        """Cut off the next member that sends rows of a shard, and kill it soon; then cut off the leader that follows
-        it.
+        """Cut off and soon kill the next member that sends a shard's rows. Then cut off the next leader.
 
         That leader may have applied less of the log than its predecessor, and has to continue the copy of the shard
         (docs/internals/moving-shards.md).
@@ -76,8 +77,10 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
         self._handlers["give walk"] = isolate
 
     def split_at_promotion(self) -> None:
-        """When the next leader of two voters has committed a third one, let only the other voter, which does not know
-        of that, reach the controllers."""
+        """Split a group of two voters when its leader has committed a third voter.
+
+        Only the other voter, which does not know about the change, can then reach the controllers.
+        """
 
         def split(member: str) -> None:
             gid, replica = self._gid_of(member), self._cluster.replica(member)
@@ -94,8 +97,10 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
         self._handlers["before promotion"] = split
 
     def reunite_at_leave(self) -> None:
-        """When the next server of two has left its epoch, let it reach the other one again, but get no answers of the
-        controllers. Half of these servers restart."""
+        """Reconnect the next server of a pair that leaves its epoch to its peer, but drop the controllers' answers.
+
+        In half of the cases, the server also restarts.
+        """
 
         def reunite(member: str) -> None:
             self._start_network_fault()
@@ -110,8 +115,10 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
         self._handlers["after leave"] = reunite
 
     def isolate_at_leave(self) -> float:
-        """Cut the links within a group. The first server that leaves its epoch does not reach the controllers for a
-        while, so that the other one asks before it."""
+        """Cut the links within a group.
+
+        The first server to leave its epoch cannot reach the controllers for a while, so that the other one asks first.
+        """
         seconds, groups = self._plan.lasting_seconds[1], self._cluster.groups
 
         def isolate(member: str) -> None:

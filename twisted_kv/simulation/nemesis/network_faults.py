@@ -1,6 +1,6 @@
 """Network faults: partitions, slow and unreliable links, and withheld messages.
 
-Only one of them is active at a time: a new one ends the one before.
+Only one of them is active at a time. A new fault ends the previous one.
 """
 
 from __future__ import annotations
@@ -77,14 +77,14 @@ class NetworkFaults(Faults):
         self._cluster.hub.partition(members[:count], members[count:])
 
     def bridge(self) -> None:
-        """Divide all servers into two halves that only one server can both reach."""
+        """Divide all servers into two halves, with one server that can reach both."""
         order = shuffled(self._random, self._all_members())
         middle = len(order) // 2
         self._start_network_fault()
         self._cluster.hub.bridge(order[:middle], order[middle:], order[middle])
 
     def ring(self) -> None:
-        """Connect each member of a group with two others only, or in a group of three, one of them with only one."""
+        """Connect each member of a group only to its two neighbors. In a group of three, cut one link instead."""
         members = shuffled(self._random, self._cluster.groups[self._choose_gid()])
         self._start_network_fault()
         if len(members) > 3:
@@ -93,8 +93,7 @@ class NetworkFaults(Faults):
             self._cluster.hub.bridge(members[:1], members[1:], members[-1])
 
     def cut_off_controllers(self) -> None:
-        """Cut off some groups from the controllers, so that they get no new configurations. Clients still reach
-        all servers."""
+        """Cut some groups off from the controllers, so that they get no new configurations. Clients are unaffected."""
         groups = {gid: members for gid, members in self._cluster.groups.items() if gid}
         isolated = [name for members in groups.values() if self._random.random() < 0.7 for name in members]
         self._start_network_fault()
@@ -153,7 +152,10 @@ class NetworkFaults(Faults):
         self._cluster.hub.conditions = STORM
 
     def withhold(self) -> None:
-        """Withhold messages of one purpose, from one server or from all. Most of them are also delivered at once."""
+        """Withhold messages of one purpose, from one server or from all.
+
+        Most of them are also delivered immediately.
+        """
         self._withhold(one_of(self._random, _WITHHELD_PURPOSES))
 
     def withhold_votes(self) -> None:
@@ -167,8 +169,7 @@ class NetworkFaults(Faults):
         self._withhold(*one_of(self._random, ((beats,), (answers,), (beats, answers))))
 
     def withhold_acks(self) -> None:
-        """Withhold the acknowledgments of one follower: its leader offers it a snapshot although its log is
-        complete."""
+        """Withhold a follower's acknowledgments, so that its leader offers a snapshot although its log is complete."""
         leader = self._choose_leader()
         others = [] if leader is None else self._cluster.groups[self._gid_of(leader)]
         source = [name for name in others if name != leader]

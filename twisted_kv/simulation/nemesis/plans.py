@@ -1,7 +1,6 @@
 """Plans: which faults happen in a run, how often and for how long, and what cluster and workload it uses.
 
-A plan has names of ``Nemesis`` methods with weights. There is a plan for each area of the code, and one with
-everything.
+A plan lists ``Nemesis`` methods with their weights. There is a plan for each area of the code, and one with everything.
 """
 
 from __future__ import annotations
@@ -31,7 +30,10 @@ MIXED: Final = "mixed"
 
 KEEPING_DISKS: Final = ("other group", "other cluster", "older copies")
 LOSING_DISKS: Final = ("needless recovery", "two recoveries", "late server", "same number", "new addresses")
-"""With these mistakes the operator loses disks, so the faults in DISK_LOSSES are left out: a majority must be left."""
+"""Mistakes in which the operator loses disks.
+
+The faults in DISK_LOSSES are then left out, so that a majority remains.
+"""
 DISK_LOSSES: Final = ("wipe", "outdated_directory", "flip_bit", "repeated_power_cut")
 
 SMALL_CHUNKS: Final = (100, 100, 250, 250, 1000, ROWS_CHUNK_BYTES)
@@ -64,15 +66,15 @@ class ShapeHints(msgspec.Struct, frozen=True):
         cross_shard: some clients use transactions over several shards, and one takes backups.
         bystanders: a client checks that a group that is down delays no other calls. All limits have their defaults.
         replacements: an operator replaces servers by new ones.
-        recoveries: groups and controllers lose a majority of their servers for good, and an operator recovers them.
+        recoveries: groups and controllers lose a majority of their servers permanently, and an operator recovers them.
         old_directories: they are recovered from directories that may be old. So acknowledged writes can be lost, and no
             clients are used that would report this.
         mistakes: an operator makes one of these (workloads/mistakes.py), and a founder may lose its directory.
-        lost_phases: the last group joins late, and dies for good in one of these phases of a move to it
-            (workloads/lost_destination.py); "": it does not.
+        lost_phases: the last group joins late, and dies permanently in one of these phases of a move to it
+            (workloads/lost_destination.py); "" means that it survives.
         seconds: duration of the faults, unless the run is short.
-        is_short: few clients call for a short time, so that thousands of runs are possible.
-        self_changing: probability that the last group is one of two servers, or has a spare.
+        is_short: a few clients run for a short time, so that thousands of runs are possible.
+        self_changing: probability that the last group has two servers, or has a spare.
     """
 
     controllers: tuple[int, ...] = (3,)
@@ -114,7 +116,7 @@ class Plan(msgspec.Struct, frozen=True):
         faults: name of a method of ``Nemesis`` → weight.
         every_seconds: (least, most) time between two faults.
         lasting_seconds: (least, most) duration of a fault.
-        conditions: of the network between faults.
+        conditions: the network conditions between faults.
         churn_seconds: (least, most) time between two changes of the configuration; None: no changes.
         shape: requirements for everything else that a seed draws.
         consensus: consensus core: "raft", "paxos" or ``MIXED``.

@@ -34,8 +34,7 @@ class ProcessFaults(Faults):
         self._pause_member(self._choose_member() if self._random.random() < 0.5 else self._choose_leader(), frozen=True)
 
     def jump_clock(self) -> None:
-        """Let the clock of a member jump ahead, so that its timers fire early. It never goes back, because it is
-        monotonic."""
+        """Make a member's clock jump ahead, so that its timers fire early. It is monotonic, so it never goes back."""
         name = self._choose_member()
         if name is not None and not self._cluster.is_paused(name):
             self._cluster.jump_clock(name, between(self._random, 0.05, 3.0))

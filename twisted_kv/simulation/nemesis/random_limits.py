@@ -46,15 +46,17 @@ from twisted_kv.transport import chunks
 from twisted_kv.transport.protocol import KV_WATCH, PEER_ROWS, POLL_SECONDS, ROWS_REQUEST, SHARD_PULL
 
 WATCH_POLL_SECONDS: Final = 2.0
-"""Real servers hold the request of a watch for longer. The simulated network loses some without a word, which the
-connections of the production transport notice."""
+"""A shorter watch poll than real servers use.
+
+The simulated network silently loses some requests, which the production transport's connections would notice.
+"""
 
 
 class Knobs(msgspec.Struct, frozen=True):
     """The settings of one run.
 
     Attributes:
-        settings: of every consensus core.
+        settings: the settings of every consensus core.
         chunk_bytes: size of the chunks that receivers of rows request.
         sessions_max: sessions per shard; if they are few, they also age within seconds.
         results_max: stored results per session.
@@ -66,7 +68,7 @@ class Knobs(msgspec.Struct, frozen=True):
             in parts, and space is reclaimed after about as many deletions.
         history_bytes: size of the changes that all members of a group keep of a shard.
         history_seconds: they are kept for this time after the last watch.
-        report_seconds: a group reports its last committed entry so often; None: as in production.
+        report_seconds: how often a group reports its last committed entry, or None for the production interval.
         slice_work: the work on a state machine after which its replica pauses.
         long_keys: work on more keys is done in pieces, or beside other work.
         fragment_bytes: a command that is more than twice as long is logged in fragments of this size.
@@ -90,7 +92,10 @@ class Knobs(msgspec.Struct, frozen=True):
 
     @property
     def history_limits(self) -> HistoryLimits:
-        """What a member keeps beyond ``history_bytes``: if that is small, as much again for a few seconds."""
+        """The history that a member keeps beyond ``history_bytes``.
+
+        If that is small, it keeps as much again briefly.
+        """
         is_small = self.history_bytes != DEFAULT_KNOBS.history_bytes
         return HistoryLimits(3.0, self.history_bytes) if is_small else DEFAULT_LIMITS
 
@@ -104,7 +109,7 @@ class Knobs(msgspec.Struct, frozen=True):
 
     @contextmanager
     def patched(self) -> Iterator[None]:
-        """Patch the limits that are no arguments, for the duration of a run."""
+        """Patch the limits that cannot be passed as arguments, for the duration of a run."""
         with ExitStack() as stack:
             # A backup whose request is lost must end within the time that a run gives its last calls.
             stack.enter_context(patch.object(backup_snapshots, "SNAPSHOT_SECONDS", 5.0))
@@ -153,7 +158,7 @@ def draw_knobs(
     """Draw each setting, either the default or an extreme value. In some runs all have their defaults.
 
     Args:
-        drift, sessions_max, chunk_bytes: one of these values is used; empty: any.
+        drift, sessions_max, chunk_bytes: the values to choose from. If one is empty, the usual choices apply.
     """
     extreme = random.random() < 0.8
     knobs = Knobs(

@@ -1,8 +1,8 @@
 """Replays old commands: sends them to the current leader again at any later time, sometimes with altered content.
 
 A deposed leader that leads again, a successor that has not applied its whole log, and a slow network all log commands
-again that were decided long ago. Commands are replayed in bursts, above all during the migration of shards, and only if
-the system promises to handle them:
+again that were decided long ago. Commands are replayed in bursts, especially during shard migrations, and only if the
+system promises to handle them:
 
 - Proposed by the leader again, whether or not they were applied, because they are harmless when repeated
   (state_machine/*commands.py): Configure, Install, Freeze, Dropped, AdoptUsers and CommitSteps of a group; Found of
@@ -63,10 +63,10 @@ from twisted_kv.transport.protocol import (
 
 _CONTROLLERS: Final = 0
 _COMMANDS_KEPT: Final = 60
-"""Commands that are kept, for each group and type."""
+"""The number of commands that are kept for each group and type."""
 _BURST: Final = (1, 2, 4)
 _REPLAY_SHARE: Final = 0.6
-"""While commands are replayed: share of the proposed tasks that are followed by a replay."""
+"""During a replay, the share of proposed tasks that trigger another replayed command."""
 _REPLAY_SECONDS: Final = (0.0, 0.0, 0.004, 0.05)
 
 _TASK_WEIGHTS: Final[Mapping[type, float]] = {
@@ -90,7 +90,7 @@ _REQUEST_WEIGHTS: Final[Mapping[type, float]] = {
 }
 """Commands that clients and other groups request → weight."""
 _OTHER_CALLER: Final = "admin:thief"
-"""An administrator, who may do everything, but has no sessions of others."""
+"""An administrator, who has all permissions but cannot use other callers' sessions."""
 _VERBS: Final[Mapping[type, str]] = {
     Write: KV_WRITE,
     Open: KV_OPEN,
@@ -205,7 +205,7 @@ class ReplayedCommands:
         self._send(gid, SHARD_LOCK if is_lock else _VERBS.get(type(value), ""), command)
 
     def _make_altered(self, gid: int) -> Iterator[Any]:
-        """Generate one altered command of each type, as far as there are any."""
+        """Yield one altered command of each type that has been recorded."""
         past = self._recorded[gid]
         for kind, alter in _ALTERATIONS.items():
             commands = list(past.get(kind, {}).values())
