@@ -144,8 +144,7 @@ class Cluster(ReplaceableMembers):
 
     @property
     def on_crash_point(self) -> Callable[[str, str], None]:
-        """Called with the name of a crash point (nemesis/crash_points.py) and of the member that has reached
-        it."""
+        """The function to call with the name of a crash point (nemesis/crash_points.py) and the member at it."""
         return self.coverage.on_crash_point
 
     @on_crash_point.setter
@@ -155,8 +154,7 @@ class Cluster(ReplaceableMembers):
     # ── faults and operations ──────────────────────────────────────────────────────────────────────
 
     def restart(self, name: str) -> None:
-        """Start a dead member on its directory. If it refuses damaged or outdated files, it is wiped and started
-        again."""
+        """Start a dead member on its directory. If it rejects damaged or outdated files, wipe it and start it again."""
         assert name not in self._running
         if self._by_name[name].key in self._dead_groups:
             self._dead_groups.discard(self._by_name[name].key)
@@ -197,8 +195,7 @@ class Cluster(ReplaceableMembers):
         self.world.trace.record_notable(name, "has a flipped bit", where=where)
 
     def terminate(self, name: str) -> None:
-        """Send SIGTERM: the member gives up leadership, listeners and files in this order; then the supervisor restarts
-        it.
+        """Send SIGTERM. The member gives up its leadership, listeners and files, in that order, and is restarted.
 
         A member that has not stopped within ``TERMINATE_SECONDS`` is killed.
         """
@@ -217,7 +214,7 @@ class Cluster(ReplaceableMembers):
 
     @property
     def capacities(self) -> dict[str, int]:
-        """Name of a member → the size of the data that it can hold. It can be changed, and outlasts restarts."""
+        """How much data each member can hold, by name. It can be changed, and survives restarts."""
         return self._factory.capacities
 
     def memory_need(self, name: str) -> int:
@@ -254,10 +251,9 @@ class Cluster(ReplaceableMembers):
         self.checker.storage.on_copied(name)
 
     def can_restore_copy(self, name: str) -> bool:
-        """Whether the copy of a member's directory is outdated and can replace it without losing acknowledged
-        writes."""
+        """Whether a member's directory copy is outdated, and can be restored without losing acknowledged writes."""
         specs = self._specs[self._by_name[name].key]
-        # A server of two could go on alone with the copy, before the controllers know of the later writes.
+        # A server of two could continue alone with the copy, before the controllers know of the later writes.
         leader = None if specs[0].key in self.self_changing else self.leader(specs[0].key)
         if leader is None or any(spec.name not in self._running or spec.name in self.checker.wiped for spec in specs):
             return False
@@ -299,8 +295,7 @@ class Cluster(ReplaceableMembers):
         self.world.trace.record_notable(name, "has a clock that jumps ahead", seconds=seconds)
 
     def change_addresses(self, gid: int) -> None:
-        """Change the endpoints of a group, except those between its members. An administrator then updates the
-        configuration."""
+        """Change a group's endpoints, except its peer endpoints. An administrator then updates the configuration."""
         old_endpoints = self.endpoints(gid)
         first = not self._address_changes
         self._address_changes[gid] = self._address_changes.get(gid, 0) + 1
@@ -319,7 +314,7 @@ class Cluster(ReplaceableMembers):
             ensureDeferred(readdressing).addErrback(lambda failure: self.checker.report_stopped(failure.getTraceback()))
 
     def move_group(self, gid: int) -> None:
-        """Restart all members of a group at other addresses. Clients reach the controllers at the former ones."""
+        """Restart all members of a group at other addresses. Controllers keep their client endpoints."""
         for name in self.groups[gid]:
             self.lose(name)
             self._by_name[name] = self._by_name[name]._replace(has_moved=True, joins=False)
@@ -397,10 +392,9 @@ class Cluster(ReplaceableMembers):
         return self.world.host(name), self.world.random_for(f"{name}/clerk")
 
     def close(self, seconds_max: float = 2 * TERMINATE_SECONDS) -> bool:
-        """Stop all members cleanly, without restarts, and close the networks of all clients, whose calls have ended.
-        Returns whether this was done in time.
+        """Stop all members cleanly, and close all clients' networks. Return whether that finished in time.
 
-        The hub then lists the resources that were not released.
+        The clients' calls must have ended. Afterwards, the hub lists the resources that were not released.
         """
         self._closing = True
         servers = [boot.host for boot in self._running.values()]
@@ -470,8 +464,10 @@ class Cluster(ReplaceableMembers):
         boot.member.start().addErrback(lambda failure: self._on_stopped(name, boot.host, failure))
 
     def _on_stopped(self, name: str, host: Host, failure: Failure) -> None:
-        """Handle a member that stops by itself: its process ends, and the supervisor restarts it. Only an injected
-        fault is a valid reason."""
+        """Handle a member that stops by itself: end its process, and restart it.
+
+        Only an injected fault or the member's removal is a valid reason.
+        """
         boot = self._running.get(name)
         if boot is None or boot.host is not host:
             return

@@ -1,4 +1,4 @@
-"""The state of a simulated cluster: its members, who leads, and what is still to be done until all have caught up."""
+"""The state of a simulated cluster: its members, their leaders, and the work left until all have caught up."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 
 CONTROLLERS: Final = 0
-"""The key of the controllers, where groups are listed by gid."""
+"""The key under which the controllers appear in mappings by gid."""
 
 
 class ClusterState:
@@ -26,7 +26,7 @@ class ClusterState:
 
     Attributes:
         checker: checks the invariants of all replicas.
-        self_changing: gids of the groups that change their voters by themselves: groups of two, and those with spares.
+        self_changing: gids of the groups that change their voters by themselves: groups of two, and groups with spares.
     """
 
     def __init__(self, world: World, checker: InvariantChecker) -> None:
@@ -63,7 +63,7 @@ class ClusterState:
         return self._running[name]
 
     def listening(self, name: str) -> Sequence[str]:
-        """Return the endpoints of a member: for the others of its group, and for clients."""
+        """Return a member's peer endpoint and client endpoint."""
         spec = self._by_name[name]
         return (spec.endpoint, spec.client_endpoint(self._address_changes.get(spec.key, 0)))
 
@@ -71,7 +71,7 @@ class ClusterState:
         return self._running[name].host.clock.is_paused
 
     def disks(self, name: str) -> Sequence[SimulatedDisk]:
-        """Return the disks of a running member: of its log, and of its data."""
+        """Return a running member's log disk and data disk."""
         return self._running[name].disks
 
     def endpoints(self, gid: int) -> tuple[str, ...]:
@@ -79,8 +79,7 @@ class ClusterState:
         return tuple(spec.client_endpoint(self._address_changes.get(gid, 0)) for spec in self._specs[gid])
 
     def without_disk(self, gid: int) -> list[str]:
-        """Return the members of a group that have lost their disk. One that votes again has a complete disk, and is
-        counted among the others from then on."""
+        """Return a group's members that have lost their disks. A member no longer counts once it votes again."""
         for name in self.groups[gid]:
             is_complete = self.replica(name) is not None and not self._will_vote(name)
             if is_complete and name not in self._flipped | self._outdated:
@@ -90,7 +89,8 @@ class ClusterState:
     def survives_loss(self, gid: int) -> bool:
         """Return whether a group that changes its voters by itself would survive the loss of any server now.
 
-        All of them run, have applied the start of one epoch, and answer its leader; no change of the voters is begun.
+        That requires that all servers are running, have applied the start of the same epoch and answer its leader, and
+        that no voter change is in progress.
         """
         leader = self.leader(gid)
         if leader is None or self.without_disk(gid) or not all(map(self.replica, self.groups[gid])):
@@ -175,10 +175,11 @@ class ClusterState:
         return self.world.run_until(lambda: not self.unfinished_work(), seconds_max)
 
     def unfinished_work(self, members: Mapping[int, Sequence[str]] | None = None) -> str:
-        """Return one thing that is still to be done until the cluster has recovered, as text; "" if it has.
+        """Describe one thing that is still pending before the cluster has recovered, or return "" if it has.
 
-        Each group has a leader, its members have applied the same index, it uses the newest configuration and users,
-        none of its shards is moving, no transaction is unfinished, and no member is stopping.
+        The cluster has recovered when each group has a leader, its members have applied the same index, it uses the
+        newest configuration and users, none of its shards is moving, no transaction is unfinished, and no member is
+        stopping.
 
         Args:
             members: gid → members that have to recover; None: all.
@@ -213,14 +214,14 @@ class ClusterState:
         return ""
 
     def _will_vote(self, name: str) -> bool:
-        """Return whether this member has no vote, but gets one by itself."""
+        """Return whether this member is not a voter yet, but will become one automatically."""
         replica = self.replica(name)
         if replica is None or replica.status().role is not Role.LEARNER:
             return False
         return replica.members.find(self.node_of(name)) not in replica.members.spares
 
     def configurations_left(self, members: Mapping[int, Sequence[str]]) -> int:
-        """Return how many configurations the slowest of these groups has still to apply, by its first living member."""
+        """Return how many configurations the slowest of these groups has left to apply, at its first living member."""
         newest = self.newest_configuration().num
         return newest - min([each.status()["configuration"] for each in self._first_machines(members)], default=newest)
 

@@ -1,7 +1,7 @@
 """A simulated cluster of hosts: the production supervisor, gateway and arranger, with simulated members as children.
 
-A process is named ``MACHINE/PROCESS``. The name of a member also has the number of its directory, so that the checkers
-take a directory that was deleted and made again for another member.
+A process is named ``MACHINE/PROCESS``. A member's name also contains the number of its directory, so that the checkers
+treat a recreated directory as a new member.
 """
 
 from __future__ import annotations
@@ -61,10 +61,10 @@ class MachineHub(Hub):
 
 
 class HostedCluster:
-    """Machines that come and go. Only the first one is there at the beginning, and founds the cluster.
+    """Machines that come and go. The first one founds the cluster.
 
     Attributes:
-        machines: all that were ever started, by name.
+        machines: all machines that were ever started, by name.
         records: gid → the newest record that any member has had.
     """
 
@@ -111,7 +111,7 @@ class HostedCluster:
         return newest
 
     def controller_machine(self) -> Any:
-        """Return the state machine of the running controller that knows most; None if none runs."""
+        """Return the state machine of the most up-to-date running controller, or None if none is running."""
         machines = [child.machine for _, child in self.children(CONTROLLERS)]
         return max(machines, key=lambda each: (each.hosts.header.version, len(each.history)), default=None)
 
@@ -126,11 +126,11 @@ class HostedCluster:
 
 
 class SimulatedMachine:
-    """One machine: its disk, its host, and the servers of that. Implements IServers.
+    """One machine, with its disk, its host process and that host's servers. Implements IServers.
 
     Attributes:
-        record: on its disk; None: the disk is empty.
-        process: of the host; None: it does not run.
+        record: the host record on its disk, or None if the disk is empty.
+        process: the host process, or None if it is not running.
         children: the members that run.
         directories: the names of the members whose directories are on its disk.
         is_gone: whether it will never run again, because it has died or was removed.
@@ -196,7 +196,7 @@ class SimulatedMachine:
         self.process.clock.callLater(RESTART_SECONDS, self._start_child, id)
 
     def set_disk_speed(self, seconds: tuple[float, float] = NORMAL_SECONDS) -> None:
-        """Let each piece of work on the disk take between so many seconds, also after a restart."""
+        """Set the (minimum, maximum) duration of each piece of disk work. The setting survives restarts."""
         self._sync_seconds = seconds
         for child in self.children.values():
             for disk in child.disks:
@@ -259,7 +259,7 @@ class SimulatedMachine:
     # ── children ───────────────────────────────────────────────────────────────────────────────────
 
     def _check_deletion(self, server: ServerRow) -> None:
-        """A voter may be deleted only with its whole group, when that holds no shard."""
+        """Check that a voter is deleted only with its whole group, and only if that group holds no shard."""
         cluster = self._cluster
         if server.node in cluster.record_of(server.gid).incarnations:
             leader = cluster.leader(server.gid)
@@ -293,7 +293,7 @@ class SimulatedMachine:
         return deferLater(process.clock, BACKUP_SECONDS, lambda: BackupOutcome(f"{settings.target}/{self.name}"))
 
     def _on_stopped(self, id: ServerID, process: Host, failure: Failure) -> None:
-        """A server that was removed waits for its deletion, as a real one does. No other may stop by itself."""
+        """Report a server that stops by itself, unless it was removed and waits for deletion, as a real one does."""
         gid, node = id
         # With an empty directory, it learns of the removal when it asks to join.
         is_refused = failure.check(NumberRemoved) and self._cluster.record_of(gid).find(node) is None

@@ -23,9 +23,9 @@ from twisted_kv.state_machine.slices import SLICE_WORK
 MACHINES: Final = 3
 SLOW_SYNC_SECONDS: Final = (0.15, 0.2)
 SLOW_TIMES: Final = 5
-"""A slow disk or processor needs so many times as long for the same amount."""
+"""How many times slower a slow disk or processor is."""
 FAR_SECONDS: Final = (0.05, 0.06)
-"""In each direction."""
+"""The latency of a distant machine, in each direction."""
 STEPS_PER_CALL: Final = 8
 """A transaction over two groups waits for four syncs or round trips, each of which can wait for another one."""
 CUT_DELAY_SECONDS: Final = 1.5
@@ -37,9 +37,9 @@ class Speeds(NamedTuple):
     """The speeds of healthy machines.
 
     Attributes:
-        scale: processors are so many times slower than real ones, so that little data takes as long as much.
-        link_bytes: per second, between two members.
-        disk_bytes: per second.
+        scale: how many times slower the processors are than real ones, so that a little data takes as long as a lot.
+        link_bytes: the bandwidth between two members, in bytes per second.
+        disk_bytes: the disk throughput, in bytes per second.
     """
 
     scale: int = 1
@@ -48,7 +48,7 @@ class Speeds(NamedTuple):
 
     @property
     def work(self) -> float:
-        """Per second, of a processor."""
+        """The work that a processor does per second."""
         return SLICE_WORK / SLICE_SECONDS / self.scale
 
 

@@ -1,7 +1,7 @@
 """Continues a group with a minority of its directories, as ``twisted-kv recover`` does (replica/membership/recovery).
 
-Either with directories that together have every committed entry: then no acknowledged write is lost, and all checkers
-apply. Or with chosen ones that may be old.
+By default, the directories together have every committed entry, so no acknowledged write is lost and all checkers
+apply. The caller can instead choose directories that may be old.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Recovered(NamedTuple):
     Attributes:
         restored, position: its log, and where its rows end.
         saved: what was saved in the log.
-        first_lost: index of the first committed entry that the group does not have any more; 0: it has all of them.
+        first_lost: the index of the first committed entry that the group has lost, or 0 if it has lost none.
     """
 
     name: str
@@ -39,12 +39,12 @@ class Recovered(NamedTuple):
 def recover_group(
     paths: Mapping[str, str], committed: Mapping[int, int], random: Random, left: Sequence[str] = ()
 ) -> Recovered | None:
-    """Recover a group whose members have all stopped; None if that is impossible.
+    """Recover a group whose members have all stopped. Return None if that is impossible.
 
     Args:
         paths: name of each member → its directory.
         committed: index → checksum (``entry_checksum``) of all entries that were ever committed.
-        left: the members whose directories are left; none: a minority that is drawn, and has all committed entries.
+        left: the members whose directories remain. By default, a random minority that has all committed entries.
     """
     with ExitStack() as resources:
         directories: dict[str, ReplicaDirectory] = {}
@@ -77,7 +77,7 @@ def recover_group(
 
 
 def recover_alone(path: str, random: Random) -> None:
-    """Recover a group from one directory, whatever it lacks. Raises StartRefused."""
+    """Recover a group from one directory, whatever it is missing. Raises StartRefused."""
     with closing(open_directory(path, ballast_bytes=0, create=False)) as directory:
         survivors = [read_survivor(path, directory.log, directory.data)]
         check_survivors(survivors)

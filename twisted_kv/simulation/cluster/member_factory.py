@@ -1,5 +1,4 @@
-"""Creates the members of a simulated cluster: production classes on a simulated clock, network and disk, inside
-wrappers that check them.
+"""Creates the members of a simulated cluster from production classes, inside wrappers that check them.
 
 A member consists of its host, open directory, disks and ``Member`` with core, state machine and handlers. cluster.py
 starts and stops them.
@@ -52,8 +51,10 @@ from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 METHODS_NEEDING_SPACE: Final = frozenset(
     {"save", "reset", "bind", "begin_epoch", "checkpoint", "write", "append", "drop", "commit", "step", "shrink"}
 )
-"""Methods that fail on a full disk. Reads still work, and so does releasing the ballast, which makes room for
-truncating the log."""
+"""The methods that fail on a full disk.
+
+Reads still work, and so does releasing the ballast, which makes room for truncating the log.
+"""
 
 SYNCS_COMMITS: Final = 2
 """FULL, as SQLite numbers the values of ``synchronous``: the lowest level that syncs each commit in WAL mode."""
@@ -107,8 +108,8 @@ class MemberSpec(NamedTuple):
         key: key of the group in this cluster: its gid, CONTROLLERS, or −gid for a second group with this gid.
         wire: whether it uses the production transport.
         joins: it waits to be added to its group.
-        is_spare: as a spare.
-        has_moved: all members of its group have got other addresses, and list these.
+        is_spare: it is added as a spare.
+        has_moved: all members of its group have new addresses, and list them in their options.
     """
 
     name: str
@@ -161,7 +162,7 @@ class MemberFactory:
 
     Attributes:
         power_fails_at_start: names of members whose power fails at their next start; removed when it has failed.
-        capacities: name of a member → the size of the data that it can hold, if that is little.
+        capacities: how much data each member can hold, by name. Members that are not listed have no practical limit.
     """
 
     def __init__(
@@ -338,8 +339,10 @@ class SimulatedDirectory:
         return self._directory.log.restore()
 
     def unsynced_files(self) -> list[str]:
-        """Return the files whose commits are not synced one by one, but only at the next checkpoint of their
-        write-ahead log (https://sqlite.org/pragma.html#pragma_synchronous)."""
+        """Return the files whose commits are synced only at the next checkpoint of their write-ahead log.
+
+        See https://sqlite.org/pragma.html#pragma_synchronous.
+        """
         stores = (self._directory.log, self._directory.data)
         files = {store.file.kind.file: store.file.connection for store in stores}
         return [

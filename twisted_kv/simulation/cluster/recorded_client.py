@@ -70,7 +70,7 @@ class RecordedHistory:
         return frozenset(self._hashed & self._binary | self._unrecorded)
 
     def _leave_out(self, keys: Iterable[str]) -> None:
-        """Do not judge some keys, since they are changed by calls that are not recorded."""
+        """Exclude keys from the check, because unrecorded calls change them."""
         self._unrecorded.update(keys)
 
     def check(self, least: int = 1) -> None:
@@ -130,7 +130,7 @@ def recorded(
         given = bound.arguments
         if given.get("ttl") is not None or given.get("lease") is not None:
             self._history._leave_out([given["key"]])
-        # The record tells an absent key from one that has the default as its value.
+        # The record must distinguish a missing key from one whose value equals the default.
         default, given["default"] = given.get("default"), None
         asked = self._record(verb, given["key"], given.get("value"), partial(method, *bound.args, **bound.kwargs))
         return asked.addCallback(lambda result: default if result is None else result)

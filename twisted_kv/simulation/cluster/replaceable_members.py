@@ -1,4 +1,4 @@
-"""Members of a simulated cluster that are lost for ever, removed, or replaced by new ones."""
+"""Members of a simulated cluster that are lost permanently, removed, or replaced by new ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from twisted_kv.simulation.cluster.lost_majority import recover_group
 
 
 class LostMajority(NamedTuple):
-    """The member with which a group continues, and what it may lack; None: nothing."""
+    """The member with which a group continues, and the writes that it may have lost, if any."""
 
     survivor: str
     lost_writes: LostWrites | None
@@ -52,7 +52,7 @@ class ReplaceableMembers(ClusterState):
         return name
 
     def lose(self, name: str) -> None:
-        """Kill a member, if it is running, for ever."""
+        """Kill a member permanently, if it is running."""
         self._lost.add(name)
         if name in self._running:
             self.kill(name)
@@ -63,21 +63,21 @@ class ReplaceableMembers(ClusterState):
         self.restart(name)
 
     def expect_removal(self, name: str) -> None:
-        """A member is about to be removed from its group: it may stop by itself from now on."""
+        """Record that a member is about to be removed from its group, and so may stop by itself."""
         self._leaving.add(name)
 
     def forget(self, name: str) -> None:
-        """A member was removed from its group."""
+        """Forget a member that was removed from its group."""
         self.lose(name)
         self._specs[self._by_name[name].key].remove(self._by_name[name])
 
     def lose_group(self, gid: int) -> None:
-        """Kill all members of a group for ever."""
+        """Kill all members of a group permanently."""
         for name in self.groups[gid]:
             self.lose(name)
 
     def forget_group(self, gid: int) -> None:
-        """Nobody tries to use a lost group any more."""
+        """Forget a lost group, so that nobody tries to use it any more."""
         del self._specs[gid]
 
     def bring_back_group(self, names: Sequence[str]) -> None:
@@ -99,10 +99,10 @@ class ReplaceableMembers(ClusterState):
         self.forget_group(gid)
 
     def lose_majority(self, gid: int, random: Random, left: Sequence[str] = ()) -> LostMajority | None:
-        """Stop all members of a group, lose most of them for ever, and continue with what is left.
+        """Stop all members of a group, lose most of them permanently, and continue with the rest.
 
         Args:
-            left: the members that are left, even if others have more data; none: those with all data.
+            left: the members that remain, even if others have more data. By default, members that have all data.
 
         Returns None if the group cannot continue: then all members restart.
         """
