@@ -118,8 +118,7 @@ class CoreClusterChecker:
         self._check_majority()
 
     def on_wiped(self, member: CheckedMember) -> None:
-        """Record the disk that a member loses. From now on the member is a non-voting copy, so its new disk does not
-        count."""
+        """Record the disk that a member loses. It becomes a non-voting copy, so its new disk does not count."""
         self._wiped_disks[member.number] = member.log.disk
 
     def _check_majority(self) -> None:

@@ -56,7 +56,7 @@ from twisted_kv.simulation.world.world import World, chance, one_of, shuffled
 
 GID: Final = 1
 LEARNER_SEEN_TURNS: Final = 4
-"""Turns after which a non-voting copy shows itself to the members again."""
+"""The interval, in turns, at which a non-voting copy announces itself to the members."""
 
 
 class Killed(Exception):
@@ -130,7 +130,7 @@ class CoreMember:
         self._cluster.cluster_checker.on_core_changed(self)
 
     def crash(self, durable: bool) -> None:
-        """End the process. ``durable``: whether a save in progress reaches the disk."""
+        """End the process. ``durable`` is whether a save in progress reaches the disk."""
         self.up = self.is_paused = False
         self._forget_requests()
         if durable and self.saving is not None and self.saving.must_save and not self.full:
@@ -298,8 +298,7 @@ class CoreMember:
         self._checkpoint_if_due(turn)
 
     def _install_snapshot(self, source: SnapshotSource) -> None:
-        """Install the snapshot of a peer, unless it did not arrive, is not newer, or has a term that this member has
-        not seen."""
+        """Install a peer's snapshot, unless it did not arrive, is not newer, or has a term unknown to this member."""
         self.fetching = None
         answer = self._cluster.snapshot_of(self, source.peer)
         if answer is None or answer[0].index <= self.machine.index or self._has_unknown_term(*answer):
@@ -348,8 +347,8 @@ class ClusterSettings(msgspec.Struct, frozen=True):
 
     Attributes:
         member_count: number of members.
-        settings: of every core.
-        immediate_share: share of the messages that are processed at once, and not at the end of the turn.
+        settings: the settings of every core.
+        immediate_share: share of the messages that are processed immediately instead of at the end of the turn.
         delayed_truncation: the log is truncated at the checkpoint before the newest one.
         turns: turns with faults, before each recovery.
         endings: how the faults end, for each recovery.
@@ -367,7 +366,7 @@ class RequestRates(msgspec.Struct):
     """Requests of clients in each turn.
 
     Attributes:
-        commands, reads: their mean number, at each member that is leader.
+        commands, reads: the mean number of each at every leader.
     """
 
     commands: float = 1.0
@@ -378,7 +377,7 @@ class CoreCluster:
     """A cluster of members 1 … n.
 
     Args:
-        kind: of the consensus core.
+        kind: the kind of consensus core.
 
     Attributes:
         turn: number of turns so far.
@@ -508,7 +507,7 @@ class CoreCluster:
         self._deliver()
 
     def kill(self, member: CoreMember, durable: bool) -> None:
-        """Kill a member; it restarts later. ``durable``: whether a save in progress reaches the disk."""
+        """Kill a member; it restarts later. ``durable`` is whether a save in progress reaches the disk."""
         if member.up:
             self.kill_count += 1
             self.world.trace.record_notable(member.name, "is killed", term=member.status.term, durable=durable)
@@ -622,7 +621,7 @@ class CoreCluster:
         member.read(self._token)
 
     def process_readys(self, member: CoreMember) -> None:
-        """Let this member process its Readys. It may be killed by that."""
+        """Let this member process its Readys. It may be killed in the process."""
         self._run_member(member, self._process_readys)
 
     def _finish_work(self, member: CoreMember) -> None:

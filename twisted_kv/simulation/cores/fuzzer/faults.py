@@ -306,8 +306,7 @@ class RandomFaults:
             self.count += 1
 
     def _wipe(self) -> None:
-        """Delete the disk of a member while a majority keeps theirs; most often that of the follower with the longest
-        log."""
+        """Wipe a member's disk if a majority keeps theirs, preferring the follower with the longest log."""
         cluster = self._cluster
         if cluster.can_wipe:
             candidates = [member for member in cluster.members if member.number not in cluster.wiped]

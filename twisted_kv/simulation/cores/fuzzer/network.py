@@ -14,7 +14,7 @@ from typing import Any, Final
 from twisted_kv.simulation.world.world import chance, one_of, shuffled
 
 REPLAYED_MAX: Final = 40
-"""Old messages that are delivered again at once."""
+"""The maximum number of old messages that one replay delivers."""
 
 
 class CoreNetwork:
@@ -30,7 +30,7 @@ class CoreNetwork:
         delays: delays of a message in turns; one is drawn for each.
         withheld_kinds: types of the messages that are withheld.
         withheld_from: receiver → types of the messages that are withheld from it; an empty list means all.
-        leak_share: share of the withheld messages that are delivered at once as well.
+        leak_share: share of the withheld messages that are delivered immediately as well.
     """
 
     def __init__(self, random: Random, on_released: Callable[[], None] = lambda: None) -> None:
@@ -67,8 +67,10 @@ class CoreNetwork:
             self._schedule(message, one_of(self._random, (0, 1, 3, 10)))
 
     def receive(self, paused: Collection[int]) -> Iterator[Any]:
-        """Yield the messages of this turn in random order, including those sent meanwhile. Messages to the receivers in
-        ``paused`` wait for the next turn."""
+        """Yield this turn's messages in random order, including messages sent meanwhile.
+
+        Messages to the receivers in ``paused`` wait for the next turn.
+        """
         while due := self._take_due():
             for message in shuffled(self._random, due):
                 if abs(message.to) in paused:
@@ -91,8 +93,10 @@ class CoreNetwork:
         self._withheld = []
 
     def replay(self, to: int, matches: Callable[[Any], bool]) -> int:
-        """Deliver up to ``REPLAYED_MAX`` of the matching old messages to a node again, and return their number. In half
-        of the cases only recent ones are used."""
+        """Redeliver up to ``REPLAYED_MAX`` matching old messages to a node, and return how many.
+
+        Half of the time, only recent messages are used.
+        """
         found = [message for message in self._sent[to] if matches(message)]
         if chance(self._random, 0.5):
             found = found[-2 * REPLAYED_MAX :]

@@ -1,7 +1,7 @@
 """Scripted faults: sequences of several faults that random ones hardly ever produce.
 
-Each begins with a leader and takes some turns. They use only clocks, links, messages and lost disks. They aim at known
-errors: late answers that confirm a newer read, votes of earlier terms, and non-voting copies that count.
+Each begins with a leader and takes some turns. They use only clocks, links, messages and lost disks. They target known
+bugs: late answers that confirm a newer read, votes of earlier terms, and non-voting copies that count.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MESSAGE_TYPES: Final[Mapping[str, MessageTypes]] = {
     "raft": MessageTypes((raft.Append, raft.SnapshotOffer), (raft.VoteRequest,), (raft.VoteAnswer,)),
     "paxos": MessageTypes((paxos.Accept, paxos.ChosenAnswer, paxos.SlotsCompacted), (paxos.Prepare,), (paxos.Promise,)),
 }
-"""By name of the core."""
+"""The message types of each core, by the core's name."""
 
 
 class ScriptedFault(Protocol):
@@ -106,8 +106,10 @@ class SlowIsolatedLeader:
         self._phase = 1
 
     def _isolate(self) -> None:
-        """Cut the links from the leader and its followers to the others. If it has followers, also those back: then
-        only they answer it."""
+        """Cut the links from the leader and its followers to the other members.
+
+        If it has followers, cut the reverse links too, so that only they answer it.
+        """
         others = sorted(self._cluster.voters - {self._leader.number, *self._followers})
         minority = [self._leader.number, *self._followers]
         links = {(one, other) for one in minority for other in others}
@@ -141,8 +143,7 @@ class OneFollowerAhead:
 
 
 class TransferWithoutVotes:
-    """Leadership is transferred to a member whose requests for votes are withheld. It may get votes of earlier
-    terms."""
+    """Leadership is transferred to a member whose vote requests are withheld. It may get votes of older terms."""
 
     def __init__(self, cluster: CoreCluster, leader: CoreMember) -> None:
         self._cluster = cluster

@@ -1,5 +1,6 @@
-"""The kinds of consensus cores for the model checker: how to run one, which fields contain time or node ids, and what
-its messages promise.
+"""Adapts each kind of consensus core to the model checker.
+
+An adapter knows how to run a core, which fields contain time or node IDs, and what its messages promise.
 
 Another kind needs a class here and a line in ``CORE_ADAPTERS``. The search relies on these classes, so tests show that
 the fields they leave out have no effect, and that node ids can be exchanged.
@@ -62,9 +63,9 @@ class Disk(NamedTuple):
     """What survives a crash: the log store, and a snapshot at its boundary.
 
     Attributes:
-        membership: the record of its epoch; None: of the first one (epochs.py).
+        membership: the record of its epoch, or None in the first epoch (epochs.py).
         has_left: whether it has left that epoch.
-        won_epoch: the last one that it has begun alone.
+        won_epoch: the last epoch that it started alone.
     """
 
     hard_state: HardState = HardState()
@@ -112,7 +113,7 @@ class CoreAdapter(ABC):
         name: as on the command line.
         is_symmetric: nodes can be exchanged, so states that differ only in node ids are equivalent.
         node_fields: names of the fields that contain node ids, in the core and in its messages.
-        normalizers: fields that are not stored as they are, above all those that contain time.
+        normalizers: fields that are not stored as they are, mainly fields that contain time.
     """
 
     name: ClassVar[str]
@@ -135,12 +136,11 @@ class CoreAdapter(ABC):
         return core
 
     def pass_time(self, core: IConsensus, what: str) -> bool:
-        """Let time pass until ``what`` happens: "timeout", "heartbeat", "silence" or "late". Returns False if that is
-        impossible now.
+        """Advance time until ``what`` happens. Return False if that is impossible now.
 
-        timeout: a node that is no leader starts an election. heartbeat: a leader sends heartbeats. silence: a leader
-        without answers steps down. late: a node that is no leader has waited long, but not long enough to start an
-        election.
+        With "timeout", a non-leader starts an election. With "heartbeat", a leader sends heartbeats. With "silence", a
+        leader that gets no answers steps down. With "late", a non-leader has waited long, but not long enough to start
+        an election.
         """
         leads = core.status().role is Role.LEADER
         if leads != (what in ("heartbeat", "silence")):
@@ -160,11 +160,14 @@ class CoreAdapter(ABC):
 
     @abstractmethod
     def find_unsaved_promise(self, message: Any, disk: Disk) -> str:
-        """Return what a message promises without a saved state of its sender, or ""."""
+        """Describe anything that a message promises but its sender has not saved, or return ""."""
 
     @abstractmethod
     def find_revoked_state(self, was: HardState, now: HardState) -> str:
-        """Return what the new state on disk revokes of the old one, or "". The term is not lower."""
+        """Describe anything that the new hard state takes back from the old one, or return "".
+
+        Its term is not lower.
+        """
 
     @abstractmethod
     def common_part(self, entry: Entry) -> Entry:
@@ -176,7 +179,7 @@ class CoreAdapter(ABC):
 
     @abstractmethod
     def log_fits(self, disk: Disk, rows: Position) -> bool:
-        """Whether the log found at a start has everything up to this snapshot, and the committed entries."""
+        """Whether the log found at startup has everything up to this snapshot, and the committed entries."""
 
     @abstractmethod
     def install_snapshot(self, disk: Disk, rows: Position) -> Disk:
@@ -215,8 +218,7 @@ class RaftAdapter(CoreAdapter):
         return CoreView(status.role is Role.LEADER, status.term, status.commit, log.boundary, entries)
 
     def find_unsaved_promise(self, message: Any, disk: Disk) -> str:
-        """Terms, votes and acknowledged entries must be saved (Raft Figure 2, "updated on stable storage before
-        responding")."""
+        """Check that terms, votes and acknowledged entries are saved before responding (Raft Figure 2)."""
         kind, (term, vote) = type(message), (disk.hard_state.term, disk.hard_state.vote)
         if kind is not PreVoteRequest and message.term > term:
             return f"{message.sender} sends term {message.term}, and has saved term {term}"

@@ -73,7 +73,8 @@ class Path(msgspec.Struct, frozen=True):
 
     Attributes:
         text: the violation in the last state, or "" if the state was a goal.
-        descriptions: description of each step; ``taken``: the steps themselves.
+        descriptions: a description of each step.
+        model_steps: the steps themselves.
         last: the last state.
     """
 
@@ -128,7 +129,7 @@ def explore(
 
     Args:
         depth: number of steps; None: no limit.
-        seconds: of ``clock``, after which the search stops; None: no limit.
+        seconds: the time limit on ``clock``, or None for no limit.
         start: begin here instead of the initial state.
         goal: called with each canonical state that has no violation.
         on_layer: called after each complete layer.
@@ -181,7 +182,7 @@ def exhaust(
 
     Args:
         cost_max: greatest cost to visit; None: no limit.
-        seconds: of ``clock``, after which the search stops; None: no limit.
+        seconds: the time limit on ``clock``, or None for no limit.
         on_layer: called after all states of one cost, which is then ``Layer.depth``.
     """
     began = clock()
@@ -324,7 +325,7 @@ def walk(
 
     Args:
         walks: number of walks; ``depth``: steps of each, fewer if no step is possible.
-        seconds: of ``clock``, after which no further walk begins; None: no limit.
+        seconds: the time on ``clock`` after which no more walks start, or None for no limit.
     """
     began, steps = clock(), 0
     for number in range(walks):

@@ -1,11 +1,11 @@
-"""Changes of the voters in the model: its nodes begin other epochs, by the rules of replica/membership.
+"""Models voter changes, in which nodes start new epochs by the rules of replica/membership.
 
 A change is a command. A node that has applied it continues with another core, which has the new voters; what follows
 the command in its log is deleted. Any other node may learn of a later epoch at any time once one node has begun it. A
 message belongs to the epoch of its sender, and is ignored in the others.
 
-A voter of two may leave its epoch at any time, and goes on alone unless the other one has done so. That stands for the
-controllers: a winner whose answer is lost is one that takes no further step.
+A voter in a group of two may leave its epoch at any time, and continues alone unless the other one has done so. This
+rule stands in for the controllers. A winner whose answer is lost is modeled as one that takes no further step.
 """
 
 from __future__ import annotations
@@ -27,15 +27,18 @@ from twisted_kv.state_machine.members import Members, Membership, formed_members
 CHANGES: Final = ("additions", "removals", "departures")
 """The events that end an epoch."""
 CHANGED_NODE: Final = 3
-"""It loses its vote by a removal. Without removals it is a learner at first."""
+"""The node that loses its vote in a removal. In a model without removals, it starts as a learner."""
 WIPED: Final = Disk(has_left=True)
 """The empty disk of that node, which does nothing until it learns of a later epoch."""
 CAMPAIGNING_NODE: Final = 1
-"""It stands for the leader, which campaigns at once in the next epoch. This takes far fewer states than elections."""
+"""The node that stands for the leader, and campaigns immediately in the next epoch.
+
+This takes far fewer states than ordinary elections.
+"""
 
 
 class Later(NamedTuple):
-    """A message of another epoch than the first one."""
+    """A message from an epoch after the first."""
 
     message: Any
     epoch: int
@@ -77,7 +80,7 @@ class EpochRunner(EventRunner):
         return (*additions, *[(kind, (event,)) for kind, event in others.items()])
 
     def is_obsolete(self, message: Any, receiver: Node) -> bool:
-        """Return whether a message is of an epoch that its receiver has ended, so that it can never have an effect."""
+        """Return whether a message is from an epoch that its receiver has ended, so that it can have no effect."""
         return self._epoch_of(message) < self._record(receiver.disk).members.epoch + (receiver.disk == WIPED)
 
     def _epoch_of(self, message: Any) -> int:
@@ -124,7 +127,7 @@ class EpochRunner(EventRunner):
         return disk.membership or self.first
 
     def _next_record(self, disk: Disk, entries: Sequence[Entry]) -> Membership | None:
-        """Return the record of the next epoch if these entries end that of a disk."""
+        """Return the next epoch's record if these entries end the disk's current epoch."""
         own = self._record(disk)
         kept, members = until_epoch_ends(entries, own.members, Position(*own.start))
         return None if members == own.members else Membership(members, (kept[-1].index, kept[-1].term))
@@ -163,7 +166,7 @@ class EpochRunner(EventRunner):
             super()._apply_event(event)
 
     def _propose_change(self, members: Members, added: int = 0) -> None:
-        # Who leads the next epoch must have the entry that begins it, so a leader does not remove itself.
+        # The next epoch's leader must have the entry that starts it, so a leader does not remove itself.
         if added in members.incarnations or not (added or self._node != CHANGED_NODE in members.incarnations):
             raise ImpossibleEvent
         following = members.with_voter(added) if added else members.without_vote_of(CHANGED_NODE)
@@ -188,7 +191,7 @@ class EpochRunner(EventRunner):
             self._disk = self._disk._replace(won_epoch=end.following.members.epoch)
             self._begin_epoch(end.following, end.restored)
         else:
-            # All that it does from now on follows from its disk.
+            # From now on, the node's behavior depends only on its disk.
             restored = self._core.restored(ALL_ENTRIES)
             self._disk = self._disk._replace(hard_state=restored.hard_state, entries=restored.entries, has_left=True)
             self._core, self._reads = self._make_core(self._node, self._disk, self._applied), ()

@@ -1,8 +1,8 @@
-"""What has happened to all nodes together, and the checks that depend on it.
+"""The combined history of all nodes, and the checks that depend on it.
 
-Election safety, leader completeness and state machine safety are those of Raft Figure 3; reads follow the Raft thesis
-§6.4. In addition, a majority of the disks must always have all committed entries. All of them hold for Paxos too, with
-ballots as terms (Paxos Made Simple §2, P2c). Rules for a single node are checked in ``node``.
+Election safety, leader completeness and state machine safety are defined in Raft Figure 3, and reads follow the Raft
+thesis §6.4. In addition, a majority of the disks must always have all committed entries. All of them hold for Paxos
+too, with ballots as terms (Paxos Made Simple §2, P2c). Rules for a single node are checked in ``node``.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ def find_node_violation(past: ConsensusHistory, node: int, view: CoreView) -> st
 
 
 class DurableEntries(NamedTuple):
-    """The committed entries on a disk: those up to index ``rows`` as a snapshot, and single ones after it."""
+    """The committed entries on a disk: a snapshot up to index ``rows``, and individual entries after it."""
 
     rows: int
     entries: frozenset[int]

@@ -4,9 +4,9 @@ The network keeps every message and may deliver it at any time, repeatedly or ne
 duplicates have no limit and cost nothing, and a delivery without effect is not a step. A node that is down is the same
 as one that receives nothing, so a crash includes the restart. All other events have a limit, the *budget*.
 
-Some messages are added to the sent ones at once: heartbeats, and answers that do not change the node which sends them.
-This excludes no schedule, because they may still arrive late or never. For the same reason, a state covers every state
-that differs only in having fewer sent messages.
+Heartbeats, and answers that do not change their sender, are added to the sent messages immediately. This excludes no
+schedule, because they may still arrive late or never. For the same reason, a state covers every state that differs only
+in having fewer sent messages.
 
 A state consists of numbers that stand for values seen before: each node, the history, the set of sent messages, the
 remaining budget, and a violation. So equal states are equal bytes, and the effect of an event on a node is computed by
@@ -41,7 +41,7 @@ _INTERRUPTIONS = BUDGET_POSITION["interruptions"]
 
 
 class ModelStep(NamedTuple):
-    """An event at a node. ``held``: the save that it begins takes time."""
+    """An event at a node. ``held`` means that the save that it starts takes time."""
 
     node: int
     event: tuple[Any, ...]
@@ -53,7 +53,7 @@ class ClusterModel(NodeReactions):
 
     Args:
         core: kind of the consensus core.
-        budgets: event → its greatest number; 0 by default.
+        budgets: the maximum number of each kind of event. The default is 0.
         nodes: number of nodes.
         disks: initial content of the disks; empty by default. None of it counts as committed.
 
@@ -150,8 +150,7 @@ class ClusterModel(NodeReactions):
     def _possible_events(
         self, nodes: list[int], number: int, budget: tuple[int, ...]
     ) -> Iterator[tuple[int | None, tuple[Any, ...], int]]:
-        """Yield each event of a node that is no message, with the place of its limit in the budget and, if it begins a
-        read, the token of that."""
+        """Yield a node's events other than messages, each with its budget position and any new read's token."""
         for kind, event in self._own_events(number):
             if kind is not None and not budget[kind]:
                 continue
@@ -197,8 +196,7 @@ class ClusterModel(NodeReactions):
         return self._budget_total - int(sum(self._remaining_budgets.by_number[self._layout.unpack(state)[-2]]))
 
     def equivalent_states(self, state: bytes) -> Sequence[bytes]:
-        """Return all states that differ from this one only in names of nodes, including itself. Tests use it to check
-        the symmetry."""
+        """Return this state and all states that differ only in node names. Tests use it to check the symmetry."""
         *nodes, past, sent, left, wrong = self._layout.unpack(state)
         return [self._rename_state(renaming, nodes, past, sent, left, wrong) for renaming in self._renamings.all()]
 
@@ -318,8 +316,7 @@ class ClusterModel(NodeReactions):
         return self._layout.pack(*changed, past, sent, left, wrong)
 
     def _add_sent(self, nodes: tuple[int, ...], sent: int, place: int, messages: tuple[int, ...]) -> int:
-        """Return the sent messages after these ones, including all answers that do not change the node which sends
-        them."""
+        """Add these messages to the sent set, along with all answers that do not change their sender."""
         key = nodes, sent, messages
         found = self._sent_after.get(key)
         if found is None:

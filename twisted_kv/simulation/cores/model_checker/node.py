@@ -1,4 +1,4 @@
-"""One node as a value: a consensus core with its disk, and what an event makes of it.
+"""Represents one node, a consensus core with its disk, as a value, and computes how events change it.
 
 ``EventRunner.react`` is a pure function of a node and an event, so its results can be stored. It executes each Ready as
 ``interfaces.IConsensus`` demands: early messages, save, other messages, apply, answer, advance. A save can be held, so
@@ -30,16 +30,16 @@ from twisted_kv.simulation.cores.model_checker.core_adapters import CoreAdapter,
 from twisted_kv.simulation.cores.model_checker.freeze import Normalizers, freeze, thaw
 
 OwnEvents = tuple[tuple[str | None, tuple[Any, ...]], ...]
-"""Events, and what each costs; None: nothing."""
+"""Events, each with the budget that it is charged to, or None if it is free."""
 READYS_MAX: Final = 64
-"""Readys after a single event."""
+"""The maximum number of Readys after a single event."""
 
 
 class Node(NamedTuple):
     """A node between two events.
 
     Attributes:
-        core: frozen (``freeze.freeze``).
+        core: the frozen core (``freeze.freeze``).
         applied: index of the last applied entry.
         saving: the Ready whose save is not finished.
         reads: confirmed reads that wait for their index to be applied.
@@ -115,7 +115,7 @@ class EventRunner:
         return ()
 
     def shared_events(self, node: Node, nodes: Sequence[Node]) -> Iterable[tuple[str | None, tuple[Any, ...]]]:
-        """Return further events of a node, which depend on the state of all."""
+        """Return a node's additional events that depend on the state of all nodes."""
         return ()
 
     def view_of(self, node: Node) -> CoreView:
@@ -226,8 +226,7 @@ class EventRunner:
         self._core.step(SnapshotInstalled(rows.index, rows.term))
 
     def _crash(self, durable: bool) -> Reaction:
-        """Restart the node from its disk. It is never down, because a node that receives nothing has the same
-        effect."""
+        """Restart the node from its disk. Downtime is not modeled, because receiving nothing has the same effect."""
         disk = self._disk
         if durable:
             if self._saving is None:

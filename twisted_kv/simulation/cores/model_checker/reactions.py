@@ -74,7 +74,7 @@ class NodeReactions:
 
     Args:
         core: kind of the consensus core.
-        node_ids: of all nodes.
+        node_ids: the IDs of all nodes.
         event_runner: computes the reactions; by default all nodes vote.
     """
 
@@ -166,7 +166,7 @@ class NodeReactions:
         return found
 
     def _answers_to_all(self, number: int, messages: frozenset[int]) -> frozenset[int]:
-        """Return the answers of a node to those of the messages that do not change it."""
+        """Return a node's answers to the messages that do not change it."""
         key = number, messages
         found = self._answers_to_sets.get(key)
         if found is None:
@@ -200,7 +200,7 @@ class NodeReactions:
         return found
 
     def _shape(self, number: int) -> int:
-        """Return a number for the part of a node without any names."""
+        """Return a number that identifies a node's state without any names."""
         found = self._shape_of.get(number)
         if found is None:
             node, view = self._nodes.by_number[number], self._view_of(number)

@@ -1,8 +1,8 @@
 """Runs replica/membership/recovery on the disks of a state, for each choice and order of them, and checks the result.
 
-The recovered log must have each committed entry that one of these disks has, which includes all that their nodes have
-applied. A majority of the voters must be refused without ``--again``, and lose nothing with it. The same entries must
-survive a crash after each write of the recovery and a second recovery. The recovered core must commit a command.
+The recovered log must have each committed entry that is on one of these disks, including every entry that their nodes
+have applied. A majority of the voters must be refused without ``--again``, and lose nothing with it. The same entries
+must survive a crash after each write of the recovery and a second recovery. The recovered core must commit a command.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class DirectoryContent(NamedTuple):
 
 
 class RecordingLog:
-    """The part of a log store that a recovery writes to. ``contents``: at first, and after each transaction."""
+    """The part of a log store that a recovery writes to. ``contents`` has its first state and each later one."""
 
     def __init__(self, content: DirectoryContent) -> None:
         self.contents = [content]

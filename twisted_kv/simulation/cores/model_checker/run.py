@@ -37,7 +37,7 @@ PLANS: Final[Mapping[str, Mapping[str, int]]] = {
     "removal-recoveries": {"elections": 1, "removals": 1, "interruptions": 1, "recoveries": 1},
     "pair-recoveries": {"elections": 1, "proposals": 1, "departures": 1, "interruptions": 1, "recoveries": 1},
 }
-"""Plan → event → its greatest number."""
+"""For each plan, the maximum number of each kind of event."""
 
 
 def budgets_from(text: str) -> Mapping[str, int]:
@@ -72,8 +72,8 @@ def main(
     """Search each plan until there is a violation. Returns the exit status: 1 after a violation, else 0.
 
     Args:
-        depth: search breadth first up to this number of steps; None: visit all states, those with the fewest events
-            first.
+        depth: search breadth first up to this number of steps; with None, visit all states in order of their event
+            count.
         seconds: limit for each plan; None: no limit.
         walks, walk_depth: random walks after the search, from ``seed``.
     """

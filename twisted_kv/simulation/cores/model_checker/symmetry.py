@@ -15,7 +15,7 @@ from twisted_kv.simulation.cores.model_checker.freeze import rename
 
 
 class ValueNumbers(dict[Any, int]):
-    """Gives each new value the next number. ``of`` contains the values by number."""
+    """Gives each new value the next number. ``by_number`` contains the values by number."""
 
     def __init__(self) -> None:
         self.by_number: list[Any] = []
@@ -30,7 +30,7 @@ class Renaming:
     """One exchange of names. Remembers the result for each number.
 
     Args:
-        places: new place of the node at each place.
+        places: the new position of each node.
         commands: old name → new name.
         node_fields: names of the fields that contain node ids.
         normalize: restores the order within a value after the exchange.
