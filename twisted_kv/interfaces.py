@@ -91,8 +91,7 @@ class IConsensus(Protocol):
         """Count one tick (``constants.TICK_SECONDS``)."""
 
     def step(self, message: Any) -> None:
-        """Handle a message from a peer, or a local event (SaveStalled, SnapshotInstalled and others in
-        consensus/types).
+        """Handle a peer's message or a local event (SaveStalled, SnapshotInstalled and others in consensus/types).
 
         Never raises. A message that is outdated, from an unknown node or for another node is ignored.
         """
