@@ -218,7 +218,7 @@ class Authority:
             self._write_files([(f"{AUTHORITY}.pem", _pem([current]), 0o644)])
 
     def _is_valid_by(self, path: Path, authorities: Sequence[x509.Certificate]) -> bool:
-        """Return whether the file is a valid certificate, not of an authority itself, issued by one of these."""
+        """Return whether a file other than ``ca.pem`` is an unexpired certificate from one of these authorities."""
         try:
             certificate = x509.load_pem_x509_certificate(path.read_bytes())
         except (OSError, ValueError):

@@ -17,9 +17,11 @@ UNKNOWN: Final = "unknown"
 
 
 class DataNeeds(NamedTuple):
-    """Attributes:
-    gids: groups whose data another group needs.
-    complete: whether every group that could need data has reported.
+    """The groups whose data is still needed.
+
+    Attributes:
+        gids: groups whose data another group needs.
+        complete: whether every group that could need data has reported.
     """
 
     gids: frozenset[int]

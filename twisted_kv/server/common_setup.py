@@ -1,4 +1,4 @@
-"""What all services set up alike: the network, the listeners and the directories."""
+"""The setup that all services share: the network, the listeners and the directories."""
 
 from __future__ import annotations
 
@@ -53,10 +53,10 @@ class IFrontEnd(Protocol):
         """Fires when the endpoint is bound; fails with StartRefused if that is not possible."""
 
     def connect(self, clients: ServerClients, own_endpoint: str | None) -> None:
-        """Serve requests, as for ``CommonSetup.connect``."""
+        """Start serving requests. The arguments are as in ``CommonSetup.connect``."""
 
     def drain(self) -> Deferred[None]:
-        """Fires when the listener needs the members no longer."""
+        """Fires when the listener no longer needs the members."""
 
     def close(self) -> Deferred[None]:
         """End all connections and calls, after ``drain``; also works after a failed start."""
@@ -67,11 +67,11 @@ class CommonSetup:
 
     Attributes:
         access: the logins and limits of all listeners.
-        web: observes the members, for the web server or for a host; None if there is neither.
+        web: observes the members for the web server or for a host. It is None if there is neither.
         front_ends: the listeners for etcd and Redis that are configured.
 
     Args:
-        monitor: for a server of a host; it is connected with the members.
+        monitor: the monitor of a server that a host runs, which is connected to the members.
     """
 
     def __init__(self, settings: Settings, reactor: Any, failed: Failed, monitor: ServerMonitor | None = None) -> None:
@@ -126,16 +126,16 @@ class CommonSetup:
         return ensureDeferred(listen())
 
     def connect(self, clients: ServerClients, own_endpoint: str | None) -> None:
-        """Let the front ends serve requests; the directories of the members are open.
+        """Let the front ends serve requests, once the members' directories are open.
 
         Args:
-            own_endpoint: the client endpoint of this server, which has its name; None: it is the only server.
+            own_endpoint: this server's client endpoint, which contains its host name, or None if it is the only server.
         """
         for front_end in self.front_ends:
             front_end.connect(clients, own_endpoint)
 
     def drain(self) -> Deferred[None]:
-        """Fires when the front ends need the members no longer."""
+        """Fires when the front ends no longer need the members."""
         return close_in_order(*[front_end.drain for front_end in self.front_ends])
 
     def close(self) -> Deferred[None]:

@@ -79,7 +79,7 @@ def controller_server(
 
 
 def make_arranger(controller: Member, data: Path, reactor: Any, network: INetwork, failed: Failed) -> Arranger:
-    """Return the part of a controller that manages hosts. ``data`` is its directory, which lies in that of its host."""
+    """Return the part of a controller that manages hosts. ``data`` is its directory, inside its host's."""
     assert isinstance(controller.machine, ControllerMachine)
     call_leader, take = LeaderPool(reactor, fresh_random(), network), partial(take_backup, reactor, data.parent)
     return Arranger(controller, controller.machine, call_leader, time.time, failed, take)

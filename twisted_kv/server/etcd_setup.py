@@ -1,4 +1,4 @@
-"""Makes the listener of ``--etcd``, and connects it with Clerks of this server."""
+"""Creates the ``--etcd`` listener, and connects it to this server's Clerks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class EtcdSetup:
 
     def __init__(self, settings: Settings, reactor: Any, security: ITlsContext | None, access: AccessControl) -> None:
         assert settings.etcd is not None
-        # With certificates, the controllers refuse changes that a member of a group asks for.
+        # With certificates, the controllers refuse user changes that a group member requests.
         self._changes_users = settings.kind != "group" or security is None
         self._caches: list[ClientCache[Any]] = []
         self._reactor, self._space = reactor, settings.etcd_space

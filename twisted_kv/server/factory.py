@@ -1,6 +1,6 @@
 """Assembles the replicas and the network of a real server from its settings.
 
-Another consensus algorithm is one more row in ``CORES``.
+To add a consensus algorithm, add a row to ``CORES``.
 """
 
 from __future__ import annotations
@@ -89,9 +89,9 @@ def make_authenticator(
     plain_functions: Callable[[str], Mapping[str, Callable[..., Any]]],
     users: Callable[[], Users],
 ) -> Authenticate | None:
-    """Give all listeners the table of users, and return the function that authenticates clients of ``--listen``.
+    """Give all listeners the user table, and return the function that authenticates ``--listen`` clients.
 
-    Without TLS that is None: every client may make every call.
+    Without TLS, return None, since every client may make every call.
 
     Raises:
         StartRefused: the certificate is not for this server.
@@ -130,7 +130,7 @@ def make_controller(
     """Return a member of the controllers. It closes its directory when it stops, or if this fails.
 
     Args:
-        directory: already open; None: open the one in the settings.
+        directory: an open directory, or None to open the one in the settings.
     Raises:
         StartRefused: the directory cannot be used.
     """
@@ -155,7 +155,7 @@ def make_group_member(
 
     Args:
         refusal_counters: counts refused operations.
-        memory: of a server whose host changes its limit while it runs.
+        memory: the ProcessMemory of a server whose host changes its limit at run time.
     """
     check_resource_limits()
     memory = memory or ProcessMemory(settings.memory_max, now=reactor.seconds, processor_seconds=time.thread_time)
@@ -169,7 +169,7 @@ def make_group_member(
 
 
 def _fit(size: int, default: int, memory: ProcessMemory, divisor: int) -> int:
-    """Return the size that an option gives; its default is at most the memory limit divided by ``divisor``."""
+    """Return an option's size. If it is the default, cap it at the memory limit divided by ``divisor``."""
     return min(size, memory.read().limit_bytes // divisor) if size == default else size
 
 
@@ -228,10 +228,10 @@ def _open_parts(
 
 
 class UserTable:
-    """Returns the table of users for logins and calls, as a member has applied it.
+    """A callable that returns the user table that a member has applied, for logins and calls.
 
-    A member that starts knows only the users in its last checkpoint, which can be old. Until it is up to date, a
-    refusal is not final.
+    A starting member knows only the users in its last checkpoint, which can be old. Until it has caught up, a refusal
+    is not final.
     """
 
     def __init__(self, member: Member) -> None:

@@ -56,7 +56,7 @@ def group_server(
     monitor: ServerMonitor | None = None,
     memory: ProcessMemory | None = None,
 ) -> ListeningServer:
-    """Return a server with one member of a group; it does not listen yet. A host passes the last two."""
+    """Return a server with one group member, not yet listening. Only a host passes ``monitor`` and ``memory``."""
     setup = CommonSetup(settings, reactor, failed, monitor)
     network = setup.network
 

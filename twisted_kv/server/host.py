@@ -1,7 +1,7 @@
 """The service ``kv-host``: runs the controller and the members of groups that the cluster places on this machine.
 
-The host has no replica of its own. Its port passes requests on to the controllers, and its listeners for the console,
-etcd and Redis are clients of the cluster. So they stay at one address, whichever servers come and go.
+The host has no replica of its own. Its port forwards requests to the controllers, and its console, etcd and Redis
+listeners are clients of the cluster. They therefore stay at one address while servers come and go.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ PASSED_ON = (
     "round-trip-ms",
     "requests-per-second",
 )
-"""The options of a host that its servers get."""
+"""The host options that are passed on to its servers."""
 
 
 class Options(ServiceOptions):
@@ -95,7 +95,7 @@ class HostServer:
         self._is_stopping = False
 
     def start(self) -> Deferred[None]:
-        """Open the directory, and go on in the background. Raises StartRefused."""
+        """Open the directory, and continue starting in the background. Raises StartRefused."""
         ignore_stray_signals()
         self._directory.open()
         self._running = ensureDeferred(self._run()).addErrback(self._on_failed)
@@ -115,7 +115,7 @@ class HostServer:
         server, kill_at = self._server, self._reactor.seconds() + STOP_SECONDS
 
         def close() -> Deferred[None]:
-            """The servers and the listeners stop at the same time, in what the drain has left of the time limit."""
+            """Stop the servers and the listeners concurrently, in the time that remains after the drain."""
             stopping = succeed(None) if server is None else server.stop()
             seconds = max(0.0, kill_at - self._reactor.seconds())
             return close_in_order(lambda: self._children.close(seconds), lambda: stopping)
@@ -207,7 +207,7 @@ class HostServer:
             return supervisor.record.assignment.cluster
 
         def status() -> dict[str, Any]:
-            """Commands go on to the controllers in ``peers``; ``leader`` is 1 while the host reaches them."""
+            """Return the host's status. Commands continue at its ``peers``; ``leader`` is 1 while it reaches them."""
             facts = {"role": supervisor.record.row.state, "leader": int(not supervisor.problem), "cluster": cluster()}
             servers = self._children.problems(supervisor.record.row)
             return {"kind": "host", "peers": supervisor.peers_of(CONTROLLERS), "server_problems": servers, **facts}
@@ -226,7 +226,7 @@ class HostServer:
         return ServerParts((), (admins, clerks, lag), plain, lambda: supervisor.users, gateway.handlers)
 
     def _call_as_guest(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
-        """Use a connection for one call: a server closes those that do not log in."""
+        """Make one call on a new connection, since servers close connections that do not log in."""
         credentials = None if self._certificates is None else Credentials(self._certificates.files("host")[0])
         network = PBNetwork(self._reactor, security=load_security(credentials))
         if network.security is not None and self._supervisor is not None:

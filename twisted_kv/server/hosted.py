@@ -1,6 +1,6 @@
 """A ``kv-controller`` or ``kv-group`` as a child of a host: ``python -m twisted_kv.server.hosted KIND DIR``.
 
-hosts/processes describes the pipes. DIR is only there to be seen in a list of processes.
+hosts/processes describes the pipes. DIR is unused, and only identifies the server in a process list.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class _MetricsPipe:
         self._is_sending = False
 
     def send(self) -> None:
-        """Send the present metrics, unless the host has not read the last ones yet."""
+        """Send the current metrics, unless the host has not read the previous ones yet."""
         if not self._is_sending:
             self._is_sending = True
             sending = self._exposition.text().addCallback(partial(self._run, self._write))
@@ -100,7 +100,7 @@ class HostNotifier(SupervisorNotifier):
 
 
 def report_end(reports: TextIO, failed: Callable[[Failure], object], failure: Failure) -> None:
-    """Handle the end of a member. A removal is no failure: the server then waits until its host deletes it."""
+    """Handle a member's termination. Removal is not a failure: the server then waits for its host to delete it."""
     if failure.check(DataDiffers):
         reports.write(f"{DIFFERS_LINE}\n")
     if not failure.check(MemberRemoved):
@@ -115,7 +115,7 @@ def main(command: str) -> None:
     reactor: Any = installed
     prepare_reactor(reactor)
     kind: Kind = "group" if command == "kv-group" else "controller"
-    # Unbuffered: the interpreter cannot end while a thread holds the lock of a buffer.
+    # Unbuffered, because the interpreter cannot exit while a thread holds a buffer's lock.
     requests = open(0, "rb", buffering=0)  # noqa: SIM115
     reports = without_blocking(open(REPORT_FD, "w", encoding="utf-8"), reactor)  # noqa: SIM115
     first = json.loads(requests.readline())

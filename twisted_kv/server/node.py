@@ -150,7 +150,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
 
 
 def naming_endpoint(query: Handler, endpoint: str) -> Handler:
-    """Return a handler of CTL_QUERY whose answers say that the group at this endpoint runs in the same server."""
+    """Wrap a CTL_QUERY handler so that its responses say that the group at ``endpoint`` runs in this server."""
 
     def add(encoded: bytes) -> bytes:
         answer = ANSWERS.decode(encoded)
@@ -162,9 +162,9 @@ def naming_endpoint(query: Handler, endpoint: str) -> Handler:
 
 
 def single_members(of_controller: Handler, of_group: Handler) -> Handler:
-    """Return a handler of ADM_MEMBERS that shows the members of the controllers or of the group, but changes none.
+    """Return an ADM_MEMBERS handler that shows the controller's or the group's members, but refuses changes.
 
-    Both replicas are behind one endpoint, and messages between members do not say for which of them they are.
+    Both replicas share one endpoint, and messages between members do not say which replica they are for.
     """
 
     def handle(body: bytes) -> Deferred[bytes]:
@@ -238,7 +238,7 @@ def replica_settings(settings: Settings, kind: Kind, endpoint: str) -> Settings:
 
 
 def client_endpoint(host: Any, closed: bool = False) -> str:
-    """Return the endpoint by which clients on this machine reach a bound address; for TLS if ``closed``.
+    """Return the endpoint at which local clients reach a bound address. It uses TLS if ``closed`` is true.
 
     >>> from twisted.internet.address import IPv4Address
     >>> client_endpoint(IPv4Address("TCP", "0.0.0.0", 7000))
@@ -257,7 +257,7 @@ def stop_if_grown(
     The node learns of that cluster if it has the address of a controller, because the other controllers contact it.
 
     Args:
-        record, handshakes: of the controller.
+        record, handshakes: the controller's membership record and handshakes.
     """
 
     async def check(endpoint: str) -> None:

@@ -1,7 +1,7 @@
 """Command lines of the services, made from the table of options in ``server_settings``.
 
-A mistake ends the program with one line on standard error and status 1. With a UsageError, twistd would print its whole
-help text first, on standard output.
+A mistake exits the program with one line on standard error and status 1. With a UsageError, twistd would first print
+its whole help text on standard output.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class ServiceOptions(usage.Options):
             raise SystemExit(self._error_line(str(error))) from None
 
     def observer(self) -> ILogObserver | None:
-        """Return the observer for the log; None: the one of twistd.
+        """Return the log observer, or None to use twistd's.
 
         Raises:
             SystemExit: with one line that says why the log format cannot be used.
@@ -83,7 +83,7 @@ class ServiceOptions(usage.Options):
         return settings_from(self.kind, given, config, file)
 
     def _refuse_two_values(self, words: list[str]) -> None:
-        """Twisted would use the last one."""
+        """Raise UsageError if a single-valued option has two values, of which Twisted would use the last."""
         repeating, first = {f"--{each.name}" for each in options_of(self.kind) if each.repeats}, dict[str, str]()
         with suppress(getopt.GetoptError):  # Twisted reports it
             for name, value in getopt.getopt(words, self.shortOpt, self.longOpt)[0]:

@@ -1,4 +1,4 @@
-"""Makes the listener of ``--redis``, and connects it with Clerks of this server."""
+"""Creates the ``--redis`` listener, and connects it to this server's Clerks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class RedisSetup:
     """An IFrontEnd (server/common_setup). It uses TLS if the network has a certificate.
 
     Attributes:
-        listener: has the clients and their counts.
+        listener: the listener's state, including its clients and counters.
     """
 
     log = Logger()
@@ -63,7 +63,7 @@ class RedisSetup:
             self._shared.background.start(self._announce, host_name_in(own_endpoint), bound.host, bound.port)
 
     def drain(self) -> Deferred[None]:
-        """Stop listening, and finish the commands that were begun, whose clients cannot learn their outcome later."""
+        """Stop listening and finish the running commands, since their clients could not learn the outcome later."""
         if self._port is None:
             return succeed(None)
         port, self._port = self._port, None
@@ -79,7 +79,7 @@ class RedisSetup:
         self.log.info("Clients of Redis at {address}", event="redis_listening", address=str(self._port.getHost()))
 
     async def _announce(self, name: str, interface: str, port: int) -> None:
-        """Let the other listeners name this one to their clients."""
+        """Register this listener, so that the others can direct their clients to it."""
         host = await advertised_host(self._reactor, name, interface)
         if self._port is not None and host:
             self.listener.listeners.enter(ListenerAddress(host, port))

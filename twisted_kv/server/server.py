@@ -1,7 +1,7 @@
 """A server with one listener: what all services have in common.
 
-Start: open the existing directories, listen, make the missing directories, then let the groups form. Stop: hand over
-leadership, close the listener, the helpers, the files and the connections.
+To start, it opens the existing directories, listens, creates the missing directories, and then lets the groups form. To
+stop, it transfers leadership and then closes the listener, the helpers, the files and the connections.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class ServerParts:
     """Replicas and helpers served by one listener.
 
     Attributes:
-        members: the replicas; if two handle the same verb, the later one does.
+        members: the replicas. If two handle the same verb, the later one takes precedence.
         helpers: closed before the members.
         plain_functions: returns the functions for scripts, for a caller.
         users: returns the table of users, as applied by the members.
@@ -77,10 +77,10 @@ class ServerParts:
 
 
 class PresentFunctions(Mapping[str, ScriptFunction]):
-    """The functions for scripts at present: a controller gets most of them only when it is added to the others.
+    """A live view of the functions for scripts. A controller gets most of them only once it has been added.
 
     Args:
-        find: returns them.
+        find: returns the current functions.
     """
 
     def __init__(self, find: Callable[[], Mapping[str, ScriptFunction]]) -> None:
@@ -105,8 +105,8 @@ class ListeningServer:
         failed: called when a member cannot continue.
         make_authenticator: returns the function that authenticates connections, given handlers, functions for scripts
             and users, which are filled in later. If it returns None, every client may make every call.
-        listeners: start to listen before any data is read.
-        directories: None: ``make_parts`` opens them.
+        listeners: the optional listeners, which start before any data is read.
+        directories: the server's directories, or None if ``make_parts`` opens them.
     """
 
     def __init__(
@@ -148,12 +148,12 @@ class ListeningServer:
             member.use_peers(peers)
 
     def revoke(self, hosts: Collection[str]) -> None:
-        """Refuse the certificates of the hosts with these ids, at all listeners and as those of other servers."""
+        """Refuse the certificates of the hosts with these IDs, on both incoming and outgoing connections."""
         if self._network.security is not None:
             self._network.security.revoke(hosts)
 
     def drain(self) -> Deferred[None]:
-        """Fires when the optional listeners need the members no longer. ``stop`` begins with this."""
+        """Fires when the optional listeners no longer need the members. ``stop`` calls this first."""
         return succeed(None) if self._listeners is None else self._listeners.drain()
 
     def stop(self) -> Deferred[None]:

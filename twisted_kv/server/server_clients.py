@@ -21,10 +21,10 @@ from twisted_kv.transport.endpoints import check_endpoint
 
 @dataclass(frozen=True)
 class ServerClients:
-    """Makes clients that share the network of a server, and follow its list of the controllers.
+    """Creates clients that share a server's network, and follow its list of controllers.
 
     Attributes:
-        controllers: returns the client endpoints of the controllers; none while this server waits to be added to them.
+        controllers: returns the controllers' client endpoints, or none while this server is waiting to be added.
         cluster: returns the id of the cluster. A controller needs none, because it is among the controllers itself.
         member: the member of a group in this process, which a listener may ask directly.
     """
@@ -49,11 +49,11 @@ class ServerClients:
         return ControllerClerk(controllers, self.reactor, random, self.network, check_endpoint, caller, self.cluster)
 
     def key_functions(self) -> FunctionCache:
-        """Return the calls of scripts on keys."""
+        """Return the key functions for scripts."""
         return FunctionCache(self.clerk, group_functions)
 
     def controller_functions(self) -> FunctionCache:
-        """Return the calls of scripts on the configuration."""
+        """Return the configuration functions for scripts."""
         return FunctionCache(self.controller_clerk, controller_functions)
 
     def _known_controllers(self) -> CurrentEndpoints:

@@ -31,7 +31,7 @@ from twisted_kv.server_process.log_stream import drain_all, without_blocking
 from twisted_kv.server_process.sd_notify import SupervisorNotifier, notifier_from
 
 STOP_SECONDS = 8.0
-"""Limit of a stop; the process must end within 10 s of SIGTERM."""
+"""The time limit for stopping. The process must exit within 10 s of SIGTERM."""
 
 _REPORTED_BYTES: Final = 100
 _DIRECTORIES = re.compile(r"/[^\s:;,]*/")
@@ -40,7 +40,7 @@ _DIRECTORIES = re.compile(r"/[^\s:;,]*/")
 class StartFailed(SystemExit, Exception):
     """Ends twistd with status 1 and without a traceback.
 
-    It is an ``Exception``, too: only for those does a daemon report the error to the shell and remove its pid file.
+    It is also an ``Exception``, because a daemon reports only those to the shell, and removes its pid file.
     """
 
     # twistd reports at most 100 bytes, including the name of the class, and its module unless that is builtins.
@@ -112,7 +112,7 @@ class ServerService(Service):
         """Start the server.
 
         Raises:
-            StartFailed: it failed at once; the line has been printed.
+            StartFailed: it failed immediately. The error line has been printed.
         """
         super().startService()
         keep_memory_out_of_dumps()
@@ -151,7 +151,7 @@ class ServerService(Service):
         done: Deferred[None] = Deferred()
         done.addTimeout(STOP_SECONDS, self._reactor)
         done.addErrback(lambda failure: self.log.failure("The stop was not clean", failure, event="stop_unclean"))
-        # The timeout is not on the stop itself: if cancelled in one step, it would wait in the next.
+        # The timeout does not cancel the stop itself, which would just wait again in its next step.
         self._server.stop().addBoth(done.callback)
         done.addCallback(self._stopped)
         return done
@@ -242,7 +242,8 @@ def check_python_readable() -> None:
 def exit_with(status: int) -> None:
     """Make the process exit with this status.
 
-    Registered last, this function of ``atexit`` runs first, after twistd has removed its pid file; it skips the others.
+    The ``atexit`` handler is registered last, so it runs first, after twistd has removed its pid file. It skips the
+    other handlers.
     """
 
     def leave() -> None:

@@ -1,4 +1,4 @@
-"""Makes the web server of ``--web``, and connects it with the members of the server, or with the host.
+"""Creates the ``--web`` server, and connects it to the server's members or to the host.
 
 The web server and prometheus-client are imported only if the option is given.
 """
@@ -49,9 +49,9 @@ class WebSetup:
     """Access to the web server of ``--web``, or to the monitor of a server that a host runs.
 
     Args:
-        endpoint: server endpoint of the web server; None: there is none.
+        endpoint: the web server's endpoint, or None if there is no web server.
         network: its certificate is used for HTTPS, if it has one.
-        monitor: for a server of a host, which has no web server of its own.
+        monitor: the monitor of a server that a host runs, which has no web server of its own.
 
     Attributes:
         redis: the listener of ``--redis``, whose counts are among the metrics.
@@ -152,8 +152,8 @@ class WebSetup:
     ) -> None:
         """Give the web server its view, and the clients that act for the users of the console.
 
-        On a server without TLS, everybody who can connect through loopback may see keys and make changes; with TLS,
-        users. Controllers may act for an administrator, members of groups may read keys for a user, and hosts do both.
+        Without TLS, everybody who can connect through loopback may see keys and make changes. With TLS, only users may.
+        Controllers can act for an administrator, group members can read keys for a user, and hosts do both.
         """
         if self._web_server is None:
             return
@@ -191,7 +191,7 @@ def _controller_functions(clerk: ControllerClerk) -> Mapping[str, Callable[..., 
 
 
 def _controllers(members: Sequence[MemberWithSettings]) -> tuple[str, ...]:
-    """Return the present endpoints of the controllers; none while a controller waits to be added to the others."""
+    """Return the controllers' current endpoints, or none while a controller is waiting to be added."""
     found = next((controllers for each in members if (controllers := _controllers_of_group(*each))), None)
     return tuple(found or members[0][1].peers.values())
 
