@@ -1,8 +1,8 @@
 """Opens the directories of a server, and checks while it runs that they are still there.
 
-Existing ones are opened before the port is bound, so that a start that they refuse stays invisible to others. New ones
-are made afterwards: a start that finds its port in use leaves no empty store behind. If somebody deletes or replaces a
-directory, saves still succeed, but a restart would not find their data: the server must stop.
+Existing directories are opened before the port is bound, so that other servers never see a refused start. New ones are
+created afterwards, so that a start whose port is in use leaves no empty store behind. If a directory is deleted or
+replaced, writes still succeed but a restart would not find them, so the server must stop.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ class Directories:
     """The directories of one server.
 
     Args:
-        settings: of the server.
-        clock: for the checks.
+        settings: the server's settings.
+        clock: schedules the checks.
         disk: runs the checks, since a disk that hangs must not block the reactor.
         failed: called if a directory was deleted or replaced.
     """

@@ -40,7 +40,7 @@ class RecentEvents:
 
     @property
     def handlers(self) -> dict[str, Handler]:
-        """Verb → handler."""
+        """The request handlers, by verb."""
         return {ADM_EVENTS: self._answer}
 
     def __call__(self, event: LogEvent) -> None:

@@ -15,9 +15,9 @@ from twisted_kv.memory.process_memory import ProcessMemory
 
 COLLECT_SECONDS: Final = 60.0
 COLLECT_SHARE: Final = 0.0002
-"""Of the time. A collection blocks the reactor, so a server with many objects collects less often."""
+"""The fraction of time spent collecting. Collections block the reactor, so a server with many objects has fewer."""
 TRIMMED_BYTES_MAX: Final = 128 * MIB
-"""A larger process keeps the gaps in its heap: each gap takes a system call, also if it was returned before."""
+"""A larger process keeps the gaps in its heap, because each takes a system call, even if it was returned before."""
 _YOUNG_OBJECTS_MAX: Final = 10_000
 
 
@@ -31,10 +31,10 @@ def manage_memory(clock: IReactorTime) -> None:
 
 
 def freeze_gc() -> None:
-    """Collect garbage once, then exclude all present objects from later collections.
+    """Collect garbage once, then exclude all existing objects from later collections.
 
-    A full collection would visit all of them each time, and block the reactor meanwhile. Collections also become rarer:
-    by default, the objects of a few hundred requests in progress cause one after the other.
+    Each full collection would otherwise visit all of them, blocking the reactor. This also makes collections rarer,
+    since by default a few hundred requests in progress trigger one after another.
     """
     gc.collect()
     gc.freeze()
@@ -44,16 +44,16 @@ def freeze_gc() -> None:
 class Collector:
     """Collects all garbage from time to time.
 
-    A closed connection is a cycle of references. Python collects old objects only after many new ones, so the memory of
-    a quiet server would rise for hours, as if it had a leak. The gaps that freed buffers leave in the heap add up too,
-    so a small process returns them to the system.
+    A closed connection is a reference cycle. Python collects old objects only after many new ones, so a quiet server's
+    memory would grow for hours, as if it had a leak. The gaps that freed buffers leave in the heap also add up, so a
+    small process returns them to the system.
     """
 
     def __init__(self) -> None:
         self._pause_seconds = 0.0
 
     def tick(self) -> None:
-        """To be called every COLLECT_SECONDS."""
+        """Collect garbage if it is due. Call this every COLLECT_SECONDS."""
         self._pause_seconds -= COLLECT_SECONDS
         if self._pause_seconds <= 0:
             began = thread_time()

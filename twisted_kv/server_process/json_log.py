@@ -40,7 +40,7 @@ def json_observer(twistd: Mapping[str, Any] | None) -> ILogObserver:
     """Return the observer that writes the log as JSON.
 
     Args:
-        twistd: options of twistd.
+        twistd: twistd's options.
     Raises:
         JsonLogUnsupported: with one line that says why.
     """

@@ -10,7 +10,7 @@ from twisted_kv.constants import CONNECTIONS_DEFAULT_MAX, CONNECTIONS_DEFAULT_MI
 from twisted_kv.settings.server_settings import Settings
 
 OTHER_FILES: Final = 224
-"""For the directories, the connections to other servers, and those of ``--web``."""
+"""The descriptors reserved for the directories, connections to other servers, and ``--web`` connections."""
 
 
 def connections_max(settings: Settings) -> int:

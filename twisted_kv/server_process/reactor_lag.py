@@ -1,4 +1,4 @@
-"""Measures for how long the reactor is blocked: meanwhile the server neither answers nor sends heartbeats.
+"""Measures how long the reactor is blocked, during which the server neither responds nor sends heartbeats.
 
 The lag is the longest iteration of the server's loop (reactor_setup), which a timer collects. With any other loop it is
 the delay of that timer, and blocks that are shorter than its interval may not be noticed.
@@ -28,7 +28,7 @@ class ReactorLag:
     """Measures the lag from now on.
 
     Attributes:
-        longest: seconds, since the start.
+        longest: the longest lag since startup, in seconds.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -38,7 +38,7 @@ class ReactorLag:
         self._take_longest_iteration: Callable[[], float] = take or (lambda: 0.0)
         self._take_longest_iteration()  # the start of the process does not count
         self.longest = 0.0
-        # (time, lag) of those without a longer one after them: the first is the longest of the last minute.
+        # The (time, lag) samples that no longer lag has followed. The first is the longest of the last minute.
         self._recent: deque[tuple[float, float]] = deque()
         self._due = 0.0
         self._schedule()

@@ -13,9 +13,12 @@ from twisted_kv.scheduling.twisted_internals import can_poll, poll
 from twisted_kv.scheduling.undelayed_call import UndelayedCall
 
 QUIET_POLLS: Final = 8
-"""Requests count as arriving alone when so many polls in a row have found only one connection ready."""
+"""Requests count as arriving alone after this many consecutive polls have found only one connection ready."""
 CHAINED_SECONDS_MAX: Final = 0.002
-"""A call without a delay also ends a slice of long work, and then the connections must be served."""
+"""The limit on chaining undelayed calls.
+
+They also separate slices of long work, between which connections are served.
+"""
 
 
 def prepare_reactor(reactor: Any) -> None:
@@ -31,10 +34,10 @@ def prepare_reactor(reactor: Any) -> None:
 
 
 class ServerLoop:
-    """Runs calls without a delay when the reactor would: after the timers that are due, and before it waits again.
+    """Runs undelayed calls when the reactor would: after the timers that are due, and before it waits again.
 
-    A request passes through several such calls. Each lets it wait for one iteration, so that others can join its batch.
-    While requests arrive alone, nobody would join, so the calls run one after the other.
+    A request passes through several such calls. Each delays it by one iteration, so that others can join its batch.
+    While requests arrive alone, none would join, so the calls run back to back.
     """
 
     def __init__(self, reactor: Any) -> None:
@@ -97,6 +100,6 @@ class ServerLoop:
         return 0 if self._calls else self._timeout()
 
     def stop(self) -> None:
-        """Replaces ``stop``, which the reactor notices only after its timers: so it must not wait before those."""
+        """Replaces ``stop``. The reactor notices a stop only after running its timers, so make it skip the wait."""
         self._stop()
         self.call_later(0, lambda: None)

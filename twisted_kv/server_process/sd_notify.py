@@ -31,9 +31,9 @@ class SupervisorNotifier:
     """Sends the state of a server to its supervisor.
 
     Args:
-        send: sends one message; None: there is no supervisor.
+        send: sends one message. It is None if there is no supervisor.
         clock: IReactorTime of the reactor to watch.
-        watchdog_seconds: the supervisor ends the process after this time without a message; None: never.
+        watchdog_seconds: the supervisor kills the process after this long without a message, or never if None.
     """
 
     def __init__(self, send: Callable[[str], None] | None, clock: Any, watchdog_seconds: float | None = None) -> None:

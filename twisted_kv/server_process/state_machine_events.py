@@ -29,8 +29,8 @@ def event_logger(
     """Return the function that a state machine calls with its events.
 
     Args:
-        of: kind, gid and node of the member.
-        clock: for the limited rate of refusals in the log.
+        of: the member's kind, gid and node.
+        clock: used to rate-limit refusals in the log.
         refusal_counters: counts refusals.
     """
 
