@@ -1,4 +1,4 @@
-"""Checks beforehand that a change of the configuration keeps the shards of each group within its memory.
+"""Checks in advance that a configuration change keeps each group's shards within its memory.
 
 A group does not begin to copy a shard that does not fit (replica/tasks/memory_watch). The move would then wait until it
 is cancelled, so such a change is not made in the first place.
@@ -21,20 +21,20 @@ class GroupRoom(NamedTuple):
     """The memory of a group.
 
     Attributes:
-        capacity_bytes: the size of the data that it can hold; 0: it has no known limit.
-        needs: shard → the size of its data.
+        capacity_bytes: the size of the data that it can hold, or 0 if it has no known limit.
+        needs: the size of each shard's data.
     """
 
     capacity_bytes: int = 0
     needs: Mapping[int, int] = {}
 
     def fill(self, added_bytes: int = 0) -> float:
-        """Return which share of the capacity the data need, with so much more."""
+        """Return the fraction of the capacity that the data would need with ``added_bytes`` more."""
         return (sum(self.needs.values()) + added_bytes) / self.capacity_bytes if self.capacity_bytes else 0.0
 
 
 def find_overflow(before: Sequence[int], after: Sequence[int], rooms: Mapping[int, GroupRoom]) -> str:
-    """Return in words which group lacks the memory for new owners of the shards; "" if none is known to.
+    """Describe the group that would run out of memory with the new shard owners, or return "" if none is known.
 
     >>> rooms = {1: GroupRoom(100 * MIB, {0: 60 * MIB}), 2: GroupRoom(100 * MIB, {1: 50 * MIB})}
     >>> find_overflow([1, 2], [1, 1], rooms)

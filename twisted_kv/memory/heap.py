@@ -16,7 +16,8 @@ _M_ARENA_MAX: Final = -8
 def use_one_arena() -> None:
     """Let all threads allocate from the same memory.
 
-    A thread loads the values at the start. Otherwise the values that replace them could not use their memory.
+    A thread loads the values at startup. With separate arenas, the values that replace them could not reuse their
+    memory.
     """
     _call("mallopt", _M_ARENA_MAX, 1)
 
@@ -29,14 +30,15 @@ def return_free_memory() -> None:
 def visit_new_objects() -> None:
     """Let the garbage collector visit the containers that were filled since its last run.
 
-    It runs after a number of new containers, whatever their size. So it would visit a million names at once.
+    It is triggered by the number of new containers, not by their size, so it could otherwise visit a million names in
+    one run.
     """
     if gc.isenabled():
         gc.collect(0)
 
 
 def hide_from_collector(lists: Iterable[list[str]]) -> None:
-    """Spare the garbage collector the visit of some lists, which can be in no cycle. They are freed as before."""
+    """Stop the garbage collector from tracking these lists, which cannot be in a cycle. They are still freed."""
     untrack = ctypes.pythonapi.PyObject_GC_UnTrack
     for each in lists:
         untrack(ctypes.py_object(each))

@@ -29,18 +29,18 @@ RESOURCE_BYTES_MIN: Final = 128 * MIB
 BASE_BYTES: Final = 96 * MIB
 """What a server needs without any data: the interpreter, the modules and SQLite's caches."""
 DATA_SHARE: Final = 0.7
-"""Of the limit, for the base and the data. The rest is for the log, the history, requests and checkpoints."""
+"""The fraction of the limit for the base and the data. The rest is for the log, history, requests and checkpoints."""
 FILLING_SHARE: Final = 0.8
-"""From this share of its capacity on, a group counts as filling: status warns, and hosts move shards away."""
+"""A group counts as filling up at this fraction of its capacity. Status then warns, and hosts move shards away."""
 LOG_DIVISOR: Final = 32
 HISTORY_DIVISOR: Final = 16
 """By default, the log and the history get at most the limit divided by these."""
 MARGIN_DIVISOR: Final = 8
 MARGIN_BYTES_MAX: Final = 256 * MIB
-"""Data are refused when less than the limit divided by MARGIN_DIVISOR, or than this, is really free."""
+"""New data is refused when the free memory is below both this and the limit divided by MARGIN_DIVISOR."""
 TRIM_SECONDS: Final = 0.5
 TRIM_SHARE: Final = 0.05
-"""While memory is short, garbage is collected at most so often, and for at most this share of the time."""
+"""While memory is short, the minimum interval between collections, and their maximum share of the time."""
 
 _UNREADABLE: Final = (OSError, LookupError, ValueError)
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
@@ -70,7 +70,7 @@ def capacity_of(limit_bytes: int) -> int:
 
 
 def can_hold(capacity_bytes: int, data_bytes: int) -> bool:
-    """Return whether a server can still work with so much data, which may be somewhat more than its capacity."""
+    """Return whether a server can still work with this much data, which may somewhat exceed its capacity."""
     return data_bytes <= capacity_bytes + capacity_bytes // 8
 
 
@@ -91,10 +91,10 @@ class ProcessMemory:
     """Reads the limits and the use of this process. Limits that change while it runs take effect.
 
     Args:
-        given_bytes: replaces the limit that is found; None: nothing does.
+        given_bytes: overrides the detected limit, unless it is None.
         root: the directory that contains ``proc`` and ``sys``.
         now: returns the time.
-        processor_seconds: returns the processor time that this thread has used; None: the time stands for it.
+        processor_seconds: returns this thread's CPU time. If it is None, ``now`` is used instead.
 
     Attributes:
         share_bytes: a further limit, which a host sets for its servers.
@@ -116,7 +116,7 @@ class ProcessMemory:
         self._cgroups = [*find_cgroup_files(root, "memory", ["memory.limit_in_bytes"], ["memory.max", "memory.high"])]
 
     def read(self) -> MemoryReading:
-        """Return the present figures. Memory that other processes use lowers only ``spare_bytes``."""
+        """Return the current figures. Memory that other processes use lowers only ``spare_bytes``."""
         limit, free = self.limit_and_free()
         margin = min(limit // MARGIN_DIVISOR, MARGIN_BYTES_MAX)
         return MemoryReading(
@@ -124,14 +124,14 @@ class ProcessMemory:
         )
 
     def free_after_trim(self, wanted_bytes: int) -> int:
-        """Return what is free. If that is less than wanted, first give back garbage, and what the allocator has kept.
+        """Return the free memory. If it is less than wanted, first collect garbage and trim the heap.
 
-        The buffers of a closed connection are such garbage, because it is part of a cycle of references.
+        A closed connection's buffers are such garbage, because it is part of a reference cycle.
         """
         free, begun = self.limit_and_free()[1], self.now()
         if free >= wanted_bytes or begun < self._next_trim:
             return free
-        # In processor time: a process that has to wait for a core must not collect less often for that.
+        # Measure CPU time, so that a process that has to wait for a core does not collect less often.
         used = self._processor_seconds()
         gc.collect()
         return_free_memory()
@@ -188,7 +188,7 @@ class ProcessMemory:
 
 
 def _used_by_cgroup(stat: Counter[str]) -> int:
-    """Version 1 does not say how much of the kernel's memory is a cache, and does not charge sockets to its limit."""
+    """Return a cgroup's usage without caches. Version 1 neither reports kernel caches nor charges sockets."""
     if "anon" not in stat:
         return stat["total_rss"] + stat["total_shmem"]
     # Linux has the sum since 5.18.

@@ -3,11 +3,11 @@
 Each kind of buffer has a fixed limit, which suits a large machine. Together they can exceed what the data of a small or
 full server have left. There is one guard for the whole process, since all buffers take from the same memory.
 
-Beyond 8 MiB, a kind of buffer gets at most a quarter of the free memory. When that is short, a Clerk repeats its
-request. Clients of Redis with the most unexecuted requests are disconnected, commands wait while others have many
+Beyond 8 MiB, each kind of buffer gets at most a quarter of the free memory. When memory is short, a Clerk retries its
+request. The Redis clients with the most unexecuted requests are disconnected, commands wait while others have many
 unread replies, and a client that has not read for a second is disconnected. Scripts run one at a time while less than
-192 MiB are free, and fail if their process has more than 96 MiB and more than is free. A large request of etcd is
-refused, and a large range fails with code 8.
+192 MiB is free, and fail if their process uses more than 96 MiB and more than is free. A large etcd request is refused,
+and a large range fails with code 8.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ if TYPE_CHECKING:  # clients import this module, too
     from twisted_kv.memory.process_memory import ProcessMemory
 
 ALWAYS_BYTES: Final = 8 * MIB
-"""Each kind of buffer may hold so much however little is free, so that deletions, backups and snapshots go on."""
+"""Each kind of buffer may always hold this much, so that deletions, backups and snapshots continue."""
 COPIES: Final = 4
-"""So many times its size must be free for a request or an answer, which is copied while it is decoded and encoded."""
+"""A request or response needs this many times its size free, since decoding and encoding copy it."""
 READING_SECONDS: Final = 0.01
-"""A reading of the free memory is used for so long."""
+"""A reading of the free memory is reused for this long."""
 
 
 class RequestMemory:
@@ -36,7 +36,7 @@ class RequestMemory:
         self._read_at = -READING_SECONDS
 
     def lacks_room(self, size: int) -> bool:
-        """Return whether too little memory is free to handle so many bytes."""
+        """Return whether too little memory is free to handle ``size`` bytes."""
         return self.has_less_free(COPIES * size)
 
     def has_less_free(self, wanted_bytes: int) -> bool:
@@ -48,7 +48,7 @@ class RequestMemory:
         return wanted_bytes > self._free_bytes
 
     def exceeds(self, held_bytes: int, bytes_max: int) -> bool:
-        """Return whether the buffers of one kind must not hold so much."""
+        """Return whether ``held_bytes`` is too much for the buffers of one kind."""
         return held_bytes > bytes_max or (held_bytes > ALWAYS_BYTES and self.lacks_room(held_bytes))
 
 
