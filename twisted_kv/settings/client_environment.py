@@ -32,8 +32,8 @@ class CredentialsFile(msgspec.Struct, frozen=True):
     """The file that ``twisted-kv user set --out`` writes, in TOML: all that an application needs to connect.
 
     Attributes:
-        authority: the certificate of the authority as PEM; "" if the cluster has no TLS.
-        hashed_secret: from ``scram.store_hash``. Versions up to 0.3.0 neither write nor read it.
+        authority: the CA certificate as PEM, or "" if the cluster has no TLS.
+        hashed_secret: the result of ``scram.store_hash``. Versions up to 0.3.0 neither write nor read it.
     """
 
     controllers: tuple[str, ...]
@@ -133,10 +133,10 @@ def find_credentials(controllers: Sequence[str]) -> Credentials | None:
 
 
 def read_secret(path: str) -> str:
-    """Return the secret in a file, without the line end and empty lines after it. Spaces are a part of the secret.
+    """Return the password in a file, without trailing line breaks and empty lines. Spaces are significant.
 
     Args:
-        path: - is standard input.
+        path: the file's path, or - for standard input.
     Raises:
         ValueError: there is no secret, or more than ``SECRET_FILE_BYTES_MAX``. Nothing is read beyond the limit.
     """

@@ -1,4 +1,4 @@
-"""Lets the pytest plugin, which must import nothing that takes time, redirect the clients without controllers."""
+"""Lets the pytest plugin, which must avoid slow imports, redirect clients that specify no controllers."""
 
 from collections.abc import Callable
 from typing import Final

@@ -171,7 +171,7 @@ def plain(error: ValueError) -> str:
 
 
 def _suggest_binding(text: str) -> str:
-    """Return how a server would bind an address in the form for clients, like ``tcp:HOST:PORT``; "" for other text."""
+    """Suggest the server endpoint for an address in client form, like ``tcp:HOST:PORT``. Otherwise return ""."""
     meant = _ADDRESS.fullmatch(text)
     if meant is None:
         return ""

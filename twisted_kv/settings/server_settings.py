@@ -82,32 +82,32 @@ class Settings:
         controllers: client endpoints of the controllers; empty for a controller.
         gid: the group; 0 for a controller.
         consensus: "raft" or "paxos".
-        shards: number of shards, if this controller creates the cluster; None: the default.
-        value_bytes_max: limit of a value, if this controller creates the cluster; None: the default.
-        log_bytes_max: the log is truncated when it is larger; -1: never.
-        compare_seconds: between two comparisons of the members of a group; -1: this member starts none.
-        round_trip_ms: the longest time of a message to a peer and back; heartbeats and election timeouts follow it.
+        shards: the number of shards if this controller creates the cluster, or None for the default.
+        value_bytes_max: the value size limit if this controller creates the cluster, or None for the default.
+        log_bytes_max: the size above which the log is truncated, or -1 for never.
+        compare_seconds: the interval between consistency checks, or -1 if this member starts none.
+        round_trip_ms: the longest round trip to a peer, from which heartbeats and election timeouts are derived.
         insecure: allow binding beyond loopback without TLS.
         tls_ca, tls_cert, tls_key: certificate files; all or none.
-        requests_per_second: limit of each client, with TLS; None: no limit.
-        advertise: client endpoint that a kv-node puts into its configuration; None: derived from ``listen``.
-        web: server endpoint for metrics, health and the console over HTTP; None: none.
-        etcd: server endpoint for clients of etcd; None: none.
+        requests_per_second: the rate limit per client, which needs TLS, or None for no limit.
+        advertise: the client endpoint that a kv-node puts into its configuration, or None to derive it from ``listen``.
+        web: the HTTP server endpoint for metrics, health checks and the console, if any.
+        etcd: the server endpoint for etcd clients, if any.
         etcd_space: name of the space that they use.
-        redis: server endpoint for clients of Redis; None: none.
+        redis: the server endpoint for Redis clients, if any.
         log_format: "text" (the log of twistd) or "json".
         joins: whether this replica waits to be added to an existing group.
         is_spare: whether it is added as a spare.
-        replace_seconds: a spare takes the place of a server that is silent for so long; -1: never.
+        replace_seconds: how long a voter may be unresponsive before a spare replaces it, or -1 for never.
         history_seconds, history_bytes: limits of the changes that are kept for watches.
-        connections_max: connection limit per client port; None: derived from the open file limit.
-        address, port, zone, servers: of a host; None: as at its last start, or the default.
+        connections_max: the connection limit per client port, or None to derive it from the open file limit.
+        address, port, zone, servers: a host's options, or None for the stored value or the default.
         join_token, join_file: the token with which a host joins, or the file that has it.
-        contact: address and port of a host that knows the present addresses of the controllers.
-        certificate_names: for which the certificate of a host is valid, beside its address.
-        stored_options: name → raw value of the options that a host keeps for its next start.
-        memory_max: the limit of the memory; None: as the machine, the control groups and the resource limits allow.
-        host_id: of a host, once it has one.
+        contact: the address and port of a host that knows the controllers' current addresses.
+        certificate_names: the names that a host's certificate covers, in addition to its address.
+        stored_options: the raw values of the options that a host keeps for its next start, by name.
+        memory_max: the memory limit, or None to derive it from the machine, cgroups and resource limits.
+        host_id: a host's ID, once it has one.
     """
 
     kind: Kind
@@ -164,10 +164,10 @@ def settings_from(kind: Kind, given: Mapping[str, Any], config: Mapping[str, Any
     """Return the settings of one server.
 
     Args:
-        kind: of the service.
-        given: option name → value from the command line: text, a list of texts, or True.
-        config: option name → value from the TOML file; numbers and booleans may have their own types.
-        file: its name, for errors.
+        kind: the kind of service.
+        given: the command line's values by option name, each a string, a list of strings, or True.
+        config: the TOML file's values by option name. Numbers and booleans may have their own types.
+        file: that file's name, for error messages.
     Raises:
         BadSettings: an option is unknown, missing or wrong.
     """
@@ -273,7 +273,7 @@ class Option:
     """One option.
 
     Attributes:
-        name: without dashes; also the key in a TOML file.
+        name: the name without leading dashes, which is also the key in a TOML file.
         read: converts the given value; raises ValueError with the reason.
         help: one line for ``--help``.
         kinds: services that have it.
