@@ -36,7 +36,7 @@ class IBrowser(Protocol):
         """Send the changed parts, as JSON."""
 
     def tick(self) -> None:
-        """Send a sign of life: collecting the status may take long."""
+        """Send a keepalive, since collecting the status may take long."""
 
 
 class ClusterWatch:
@@ -45,10 +45,10 @@ class ClusterWatch:
     Args:
         network: queries the servers.
         controllers: returns the first servers to query.
-        clock: for the interval.
+        clock: schedules the samples.
         wall_clock: returns seconds since 1970, to be shown.
         own_state: returns the state of this server.
-        overview: asks the controllers about the hosts; None if this server is no host.
+        overview: asks the controllers about the hosts. It is None if this server is not a host.
     """
 
     def __init__(
@@ -89,10 +89,10 @@ class ClusterWatch:
         return len(self._browsers)
 
     def add(self, browser: IBrowser) -> None:
-        """Add a browser; it gets the present state at once, if it is known."""
+        """Add a browser, and send it the current state if that is known."""
         self._browsers.append(browser)
         if len(self._browsers) == 1:
-            self._sent = {}  # its age is unknown
+            self._sent = {}  # the old state's age is unknown
             self._ticking.start(TICK_SECONDS, now=False)
             self._polling = Deferred.fromCoroutine(self._poll())
             self._polling.addErrback(self._on_poll_ended)
@@ -100,14 +100,14 @@ class ClusterWatch:
             browser.send(self.full_state())
 
     def remove(self, browser: IBrowser) -> None:
-        """Remove a browser; without any, nothing is collected."""
+        """Remove a browser. Collection stops when none is left."""
         if browser in self._browsers:
             self._browsers.remove(browser)
             if not self._browsers:
                 self.close()
 
     def full_state(self) -> bytes:
-        """Return the whole present state, as JSON."""
+        """Return the whole current state, as JSON."""
         return _join_parts(self._sent)
 
     async def activity(self) -> Activity:
@@ -151,7 +151,7 @@ class ClusterWatch:
         return report
 
     async def _query_members(self, report: ClusterReport) -> None:
-        """Fetch the load of the shards from the leaders, which answer their reads, and the slow requests from all."""
+        """Fetch the shard loads from the leaders, which serve the reads, and the slow requests from all members."""
         representatives = {gid: representative_member(members) for gid, members in report.groups.items() if members}
         leaders = {gid: member.endpoint for gid, member in representatives.items() if member.role == "leader"}
         endpoints = [member.endpoint for members in report.groups.values() for member in members]

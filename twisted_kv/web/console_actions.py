@@ -27,8 +27,9 @@ CHANGE_TIMEOUT_SECONDS = 10.0
 HOST_ID_CHARACTERS_MAX = 64
 
 ControllerFunctions = Mapping[str, Callable[..., Deferred[Any]]]
-"""The functions ``query``, ``move`` and ``leave`` of a ControllerClerk; ``servers`` and ``change_servers`` of
-web/server_changes; at a host also ``hosts``, ``remove_host`` and ``keep_host`` of a HostAdmin."""
+"""A ControllerClerk's ``query``, ``move`` and ``leave``; ``servers`` and ``change_servers`` from web/server_changes;
+and on a host, also ``hosts``, ``remove_host`` and ``keep_host``, which call a HostAdmin.
+"""
 
 
 class HostRemoval(NamedTuple):
@@ -41,7 +42,7 @@ class HostRemoval(NamedTuple):
 async def plan(names: ControllerFunctions, wanted: Mapping[str, Any], report: ClusterReport) -> dict[str, Any]:
     """Return the effect of a change: ``configuration`` of the plan, ``changes``, and ``lines`` to be shown.
 
-    For a change of servers, ``configuration`` is the number of their changes so far.
+    For a change of servers, ``configuration`` is the number of membership changes so far.
 
     Raises:
         KVError: it would be refused, or no controller answers.
@@ -101,7 +102,7 @@ async def list_servers(names: ControllerFunctions, wanted: Mapping[str, Any]) ->
 
 
 async def make_change(names: ControllerFunctions, wanted: Mapping[str, Any]) -> dict[str, Any]:
-    """Make a change; return the number of the new ``configuration``. Others return their ``group`` or ``host``.
+    """Make a change. Return the new ``configuration`` number, or the ``group`` or ``host`` that was changed.
 
     Raises:
         KVError: it was refused, no controller answers, or the outcome is unknown.

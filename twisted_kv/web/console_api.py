@@ -1,4 +1,4 @@
-"""Requests of the console: log in, log out, read keys, plan and make a change. ``console_auth`` decides who may.
+"""The console's requests: log in and out, read keys, and plan and make changes. ``console_auth`` authorizes them.
 
 The arguments are in a header, as percent-encoded JSON: requests have no body here, and a page of another site cannot
 set such a header. Errors are one line.
@@ -46,7 +46,7 @@ class ConsoleApi:
     """Handles the requests of one console.
 
     Args:
-        get_auth: returns the sessions; None until the directories are open: nobody can log in.
+        get_auth: returns the ConsoleAuth, or None until the directories are open, when nobody can log in.
         names: returns functions of a ControllerClerk, for a caller.
         report: returns the last known status of the cluster.
         key_functions: returns functions that read keys, for a caller.
@@ -71,7 +71,7 @@ class ConsoleApi:
 
     @property
     def pages(self) -> Mapping[bytes, Page]:
-        """Name → page."""
+        """The pages, by name."""
         return {
             b"me": self._get_login,
             b"login": self._post_page(self._log_in),
@@ -184,7 +184,7 @@ class ConsoleApi:
         return await change_job(self._key_functions(self._require_reader(gate, request).caller), asked)
 
     async def _read_activity(self, gate: ConsoleAuth, request: Any, _: dict[str, Any]) -> dict[str, Any]:
-        """The page polls this, so an expired login is not logged as an access denial."""
+        """Return the activity. The page polls this, so an expired login is not logged as an access denial."""
         person = gate.find(_token(request), request.channel.transport, renews=False)
         if person is None or not gate.shows_keys or self._activity is None:
             return {"activity": None}

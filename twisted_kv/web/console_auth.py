@@ -19,7 +19,7 @@ from twisted_kv.state_machine.users import ANONYMOUS, USER_PREFIX
 
 SESSIONS_MAX: Final = 100
 SESSION_SECONDS: Final = 1800.0
-"""Since the last use."""
+"""A session expires this long after its last use."""
 
 
 class ConsoleAuth:
@@ -38,11 +38,11 @@ class ConsoleAuth:
         self.is_open = is_open
         self.allows_changes = allows_changes
         self.shows_keys = shows_keys
-        # Token → login, and the end of its session. The one that was used last is at the end.
+        # Each token's login and expiry time, with the most recently used last.
         self._sessions: OrderedDict[str, tuple[Login, float]] = OrderedDict()
 
     def login_method(self) -> str | None:
-        """Return how to log in: "press" (a button), "secret", or None: not possible."""
+        """Return the login method: "press" (a button), "secret", or None if logging in is impossible."""
         if self.is_open:
             return "press"
         return "secret" if self.access.is_enabled else None
@@ -52,7 +52,7 @@ class ConsoleAuth:
         return self.allows_changes and self.access.users().has_all_permissions(login.caller)
 
     def find(self, token: str, transport: Any, renews: bool = True) -> Login | None:
-        """Return the user of a request. One who cannot make changes by certificate can log in with another name.
+        """Return a request's user. A user whose certificate allows no changes can log in under another name.
 
         ``renews`` is False for background requests, which must not keep a session alive.
         """
@@ -83,7 +83,7 @@ class ConsoleAuth:
     def _store_session(self, login: Login, token: str) -> tuple[Login, str]:
         self._sessions[token] = login, self.access.clock.seconds() + SESSION_SECONDS
         if len(self._sessions) > SESSIONS_MAX:
-            # The user with the most sessions loses the one that was not used for longest, so nobody can log out others.
+            # Evict the least recently used session of the user who has the most, so that nobody can log others out.
             [(most, _)] = Counter(each.caller for each, _ in self._sessions.values()).most_common(1)
             del self._sessions[next(each for each, (held, _) in self._sessions.items() if held.caller == most)]
         return login, token

@@ -1,6 +1,6 @@
 """Reads keys and queues for the console, and changes failed jobs, with the permissions of the user who is logged in.
 
-Keys arrive in Base64: they may have 4,096 bytes, and the header that contains the arguments of a request has a limit.
+Keys arrive in Base64, because they can have 4,096 bytes and the header that carries the arguments has a size limit.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from twisted_kv.state_machine.users import Users, missing_right_text, prefixes
 
 PAGE_KEYS: Final = 100
 PAGE_BYTES: Final = 16 * MIB
-"""A page ends after so many bytes of values: these are read to learn their sizes."""
+"""A page ends after this many bytes of values, which are read to learn their sizes."""
 TEXT_CHARACTERS_MAX: Final = 20_000
 DATA_BYTES_MAX: Final = 4_096
 QUEUES_MAX: Final = 100
@@ -52,8 +52,8 @@ async def read_keys(functions: KeyFunctions, users: Users, caller: str, asked: M
     """Return the next keys with the prefix ``asked["prefix"]``, from ``asked["start"]`` on.
 
     Returns:
-        ``keys``: a dictionary for each; ``next``: the ``start`` of the next page, None at the end; ``only``: if the
-        user may read only some of the keys, the prefixes of these.
+        ``keys``, with a dictionary for each key; ``next``, the next page's ``start``, or None at the end; and ``only``,
+        the readable prefixes if the user may read only some of the keys.
     Raises:
         NotAuthorized: the user may read no key with this prefix.
     """

@@ -56,8 +56,8 @@ def state_parts(seen: StatusSample, loads: Loads, loads_before: Loads) -> Parts:
     """Return the parts ``cluster``, ``hosts``, ``groups``, ``moves``, ``loads``.
 
     Args:
-        loads: as reported by the leaders now.
-        loads_before: as reported one sample earlier, if by the same server.
+        loads: the loads that the leaders report now.
+        loads_before: the loads from the previous sample, where the same server reported them.
     """
     report, found, survived = seen.report, problems(seen.report), survived_texts(seen.report)
     return {
@@ -201,7 +201,7 @@ def _joining_member(learner: LearnerStatus) -> dict[str, Any]:
 
 
 def _loads(shards: int, loads: Loads, before: Loads, seconds: float) -> dict[str, list[Any]]:
-    """Per shard ``keys``, ``bytes`` and ``operations`` a second; None where it is not known."""
+    """Return each shard's ``keys``, ``bytes`` and ``operations`` per second, with None where unknown."""
     found: dict[str, list[Any]] = {name: [None] * shards for name in ("keys", "bytes", "operations")}
     for shard, (keys, size, writes, reads) in loads.items():
         if not 0 <= shard < shards:

@@ -41,7 +41,7 @@ class Exposition:
     Args:
         samples: returns the current values.
         run: runs a function in a thread.
-        server: the name of a server on its host, which all series get as a label; "": none.
+        server: the server's name on its host, which labels all series, or "" for no label.
     """
 
     def __init__(

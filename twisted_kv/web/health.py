@@ -26,7 +26,7 @@ class Check(NamedTuple):
 
     Attributes:
         member: the member, like "group 100 node 1".
-        name: of the check.
+        name: the check's name.
         problem: the reason if it failed, else None.
     """
 

@@ -1,7 +1,7 @@
 """All metrics: name, kind, labels and help text. ``samples`` has their values; docs/generate.py lists them.
 
-Names follow the conventions of Prometheus: base units, and ``_total`` for counters. The number of values of a label is
-limited: no label contains a key or a value, and only ``queue`` a name that a program chose (web/queue_counts).
+Names follow the Prometheus conventions: base units, and ``_total`` for counters. Every label has a bounded number of
+values. No label contains a key or a value, and only ``queue`` contains a name that a program chose (web/queue_counts).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ class Metric(NamedTuple):
     """One metric.
 
     Attributes:
-        name: as in Prometheus; a histogram has three series, with further endings.
-        labels: without those of the member.
+        name: the Prometheus name. A histogram has three series, with additional suffixes.
+        labels: the label names, excluding the member's labels.
         act_when: for the manual, the values that need an operator, and what they mean.
     """
 

@@ -50,20 +50,20 @@ OUTCOMES: Final[Mapping[type, str]] = {
     Expired: "expired",
     WrongGroup: "wrong_group",
 }
-"""Type of an answer → outcome of the request. Any other answer is "done"; an exception is "error"."""
+"""The request outcome for each response type. Any other response is "done", and an exception is "error"."""
 
 ALERTED: Final = ("busy", "error")
-"""Outcomes with an alert. They start at 0: Prometheus would not count the first of a series that starts at 1."""
+"""The outcomes that have alerts. They start at 0, since Prometheus misses the first event of a series starting at 1."""
 NOT_COUNTED: Final = frozenset({PEER_HELLO, PEER_STEP, PEER_ROWS, WHO})
-"""Verbs without a count of answers."""
+"""The verbs whose responses are not counted."""
 
 
 class Sample(NamedTuple):
     """One value.
 
     Attributes:
-        name: of the metric.
-        labels: values, in the order of the labels of the metric.
+        name: the metric's name.
+        labels: the label values, in the order of the metric's labels.
     """
 
     name: str
@@ -278,7 +278,7 @@ def _of_queues(queues: QueueCounts) -> Values:
 
 
 def _of_shards(view: MemberView) -> Values:
-    """Return the values of each shard; the sum if old copies that leave are held beside the present one."""
+    """Yield each shard's values, summed over the current copy and any old copies that are leaving."""
     shards: dict[int, list[int]] = {}
     for shard, *figures in view.loads():
         known = shards.get(shard, (0, 0, 0, 0))

@@ -27,7 +27,7 @@ class Probes:
     """Probes each endpoint every PROBE_SECONDS, from now on.
 
     Args:
-        endpoints: returns the present ones.
+        endpoints: returns the current endpoints.
     """
 
     def __init__(self, endpoints: Callable[[], Iterable[str]], network: INetwork, clock: IReactorTime) -> None:

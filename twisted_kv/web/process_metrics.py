@@ -1,4 +1,4 @@
-"""Metrics of the process: CPU time, memory, file descriptors, start time; with the names of all Prometheus clients.
+"""The process's CPU time, memory, file descriptors and start time, under the standard Prometheus names.
 
 Read from ``/proc/self`` and the operating system only. The collector of prometheus-client returns nothing where
 ``/proc/stat`` is hidden, as in the systemd units of docs/deploy (``ProcSubset=pid``).

@@ -16,7 +16,7 @@ from twisted_kv.state_machine.keys.jobs import queue_of, range_of_kind
 from twisted_kv.state_machine.slices import SLICE_WORK, STEP_WORK, Work
 
 QUEUES_MAX: Final = 100
-"""Of one group. Each queue has five series."""
+"""The maximum number of queues reported per group. Each queue has five series."""
 
 
 class QueueCounts:

@@ -1,7 +1,7 @@
-"""HTTP without surprises: a fixed table of paths, GET and HEAD, or POST alone where a path needs it, no request bodies.
+"""A restricted HTTP server with a fixed table of paths and no request bodies. A path takes GET and HEAD, or POST.
 
-Every answer, also an error, has headers that forbid browsers to guess its type, to show it in a frame, or to load
-anything from other sites. Details of an internal error are only in the log.
+Every response, even an error, has headers that forbid browsers to guess its type, to show it in a frame, or to load
+anything from other sites. Details of an internal error appear only in the log.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class PlainRequest(Request):
         super().requestReceived(command, path, version)
 
     def parseCookies(self) -> None:
-        """``getCookie`` searches for the one that is needed."""
+        """Do nothing, since ``getCookie`` searches for the one cookie that is needed."""
 
     def getCookie(self, key: bytes) -> bytes | None:
         cookies = b";".join(self.requestHeaders.getRawHeaders(b"cookie", []))
@@ -180,7 +180,7 @@ class QuietSite(Site):
     noisy = False
 
     def __init__(self, root: Resource, idle_seconds: float, clock: IReactorTime) -> None:
-        # Forms would be parsed in the reactor, and curl calls all bodies so by default.
+        # Forms would be parsed in the reactor, and curl labels every body as a form by default.
         super().__init__(root, timeout=idle_seconds, reactor=clock, parsePOSTFormSubmission=False)
 
     def startFactory(self) -> None:
@@ -210,10 +210,10 @@ class HttpConnection(ProtocolWrapper):
 
 @implementer(IProtocolNegotiationFactory)
 class BoundedFactory(WrappingFactory):
-    """At most ``connections_max`` connections at once; all of them can be closed.
+    """A factory with at most ``connections_max`` concurrent connections, which it can close.
 
-    A new one replaces the oldest idle one, so that slow clients cannot lock out others. If there is none, it is closed
-    itself: otherwise clients that wait for events would replace each other all the time.
+    A new connection replaces the oldest idle one, so that slow clients cannot lock out others. If none is idle, the new
+    one is closed, since clients that wait for events would otherwise keep replacing each other.
     """
 
     noisy = False
@@ -240,7 +240,7 @@ class BoundedFactory(WrappingFactory):
         return [b"http/1.1"]
 
     def close_all(self) -> None:
-        """Close all connections, also with unread answers."""
+        """Close all connections, even those with unread responses."""
         connections: list[ProtocolWrapper] = list(self.protocols)
         for connection in connections:
             connection.abortConnection()

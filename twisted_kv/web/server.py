@@ -50,7 +50,7 @@ class WebServer:
     Args:
         endpoint: server endpoint to bind.
         reactor: for connections, timers and threads.
-        security: certificate for HTTPS; None: plain HTTP.
+        security: the certificate for HTTPS, or None for plain HTTP.
     """
 
     log = Logger()
@@ -92,7 +92,7 @@ class WebServer:
         """Add the parts of the server; its directories are open.
 
         Args:
-            auth: who may log in to the console; None: nobody.
+            auth: decides who may log in to the console. If it is None, nobody may.
             names: returns functions of a ControllerClerk, for a caller.
             key_functions: returns functions of a Clerk, for a caller.
         """

@@ -1,7 +1,7 @@
 """Changes the servers of groups for administrators who use the console.
 
-A new server may have many gigabytes to copy. So a request ends when its group has accepted the new server, and the
-change goes on here. If this server stops meanwhile, the same request continues it.
+A new server may have many gigabytes to copy, so a request returns once the group has accepted the new server, and the
+change continues in the background. If this server stops meanwhile, repeating the request resumes it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class ServerChanges:
 
     Args:
         controllers: returns the endpoints of the controllers.
-        call_leader: of a host, which respects the maintenance of hosts.
+        call_leader: a host's LeaderCall, which respects host maintenance.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class ServerChanges:
         return await (await self._open(clerk, gid)).admin.members()
 
     async def _change(self, clerk: ControllerClerk, change: ServerChange) -> None:
-        """Make a change; one with a new server is only begun, and completed later."""
+        """Make a change. If it adds a server, only start it, and complete it in the background."""
         servers = await self._open(clerk, change.gid)
         await servers.begin(change)
         if change.added is None:

@@ -20,9 +20,9 @@ from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.restricted_http import NOT_FOUND, HttpAnswer, PageResource
 
 WATCHERS_MAX: Final = 32
-"""Further browsers are refused."""
+"""Browsers beyond this limit are refused."""
 UNREAD_SECONDS_MAX: Final = 20.0
-"""A browser that reads nothing for so long is disconnected."""
+"""A browser that reads nothing for this long is disconnected."""
 RETRY_MS: Final = 1000
 
 
@@ -30,8 +30,8 @@ class EventStream(Resource):
     """The path of the events.
 
     Args:
-        watch: returns the source of the events; None until it exists.
-        clock: for browsers that do not read.
+        watch: returns the source of the events, or None until it exists.
+        clock: times out browsers that do not read.
     """
 
     def __init__(self, watch: Callable[[], ClusterWatch | None], clock: IReactorTime) -> None:
@@ -80,7 +80,7 @@ class BrowserStream:
             self._request.write(b"event: picture\ndata: %s\n\n" % parts)
 
     def tick(self) -> None:
-        """Send a sign of life."""
+        """Send a keepalive."""
         if not self._paused:
             self._request.write(b"event: tick\ndata:\n\n")
 

@@ -104,7 +104,7 @@ class HostView:
     Attributes:
         controllers: returns their endpoints.
         problem: returns why the host cannot report to them; "" if it can.
-        servers: returns name → why that server of the host is not ready; "" if it is.
+        servers: returns why each of the host's servers is not ready, or "" if it is, by name.
         metrics: returns the metrics of those servers that answer, as text.
         overview: asks the controllers about all hosts. Raises a KVError.
     """

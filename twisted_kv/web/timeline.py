@@ -85,7 +85,10 @@ class Timeline:
     def _of_moves(
         self, moves: Sequence[Mapping[str, Any]], silent: Collection[Any], at: float
     ) -> Iterator[tuple[str, Any, str]]:
-        """Return shards that started or finished to move. Those to a silent group may still be moving."""
+        """Yield events for shards that started or finished moving.
+
+        Moves to an unresponsive group may still be running.
+        """
         coming = {_move_id(move) for move in moves if move["phase"] == "coming"}
         new = sorted(coming - self._moving_since.keys())
         done = sorted(name for name in self._moving_since.keys() - coming if name[1] not in silent)
