@@ -25,7 +25,7 @@ from twisted_kv.dramatiq.task_gate import TaskGate
 
 JOIN_SECONDS: Final = 0.02
 EXCEPTIONS_MAX: Final = 32
-"""So many exceptions of failed tasks are kept for ``join``."""
+"""This many exceptions of failed tasks are kept for ``join``."""
 
 _current: Final[ContextVar[JobDelivery | None]] = ContextVar("twisted_kv.dramatiq", default=None)
 
@@ -166,7 +166,7 @@ class Broker(dramatiq.Broker):
         if fail_fast and (failed := queue.jobs("failed", limit=1)):
             raise self._exception_of(queue_name, failed[0])
 
-    # A middleware of this broker could not be sure to run before all others.
+    # These hooks are overridden because a middleware could not be sure to run before all others.
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
         if not (args and isinstance(delivery := args[0], JobDelivery)):
@@ -214,7 +214,7 @@ class Broker(dramatiq.Broker):
             raise SkipMessage("the task has already committed")
 
     def _record_last_delivery(self, delivery: JobDelivery, lost: int) -> bool:
-        """Return whether the task may start."""
+        """Record that this is the message's last delivery. Return whether the task may start."""
         try:
             return delivery.record_last_delivery()
         except KVError as error:

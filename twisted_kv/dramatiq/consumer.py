@@ -21,16 +21,16 @@ from twisted_kv.dramatiq.delivery import JobDelivery, is_temporary, log
 from twisted_kv.dramatiq.stored_messages import StoredMessage
 
 REFUSAL_SECONDS: Final = 3.0
-"""A consumer waits so long after an error that a repetition does not help, such as a missing right."""
+"""A consumer waits this long after an error that a retry does not fix, such as a missing permission."""
 _CONNECTION_ERROR: Final = vars(dramatiq).get("BrokerConnectionError") or vars(dramatiq)["ConnectionError"]
-"""After this error, Dramatiq repeats an ack or a nack. Version 2.0 has only the second name."""
+"""Dramatiq retries an ack or a nack after this error. Version 2.0 has only the second name."""
 
 
 class JobConsumer(dramatiq.Consumer):
     """Takes the jobs of a queue, up to ``prefetch`` at a time.
 
-    One request finishes the jobs that were acknowledged since the last one, and takes new ones. Their number doubles as
-    long as the queue has enough. Otherwise one take waits, so an empty queue costs only the requests of an idle worker.
+    One request finishes the jobs acknowledged since the previous one, and takes new ones. The number taken doubles as
+    long as the queue has enough. Otherwise a single take waits, so an empty queue costs only an idle worker's requests.
 
     After a stall, the consumer may take a job again whose task is still running here, or has ended here too late. That
     delivery then continues with the new job. Otherwise workers could take a slow task from each other indefinitely.
@@ -49,11 +49,11 @@ class JobConsumer(dramatiq.Consumer):
         self._waiting_take: Future[Job | None] | None = None
         self._taken: deque[Job] = deque()
         self._is_closed = False
-        # Both by the value key of the job.
+        # Both are keyed by the job's value key.
         self._deliveries: WeakValueDictionary[str, JobDelivery] = WeakValueDictionary()
         self._too_late: dict[str, JobDelivery] = {}
         self._to_finish: list[JobDelivery] = []
-        # What other threads leave to the consumer's thread.
+        # Callbacks that other threads queue for the consumer's thread.
         self._events: SimpleQueue[Callable[[], object]] = make_queue(is_patched())
 
     def __next__(self) -> dramatiq.MessageProxy | None:
@@ -67,7 +67,7 @@ class JobConsumer(dramatiq.Consumer):
         return self._receive(self._taken.popleft()) if self._taken else None
 
     def ack(self, message: Any) -> None:
-        consumer: JobConsumer = message.consumer  # Dramatiq may have replaced it by this one
+        consumer: JobConsumer = message.consumer  # Dramatiq may have replaced that consumer with this one
         if message.conclude():
             consumer._post(partial(consumer._finish_soon, message))
             return
@@ -105,7 +105,7 @@ class JobConsumer(dramatiq.Consumer):
         self._to_finish.append(delivery)
 
     def _exchange(self, seconds: float) -> None:
-        """Wait so long for an event. Then finish the acknowledged messages, and fill the free places."""
+        """Wait up to ``seconds`` for an event. Then finish the acknowledged messages, and fill the free slots."""
         done: dict[Job, JobDelivery] = {}
         with suppress(Empty):
             while True:
@@ -145,7 +145,7 @@ class JobConsumer(dramatiq.Consumer):
         self._on_finish(delivery, finishing.exception() or (None if finishing.result() else LeaseLost()))
 
     def _on_too_late(self, delivery: JobDelivery) -> None:
-        """Keep an outcome that did not count, in case its job comes back to this worker."""
+        """Keep an outcome that came too late, in case its job comes back to this worker."""
         if delivery.claim.is_held:  # it has come back already
             self._store_again(delivery)
             return
@@ -178,12 +178,12 @@ class JobConsumer(dramatiq.Consumer):
         return True
 
     def _on_take(self, job: Job) -> None:
-        """Runs in the Clerk's thread, so that a transaction with ``finish_in`` sees the new job at once."""
+        """Give a retaken job to its delivery. This runs in the Clerk's thread, so ``finish_in`` sees it immediately."""
         if job.attempt > 1 and (delivery := self._deliveries.get(job.wrapped.claim.value_key)) is not None:
             delivery.adopt(job)
 
     def _is_adopted(self, job: Job) -> bool:
-        """Return whether an earlier delivery has got this job, and store its outcome if that was too late before."""
+        """Return whether an earlier delivery has adopted this job, and store its outcome if that came too late."""
         if job.attempt == 1:
             return False
         claim = job.wrapped.claim

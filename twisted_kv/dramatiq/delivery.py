@@ -1,7 +1,8 @@
 """A message that a worker has received, and the transaction that stores its outcome.
 
-Dramatiq only logs the errors of what its middleware sends after a task. So these messages are collected, and stored in
-one transaction with the end of the job: each is sent exactly once, and only by the worker whose result counts.
+Dramatiq only logs errors in sending the messages that its middleware produces after a task. These messages are
+therefore collected, and stored in the transaction that ends the job. Each is sent exactly once, and only by the worker
+whose result counts.
 
 If they do not fit into one transaction, the first ones are stored ahead of it. These are sent at least once.
 """
@@ -79,7 +80,7 @@ class JobDelivery(dramatiq.MessageProxy):
         self.broker = broker
         self._clerk = clerk
         self._value = job.value
-        self._is_removed = False  # by ``finish_in``
+        self._is_removed = False  # whether ``finish_in`` removed the job
         self._is_void = False  # no outcome is left to store
         self._retry: Outgoing | None = None
         self._followers: list[Outgoing] = []
@@ -128,7 +129,7 @@ class JobDelivery(dramatiq.MessageProxy):
         return is_stored
 
     def job_fence(self) -> JobFence:
-        """Return what ``finish_in`` demands and does. If something follows the task, the job stays until the ack."""
+        """Return the fence for ``finish_in``. If the task has follow-ups, the job stays until the ack."""
         stays = has_follow_ups(self.broker, self) or has_foreign_middleware(self.broker)
         value = self._pristine()._replace(is_committed=True).encode(self.claim.value_bytes_max) if stays else None
 
@@ -167,10 +168,10 @@ class JobDelivery(dramatiq.MessageProxy):
         self._send_error = describe_error(error)
 
     def conclude(self) -> bool:
-        """Determine the outcome. Return whether it is only to finish the job, which can wait for the next request."""
+        """Determine the outcome. Return True if it just finishes the job, which can wait for the next request."""
         self.is_concluded = True
         if self.error is not None:
-            with suppress(KVError):  # the Clerk's thread may still be handling a commit that an interrupt has left
+            with suppress(KVError):  # the Clerk's thread may still be handling an interrupted commit
                 self.job.call(lambda: succeed(None))
         failure = self._send_error
         if self.is_committed:  # it must not run again, and nothing that waits for it may vanish
@@ -182,14 +183,14 @@ class JobDelivery(dramatiq.MessageProxy):
             failure = describe_error(self.error or "a middleware of Dramatiq has rejected the message")
         retry = None if failure or self.is_committed else self._retry
         self._outcome = _Outcome(failure, retry, tuple(self._followers))
-        # If the finish of a last delivery were delayed, the next task could kill the worker and leave it the blame.
+        # A last delivery finishes immediately. Otherwise the next task could kill the worker, and it would be blamed.
         return self._outcome == _FINISH and not (self.is_alone or self._is_removed or self._is_void)
 
     def store_outcome(self) -> bool:
         """Store the outcome and end the claim. Return False if the job has been taken again, cancelled or cleared.
 
         Raises:
-            KVError: a temporary one. The call can be repeated.
+            KVError: the error is temporary, and the call can be retried.
         """
         job = self.job
         if self.is_abandoned:
@@ -198,7 +199,7 @@ class JobDelivery(dramatiq.MessageProxy):
             is_stored = self._is_void or self._execute_in_batches(job)
         except KVError as error:
             failure, retry, followers = self._outcome
-            # A full group needs workers that go on finishing jobs. They wait only so that no follower is lost.
+            # A full group needs workers to keep finishing jobs. They wait only if a follow-up would be lost.
             if is_temporary(error) and (followers or not isinstance(error, GroupFull)):
                 raise
             log.warning("The outcome of message %r may not have been stored: %s", self.message_id, error)
@@ -230,7 +231,7 @@ class JobDelivery(dramatiq.MessageProxy):
         return self.job.start(lambda: ensureDeferred(finish()))
 
     def close(self, *, is_removed: bool = False) -> None:
-        """End the claim. Unless the job ``is_removed``, that takes a request, after which a running job waits again."""
+        """End the claim. Unless the job ``is_removed``, this takes a request, and requeues a running job."""
         self._is_void = True
         self.job.start(lambda: maybeDeferred(JobClaim.release_removed if is_removed else _release, self.claim))
 

@@ -48,7 +48,7 @@ class StoredMessage(NamedTuple):
 
     @classmethod
     def decode(cls, value: str | bytes) -> StoredMessage:
-        """Raises dramatiq.DecodeError if the value is not a message."""
+        """Decode a job's value. Raises dramatiq.DecodeError if it is not a message."""
         message = dramatiq.Message.decode(value.encode() if isinstance(value, str) else value)
         if not (isinstance(message.options, dict) and isinstance(message.actor_name, str)):
             raise dramatiq.DecodeError("The message has no options or no actor name.", value, None)
@@ -134,7 +134,7 @@ def without_options(message: dramatiq.Message[Any], *names: str) -> dramatiq.Mes
 
 
 def to_store(message: dramatiq.Message[Any], delay: int | timedelta | None) -> StoredMessage:
-    """Leave out the ID, so that the message can be sent again, and the ``eta``, since the store keeps the delay."""
+    """Return a message's stored form, without its ID (so it can be resent) or ``eta`` (the store keeps the delay)."""
     return StoredMessage(without_options(message, ID_OPTION, *([] if delay is None else ["eta", ETA_OPTION])))
 
 
