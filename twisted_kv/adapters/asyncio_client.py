@@ -91,7 +91,7 @@ async def _read_page(clerk: Clerk, request: PageRequest, *, timeout: float | Non
 def as_async_iterator(
     method: Callable[Concatenate[C_co, P], KeyIterator[T]],
 ) -> Callable[Concatenate[Clerk, P], AsyncIterator[T]]:
-    """Return a method with which ``async for`` reads the keys that the Deferred client would."""
+    """Return a method that exposes a scan of the Deferred client to ``async for``."""
 
     def call(self: Clerk, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
         found = method(self._validator, *args, **kwargs)  # type: ignore[arg-type]  # the class of this Clerk
@@ -101,7 +101,7 @@ def as_async_iterator(
 
 
 def as_lock(method: Callable[Concatenate[C_co, P], locks.Lock], kind: type[L]) -> Callable[Concatenate[Clerk, P], L]:
-    """Return a method that returns the lock for asyncio, of this class."""
+    """Return a method that creates an asyncio lock of class ``kind``."""
 
     def call(self: Clerk, /, *args: P.args, **kwargs: P.kwargs) -> L:
         method(self._validator, *args, **kwargs)  # type: ignore[arg-type]  # the class of this Clerk

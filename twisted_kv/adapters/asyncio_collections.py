@@ -27,7 +27,7 @@ class LiveDict(live_dict.LiveMapping):
 
     def __init__(self, wrapped: live_dict.LiveDict, clerk: object) -> None:
         self._wrapped = wrapped
-        self._clerk = clerk  # must not be dropped before
+        self._clerk = clerk  # keeps the Clerk alive
 
     def present_values(self) -> live_dict.PresentValues:
         return self._wrapped.present_values()
@@ -157,7 +157,7 @@ class JobQueue(AsyncIterator[Job]):
             return None if taken is None else Job(taken)
         except asyncio.CancelledError:
             waiting.cancel()
-            for job in found:  # it came at the same moment
+            for job in found:  # it arrived just as the wait was cancelled
                 job.return_unused()
             raise
 

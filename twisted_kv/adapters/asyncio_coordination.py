@@ -42,7 +42,7 @@ def pass_result(result: Any, future: asyncio.Future[Any]) -> None:
 
 
 class LossFuture(asyncio.Future[None]):
-    """The Future of a loss, which may never happen. The lease keeps it only while it has callbacks."""
+    """A Future for a loss that may never happen. The lease keeps it alive only while it has callbacks."""
 
     def __init__(self, lost: Deferred[None]) -> None:
         self._lost = lost
@@ -115,7 +115,7 @@ class Watch(AsyncIterator[Change]):
         try:
             return await to_future(self._wrapped.next(wait=wait).addCallback(keep_in, found))
         except asyncio.CancelledError:
-            # A change may have come at the same moment.
+            # A change may have arrived just as the wait was cancelled.
             self._wrapped.give_back(found)
             raise
 
@@ -209,7 +209,7 @@ class NewLease(Coroutine[Any, Any, Lease]):
 
 
 class LockProperties:
-    """What the locks for asyncio and for threads read of the lock of the Deferred client, once there is one."""
+    """The properties that the asyncio and blocking locks read from the Deferred client's lock, once it exists."""
 
     wrapped: locks.Lock | None = None
 
@@ -254,7 +254,7 @@ class Lock(LockProperties, locks.NotAwaitable):
         try:
             await to_future(wrapped.acquire())
         except asyncio.CancelledError:
-            # It may have been acquired at the same moment.
+            # It may have been acquired just as the wait was cancelled.
             await self._release_before_close(wrapped)
             raise
 
@@ -278,7 +278,7 @@ class Lock(LockProperties, locks.NotAwaitable):
         return self.wrapped
 
     async def _release_before_close(self, wrapped: locks.Lock) -> None:
-        """Wait a little for the release, since the program may close the Clerk next, which would end it."""
+        """Wait briefly for the release, since the program may close the Clerk next, which would cancel it."""
         with suppress(TimeoutError):
             async with asyncio.timeout(leases.RELEASE_SECONDS):
                 await to_future(wrapped.release())

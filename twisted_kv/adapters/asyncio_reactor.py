@@ -52,7 +52,7 @@ class LoopClient(Generic[C_co]):
     Args:
         loop: runs as long as the client is used.
         make: returns the client, given the reactor.
-        is_own_loop: whether the loop is that of the blocking clients, and not of the program.
+        is_own_loop: whether the loop belongs to the blocking clients rather than to the program.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, make: Callable[[Any], C_co], is_own_loop: bool = False) -> None:
@@ -217,7 +217,7 @@ class LoopReactor(AsyncioSelectorReactor):
                 connection.close()
 
     def close(self) -> None:
-        """Remove everything of this reactor from the loop."""
+        """Remove all of this reactor's timers and connections from the loop."""
         if (timer := self._hook_timer()) is not None:
             timer.cancel()
         self._advance_generator()

@@ -4,8 +4,8 @@ The thread starts with the first client and ends with the last one. It does not 
 child starts its own thread, and closes the connections of the parent without notifying the servers. A fork in C, as by
 uWSGI, runs no handlers of Python, so all state is kept by the id of the process.
 
-A signal handler or a ``__del__`` can interrupt a thread anywhere and make a call itself. So callers hold no lock that
-the background thread needs, and a thread can take a lock again that it holds already.
+A signal handler or a ``__del__`` can interrupt a thread anywhere and make a call itself. Callers therefore hold no lock
+that the background thread needs, and all locks are reentrant.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class _Wake:
     """A request to the loop to run what is queued.
 
     Attributes:
-        has_begun: whether the loop has begun to do so: functions that are queued from now on need another request.
+        has_begun: whether the loop has started running the queue. Functions queued after that need another request.
     """
 
     __slots__ = ("has_begun",)
@@ -76,7 +76,7 @@ class _Worker:
         self._functions.put(function)
 
     def end(self, wait_seconds: float = 0.0) -> None:
-        """End the thread after the last function, and wait at most so long for that."""
+        """End the thread after the last function, waiting at most ``wait_seconds`` for it."""
         if self._thread is not None:
             self._functions.put(None)
             self._thread.join(wait_seconds)
@@ -121,7 +121,7 @@ class LoopThread:
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """The event loop; only for the thread itself."""
+        """The event loop. Only the thread itself may use it."""
         return self._loop
 
     def run(self, function: Callable[[], None]) -> bool:
@@ -197,7 +197,8 @@ class _ProcessState:
     """What the blocking clients of one process share.
 
     Attributes:
-        log_workers: also those of loops that have ended: ``close`` cannot wait for them, since a handler may call it.
+        log_workers: the log threads, including those of ended loops. ``close`` cannot wait for them, since a handler
+            may call it.
     """
 
     def __init__(self) -> None:
@@ -210,7 +211,7 @@ _processes: Final[dict[int, _ProcessState]] = {}
 
 
 def _this_process() -> _ProcessState:
-    """Return the state of this process. That of a parent is given up: its threads are gone, and may hold its lock."""
+    """Return this process's state. A parent's state is discarded, since its threads are gone and may hold its lock."""
     own = os.getpid()
     if own not in _processes:
         for other in [*_processes]:

@@ -1,6 +1,6 @@
 """Blocking clients: every call waits for its result, in any number of threads, over one background thread.
 
-Ctrl-C ends a waiting call at once and cancels it. After a fork the client has its own connections and sessions.
+Ctrl-C immediately ends a waiting call and cancels it. After a fork the client has its own connections and sessions.
 Arguments, timeouts and retries are handled by the wrapped Deferred client.
 """
 
@@ -135,7 +135,7 @@ class BlockingClient(ClientBase[C_co]):
             self._client.close_after_fork()
 
     def _before_exit(self, done: Callable[[object], None]) -> None:
-        """Only a Clerk has anything to do at the end of the process."""
+        """Call ``done``. Only a Clerk has anything to do when the process exits."""
         done(None)
 
     def _acquire_thread(self) -> background_loop.LoopThread:
@@ -164,8 +164,8 @@ class _Running(Generic[T]):
     """A call in the background thread.
 
     Args:
-        client: is needed as long as the call runs, so it must not be dropped before.
-        on_result: gets the result, in that thread.
+        client: the client, which is kept alive while the call runs.
+        on_result: called with the result, in the background thread.
     """
 
     def __init__(
@@ -255,7 +255,7 @@ def as_blocking(
 
 
 def with_listed_keys(method: F) -> F:
-    """Return a method that iterates over keys in the thread of its caller, where that may use a store or database."""
+    """Wrap a method so that the caller's thread iterates ``keys``, since iterating may use a store or database."""
 
     @wraps(method)
     def call(self: Any, /, keys: Any, **kwargs: Any) -> Any:
@@ -279,7 +279,7 @@ def _iterate(found: KeyIterator[T], read: Callable[..., Any]) -> Iterator[T]:
 def as_iterator(
     method: Callable[Concatenate[C_co, P], KeyIterator[T]],
 ) -> Callable[Concatenate[Clerk, P], Iterator[T]]:
-    """Return a method with which a ``for`` loop reads the keys that the Deferred client would."""
+    """Return a method that exposes a scan of the Deferred client to a ``for`` loop."""
 
     def call(self: Clerk, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         found = method(self._validator, *args, **kwargs)  # type: ignore[arg-type]  # the class of this Clerk
@@ -289,7 +289,7 @@ def as_iterator(
 
 
 def as_lock(method: Callable[Concatenate[C_co, P], locks.Lock], kind: type[L]) -> Callable[Concatenate[Clerk, P], L]:
-    """Return a method that returns the blocking lock, of this class."""
+    """Return a method that creates a blocking lock of class ``kind``."""
 
     def call(self: Clerk, /, *args: P.args, **kwargs: P.kwargs) -> L:
         method(self._validator, *args, **kwargs)  # type: ignore[arg-type]  # the class of this Clerk
@@ -432,7 +432,7 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
 
     @copied_from(twisted_kv.Clerk.update)
     def update(self, key: str, function: Callable[[Any], Value | None], *, timeout: float | None = None) -> Any:
-        # In this thread. In that of the event loop, ``function`` would delay all other calls, and could make none.
+        # Run in this thread. In the event loop's thread, ``function`` would delay all other calls, and could make none.
         def change(tx: Tx) -> Any:
             old = tx.get(key, None)
             # A subclass that overrides this method has adapted the key and the function already.

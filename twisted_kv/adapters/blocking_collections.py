@@ -47,7 +47,7 @@ class LiveDict(OfClient, live_dict.LiveMapping):
     def present_values(self) -> live_dict.PresentValues:
         if self._process != os.getpid() and not self._wrapped.is_closed:
             complete = LiveDict(self._background, self._make).__enter__()
-            vars(self).update(vars(complete))  # at once: other threads read it, too
+            vars(self).update(vars(complete))  # in one step, since other threads read it too
         return self._wrapped.present_values()
 
     def changed(self, *, wait: Seconds | None = None) -> bool:
@@ -118,11 +118,11 @@ class Job(OfClient):
         self._do(lambda: self.wrapped.fail(reason, value=value))
 
     def call(self, step: Callable[[], Deferred[T]]) -> T:
-        """Take a step with ``wrapped`` in the background thread, and return its result. For the Dramatiq broker."""
+        """Call ``step`` in the background thread, and return its result. For the Dramatiq broker."""
         return self._ask(step)
 
     def start(self, step: Callable[[], Deferred[T]]) -> Future[T]:
-        """Do the same without waiting."""
+        """Call ``step`` in the background thread without waiting."""
         return self._background._start(partial(self._in_own_process, step))
 
     def __enter__(self) -> Self:
@@ -236,7 +236,7 @@ class JobQueue(Iterator[Job]):
         return job
 
     def _return_unused(self, found: list[job_queue.Job]) -> None:
-        """Give back the job that may have come at the moment at which the wait was cancelled."""
+        """Give back a job that may have arrived just as the wait was cancelled."""
         self._background._start(lambda _: succeed([job.return_unused() for job in found]))
 
     def __iter__(self) -> Iterator[Job]:
@@ -247,7 +247,7 @@ class JobQueue(Iterator[Job]):
 
 
 def _within_timeout(router: Router, finishing: Deferred[None]) -> Deferred[None]:
-    """Wait for the finish of a job no longer than for any other call."""
+    """Wait for a job to finish, but no longer than the timeout of any other call."""
 
     def on_timeout(failure: Any) -> None:
         failure.trap(TimeoutError)

@@ -24,20 +24,20 @@ T = TypeVar("T")
 
 
 class Background(Protocol):
-    """What is needed of the blocking Clerk."""
+    """The parts of the blocking Clerk that these objects need."""
 
     def _call(self, call: Callable[[Any], Deferred[T]]) -> T:
         """Call a function with the Deferred client in the background thread, and wait for its result."""
 
     def _start(self, call: Callable[[Any], Deferred[T]]) -> Future[T]:
-        """The same without waiting."""
+        """Call a function with the Deferred client in the background thread, without waiting."""
 
 
 class OfClient:
-    """Something of a Deferred client. After a fork the child has another client, and leaves this to its parent.
+    """An object that belongs to one Deferred client. After a fork, only the parent process can use it.
 
-    Watches, leases and jobs are created in the background thread, by the call that returns them: each further call of
-    that thread would take about as long as the work of a request in the client.
+    Watches, leases and jobs are created in the background thread, by the call that returns them, because each
+    additional switch to that thread costs about as much as a request.
     """
 
     def __init__(self, background: Background, client: Any) -> None:
@@ -45,10 +45,10 @@ class OfClient:
         self._client = client
 
     def _ask(self, step: Callable[[], Deferred[T]]) -> T:
-        """Take a step in the background thread, and return its result.
+        """Call ``step`` in the background thread, and return its result.
 
         Raises:
-            BadRequest: this is a child, where it would have no result.
+            BadRequest: this is a forked child, where the step would never complete.
         """
         return self._background._call(partial(self._in_own_process, step))
 
@@ -62,7 +62,7 @@ class OfClient:
         return BadRequest(f"this {kind} belongs to the parent process: make another one after a fork")
 
     def _do(self, step: Callable[[], Any]) -> None:
-        """Take a step in the background thread, and wait for its result if that is a Deferred; not in a child."""
+        """Call ``step`` in the background thread and wait for it. Does nothing in a forked child."""
 
         def take(client: Any) -> Deferred[Any]:
             return maybeDeferred(step) if client is self._client else succeed(None)
@@ -74,7 +74,7 @@ class OfClient:
         except (KVError, RuntimeError):
             raise
         except BaseException:
-            # An interrupt, such as Ctrl-C. If the step had not begun, it was cancelled. It can be taken twice.
+            # An interrupt, such as Ctrl-C, may have cancelled the step before it started. Repeating it is safe.
             self._background._start(take)
             raise
 
@@ -207,7 +207,7 @@ class Lock(OfClient, LockProperties):
         except KVError:
             raise  # Nothing was acquired. Another thread may hold the lock with this object.
         except BaseException:
-            # It may have been acquired at the same moment, for example by Ctrl-C.
+            # It may have been acquired just as an interrupt, such as Ctrl-C, arrived.
             self.release()
             raise
 

@@ -24,7 +24,7 @@ logger: Final = logging.getLogger("twisted_kv")
 logger.addHandler(logging.NullHandler())  # without any handler, Python would print warnings
 
 _loops: WeakKeyDictionary[AbstractEventLoop, Deliver] = WeakKeyDictionary()
-"""Loops with clients → how their events are handled. Servers and simulations in this process log nothing here."""
+"""How the events of each loop with clients are handled. Servers and simulations in this process log nothing here."""
 
 
 def add_loop(loop: AbstractEventLoop, deliver: Deliver = lambda handle: handle()) -> None:

@@ -32,7 +32,7 @@ from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secu
 from twisted_kv.transport.network import PBNetwork
 
 GUARANTEES_GIVEN_UP: Final = ("cluster_changed", "cluster_unconfirmed")
-"""Events of the log."""
+"""The names of the log events that report a lost guarantee."""
 
 
 class Clerk(clerk.Clerk):
@@ -137,7 +137,7 @@ class ControllerClerk(controller_clerk.ControllerClerk):
 clients_without_controllers: Final[WeakKeyDictionary[Clerk | ControllerClerk, AbstractEventLoop | None]] = (
     WeakKeyDictionary()
 )
-"""Client → the event loop in which it must be used; None: that of Twisted."""
+"""The event loop in which each client must be used, or None for Twisted's reactor."""
 
 
 def redirect_clients() -> None:
@@ -152,7 +152,7 @@ def redirect_clients() -> None:
 
 
 def _process_name() -> str:
-    """Return the host and the present process id: twistd forks after a program has made its Clerks."""
+    """Return the host name and the current process ID, since twistd forks after a program has created its Clerks."""
     return f"{platform.node()}:{os.getpid()}"
 
 
@@ -205,7 +205,7 @@ def _installed_reactor() -> Any:
 
 
 def _must_be_started(reactor: Any) -> bool:
-    """Return whether the reactor does nothing yet. That of asyncio works without being started, and a Clock, too."""
+    """Return whether the reactor is idle until it is started. The asyncio reactor and a Clock work without that."""
     if getattr(reactor, "running", True) is not False:
         return False
     from twisted.internet.asyncioreactor import AsyncioSelectorReactor

@@ -13,7 +13,7 @@ from twisted.python.runtime import seconds as wall_clock
 from zope.interface import directlyProvides, providedBy
 
 STEP_CHECK_SECONDS: Final = 0.1
-"""A step of the wall clock delays a timer by at most twice this time, unless another step undoes it at once."""
+"""A wall clock step delays a timer by at most twice this time, unless another step immediately undoes it."""
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 """Linux stops its CLOCK_MONOTONIC while the machine sleeps; macOS and BSD do not. Windows has neither clock."""
 
@@ -102,14 +102,14 @@ class SteadyTimers:
 
 
 _views: Final[WeakValueDictionary[int, SteadyTimers]] = WeakValueDictionary()
-"""By the id of the reactor, so that all its Clerks share one thread."""
+"""The views by reactor ID, so that all of a reactor's Clerks share one thread."""
 
 
 def use_steady_clock(reactor: Any, steady: Callable[[], float]) -> None:
     """Let the clock of a reactor advance like another one from now on.
 
-    It goes on from its present time. So the timers that exist stay right, and so do the dates in the logs of a program
-    that shares the reactor.
+    It continues from its current time, so existing timers stay correct, as do the dates in the logs of a program that
+    shares the reactor.
     """
     offset = reactor.seconds() - steady()
     reactor.seconds = lambda: steady() + offset
