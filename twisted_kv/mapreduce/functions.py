@@ -40,7 +40,7 @@ class Functions:
 
     Args:
         into: prefix of the keys of the results.
-        value_bytes_max: of a result.
+        value_bytes_max: the size limit of a result.
 
     Raises:
         JobFailed: a function cannot be sent to workers.
@@ -54,7 +54,7 @@ class Functions:
         self._value_bytes_max = value_bytes_max
 
     def map(self, items: Iterable[tuple[str, Value]], tasks: int) -> list[Bucket]:
-        """Call the map function with each item; ``tasks``: the number of reduce tasks."""
+        """Call the map function with each item. ``tasks`` is the number of reduce tasks."""
         function = _deserialize(self._map, "the map function")
         # Intermediate key → source key, value, source key, value … A tuple for each pair would keep the garbage
         # collector busy.

@@ -27,7 +27,7 @@ from twisted_kv.transport.endpoints import Endpoints
 
 TASKS_PER_THREAD: Final = 4
 RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING - 3 * KEY_BYTES_MAX
-"""A result must fit into a transaction, with its key and that of the lock."""
+"""A result must fit into a transaction together with its own key and the lock's key."""
 
 
 def run(

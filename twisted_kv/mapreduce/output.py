@@ -52,7 +52,7 @@ class ShardWrites(NamedTuple):
 
 
 def check_prefixes(source: str, into: str) -> None:
-    """Raise BadRequest if a job with these prefixes would read or delete keys that are not meant."""
+    """Raise BadRequest if a job with these prefixes would read or delete unintended keys."""
     for name, prefix in (("source", source), ("into", into)):
         if not isinstance(prefix, str):
             raise BadRequest(f"{name} is a prefix of keys, which are text, not {type(prefix).__name__}")
@@ -66,11 +66,11 @@ def check_prefixes(source: str, into: str) -> None:
 
 @contextmanager
 def open_output(clerk: Clerk, into: str, shards: int, ttl: float) -> Iterator[Output]:
-    """Hold the lock of a prefix. ``ttl``: seconds after which it ends if this process has died.
+    """Hold the lock on a prefix. It expires ``ttl`` seconds after this process dies.
 
     Raises:
         Unavailable: another job writes into this prefix, or into one that overlaps it.
-        NotAuthorized: the user lacks a right.
+        NotAuthorized: the user lacks a permission.
     """
     # SQLite keeps a database without a name in a file that it has deleted already, so nothing can be left behind.
     with clerk.lease(ttl) as lease, closing(sqlite3.connect("")) as results:
@@ -96,14 +96,14 @@ class Output:
         results.execute("CREATE TABLE results (shard INTEGER, key TEXT, value BLOB, PRIMARY KEY (shard, key))")
 
     def lock(self) -> None:
-        """Check the rights of the user, and take the lock."""
+        """Check the user's permissions, and take the lock."""
         for prefix in (self._into, self._prefix):
             try:
                 # The conditions never hold.
                 self._clerk.transact([Is(prefix, exists=True), Is(prefix, exists=False)], [Delete(prefix)])
             except NotAuthorized as error:
                 raise NotAuthorized(f"a job needs the rights to read and write {prefix!r}: {error.text}") from None
-        # Of jobs that begin together, the first key decides which one continues.
+        # If jobs start simultaneously, the first key decides which one continues.
         for keys in (self._locks[:1], self._locks[1:]):
             taking = [
                 self._clerk.futures.transact([Is(key, exists=False)], [Put(key, self._job, lease=self._lease)])
@@ -124,7 +124,7 @@ class Output:
         """Write the results, and delete all other keys. After the first write, one Ctrl-C takes effect at the end.
 
         Args:
-            on_progress: gets the number of keys that are done, and that of all.
+            on_progress: called with the number of keys done, and the total.
         Raises:
             LeaseLost: the lock was lost before the first write.
             OutcomeUnknown: some keys may be replaced and others not.
@@ -203,7 +203,7 @@ class Output:
         return self._clerk.futures.transact([Is(self._locks[batch.shard], value=self._job)], batch.steps)
 
     def _wait(self, batch: ShardWrites, sent: Future[Transacted]) -> int:
-        """Repeat a batch until it is written, or the lock is lost; return its length."""
+        """Retry a batch until it is written or the lock is lost. Return its length."""
         while isinstance(error := sent.exception(), KVError) and (error.retryable or not error.definite):
             if isinstance(error, GroupFull):  # the job would wait until an administrator makes room
                 raise error

@@ -32,7 +32,7 @@ ITEM_BYTES: Final = 100
 """Counted for each key besides its text and value: the memory of Python's objects."""
 MEASURING_TASKS: Final = 32
 OUTAGE_TIMEOUTS: Final = 3
-"""A job survives if a group does not answer for so many timeouts of a call."""
+"""A job survives a group outage that lasts this many call timeouts."""
 
 
 class ClerkArguments:
@@ -49,7 +49,7 @@ class ClerkArguments:
 
     @property
     def outage_seconds(self) -> float:
-        """For how long a group may not answer during a job."""
+        """How long a group may be unresponsive during a job."""
         return OUTAGE_TIMEOUTS * self._timeout
 
     def connect(self) -> Clerk:
@@ -69,10 +69,10 @@ class ClerkArguments:
 
 
 class Partition(msgspec.Struct, frozen=True):
-    """The keys of a shard that begin with a prefix, from ``start`` on and before ``end``; None: without this bound.
+    """A shard's keys with a prefix, from ``start`` (inclusive) to ``end`` (exclusive). None means unbounded.
 
     Attributes:
-        size: in bytes, when it was measured.
+        size: its size in bytes when it was measured.
     """
 
     shard: int
@@ -83,7 +83,7 @@ class Partition(msgspec.Struct, frozen=True):
 
 
 def measure(store: ClerkArguments, prefix: str, shards: int) -> Bag:
-    """Return a bag of the partitions that contain all keys with a prefix; ``shards``: of the cluster.
+    """Return a bag of the partitions that contain all keys with a prefix. ``shards`` is the number of shards.
 
     Raises:
         WrongType: the prefix is not text.

@@ -46,7 +46,7 @@ class ClosingClient(Client):
 
 @contextmanager
 def dask_client(scheduler: str | None, workers: int | None) -> Iterator[Client]:
-    """Yield a client of the scheduler; without one, of so many workers on this machine, by default one per core."""
+    """Yield a client of the scheduler, or else of ``workers`` new local workers, by default one per core."""
     with ExitStack() as stack:
         security = None
         if scheduler is None:
