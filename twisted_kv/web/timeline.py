@@ -33,7 +33,7 @@ class Timeline:
         self._moving_since: dict[tuple[int, int], float] = {}
 
     def events(self) -> list[Event]:
-        """Return the newest first: ``at``, ``kind``, ``group`` (None: of no single one) and ``text``."""
+        """Return the events, newest first, with ``at``, ``kind``, ``group`` (None if not specific) and ``text``."""
         return list(self._kept)
 
     def add_sample(self, parts: Parts, at: float) -> None:
