@@ -14,12 +14,12 @@ from twisted_kv.cli.signal_exit import INTERRUPTED, exit_at_once, exit_interrupt
 
 
 def start() -> NoReturn:
-    """Run ``twisted-kv``. Ctrl-C ends it without a traceback also while its modules are imported."""
+    """Run ``twisted-kv``. Ctrl-C ends it without a traceback, even while its modules are being imported."""
     try:
         is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
         if is_default:  # an exception can be lost in imported modules
             signal.signal(signal.SIGINT, exit_at_once)
-        gc.disable()  # the imports make many objects that stay, and no garbage
+        gc.disable()  # the imports create many long-lived objects, and no garbage
         from twisted_kv.cli.main import import_commands, main
 
         import_commands(sys.argv[1:])

@@ -26,10 +26,10 @@ class Workload:
     """The workload of a benchmark.
 
     Attributes:
-        clients: operations in flight.
-        seconds: duration.
-        get_share: share of gets, 0 to 1; the rest are puts.
-        value_bytes: size of each value.
+        clients: the number of operations in flight.
+        seconds: the duration.
+        get_share: the fraction of operations that are gets, from 0 to 1. The rest are puts.
+        value_bytes: the size of each value.
     """
 
     clients: int
@@ -40,7 +40,7 @@ class Workload:
 
 @dataclass(frozen=True)
 class BenchResult:
-    """Results of a benchmark. Latencies are in milliseconds, of successful operations."""
+    """The results of a benchmark. Latencies are in milliseconds, and cover only successful operations."""
 
     operations: int
     errors: int
@@ -58,11 +58,11 @@ class BenchResult:
 async def bench(
     clerks: Sequence[Clerk], load: Workload, now: Callable[[], float], random: Random, warn: Callable[[str], None]
 ) -> BenchResult:
-    """Run the workload on these Clerks, one connection each; at the end, also when it is cancelled, delete its keys.
+    """Run the workload on these Clerks, one connection each, and then delete its keys, even if it is cancelled.
 
     Args:
         now: returns the seconds of a monotonic clock.
-        warn: called with one line if keys may be left. Deleting takes at most CLEAN_SECONDS.
+        warn: called with one line if keys may be left. Deleting takes at most CLEANUP_SECONDS.
     Raises:
         KVError: no operation succeeded; this is the first error.
     """

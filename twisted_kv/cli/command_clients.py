@@ -27,10 +27,10 @@ START_ADVICE: Final = "to start a server: twistd -n kv-node --data DIR"
 
 
 class CommandClients:
-    """The clients of one command. Each is made when it is first used.
+    """The clients of one command. Each is created on first use.
 
     Attributes:
-        endpoints: of the controllers.
+        endpoints: the controllers' endpoints.
     """
 
     def __init__(self, options: ConnectionOptions, reactor: Any) -> None:
@@ -49,11 +49,11 @@ class CommandClients:
 
     @cached_property
     def network(self) -> PBNetwork:
-        """For requests to single servers, whether they lead or not."""
+        """The network for requests to individual servers, whether they are leaders or not."""
         return self._options.network(self.reactor)
 
     def new_clerk(self) -> Clerk:
-        """Return a further Clerk, which has its own connections."""
+        """Return an additional Clerk, which has its own connections."""
         self._clerks.append(clerk := Clerk(self.endpoints, self.reactor, credentials=self._options.credentials))
         return clerk
 
@@ -72,8 +72,8 @@ class CommandClients:
 def run_with_clients(
     options: ConnectionOptions, work: Callable[[CommandClients], Awaitable[int]], endless: bool = False
 ) -> int:
-    """Run a command that needs the controllers, and return its exit status. ``endless``: see command_runner."""
-    # Before the reactor runs, so that Ctrl-C interrupts the reading of a secret.
+    """Run a command that needs the controllers, and return its exit status. See command_runner for ``endless``."""
+    # Read the secret before the reactor runs, so that Ctrl-C can interrupt the read.
     endpoints, secret = options.endpoints, options.credentials and options.credentials.secret
     advice = START_ADVICE if endpoints in ([NODE_ENDPOINT], [TLS_NODE_ENDPOINT]) else ""
 
@@ -98,7 +98,7 @@ def run_with_clients(
 
 
 def pass_clients(function: Callable[..., Awaitable[int]]) -> Callable[..., int]:
-    """Run a coroutine function as a command. It gets the common options, the clients, and then its own arguments."""
+    """Run a coroutine function as a command, passing it the common options, the clients and its own arguments."""
 
     @pass_connection_options
     @wraps(function)
@@ -113,11 +113,11 @@ async def run_checked(
 ) -> int:
     """Run a command; report after a second if none of its controllers can be reached.
 
-    The clients go on trying until their timeout, since servers may be starting.
+    The clients keep trying until their timeout, since servers may be starting.
 
     Args:
         make_network: returns a network for the check.
-        advice: how to start a server, "" if the user has named some.
+        advice: how to start a server, or "" if the user specified endpoints.
     """
     checking = deferLater(reactor, CHECKED_AFTER_SECONDS).addCallback(
         lambda _: ensureDeferred(_check(make_network(), endpoints, advice))

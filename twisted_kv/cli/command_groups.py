@@ -27,7 +27,7 @@ COMMANDS_OF_OTHER_STORES: Final = {
     "export": "dump",
     "snapshot": "backup",
 }
-"""Command names of other stores → ours."""
+"""Our equivalents of other stores' command names."""
 
 COMMON_OPTIONS_HELP: Final = (
     "This command also takes -c EP, --timeout, --json, and the TLS and login options; see 'twisted-kv --help'. "
@@ -52,11 +52,11 @@ COMMANDS: Final = {
     "testing": ("demo", "simulate", "explore", "bench"),
     "support": ("debug", "completion"),
 }
-"""Module in ``cli/commands`` → its commands. The help lists them in this order."""
+"""The commands of each module in ``cli/commands``. The help lists them in this order."""
 
 
 class _SingleValues(click.Command):
-    """Refuses two values for an option that takes one, where click would use the last."""
+    """A command that rejects two values for a single-valued option, where click would use the last."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         collecting = [copy(each) for each in self.params]
@@ -92,7 +92,7 @@ class SubcommandGroup(_SingleValues, click.Group):
 
 
 def _write_summaries(formatter: click.HelpFormatter, title: str, commands: Iterable[click.Command]) -> None:
-    """List commands with the first sentence of their help. A long sentence is wrapped, where click would cut it."""
+    """List commands with the first sentence of their help, wrapping long sentences that click would truncate."""
     with formatter.section(title):
         formatter.write_dl([(str(command.name), command.get_short_help_str(sys.maxsize)) for command in commands])
 
@@ -101,10 +101,10 @@ class SectionedGroup(_SingleValues, click.Group):
     """A click group whose help lists the commands by section.
 
     Args:
-        order: the names of all commands. Commands and sections are kept in this order, however they were imported.
+        order: the names of all commands. Commands and sections are kept in this order, regardless of import order.
 
     Attributes:
-        titles: name of a command → title of its section.
+        titles: the section title for each command name.
     """
 
     def __init__(self, *arguments: Any, order: Sequence[str], **named: Any) -> None:
@@ -160,7 +160,7 @@ class Section:
         return added
 
     def add(self, command: click.Command) -> click.Command:
-        """Add a command that exists already."""
+        """Add an existing command."""
         self._root.add_to_section(self._title, command)
         return command
 

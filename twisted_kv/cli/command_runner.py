@@ -38,28 +38,29 @@ class ExitStatus(IntEnum):
 
 Read = TypeVar("Read")
 _interrupts: list[int] = []
-"""The signals by which the user has interrupted the command."""
+"""The signals with which the user has interrupted the command."""
 Command = Callable[[Any], Coroutine[Any, Any, int]]
 
 
 def run(command: Command, endless: bool = False) -> int:
-    """Run a command to its end.
+    """Run a command to completion.
 
     Args:
-        command: takes the reactor and returns the exit status. An interrupt by the user cancels it; it may then still
-            await what it needs to clean up.
-        endless: the command runs until Ctrl-C, which is then its normal end. If it returns a status, that is used.
+        command: takes the reactor and returns the exit status. A user interrupt cancels it, but it may still await its
+            cleanup.
+        endless: whether the command runs until Ctrl-C, which then counts as a normal exit. If it returns a status, that
+            is used.
     Returns:
-        the exit status. An error was written as one line to standard error.
+        the exit status. Any error has been written to standard error as one line.
     """
     _interrupts.clear()
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        # Until the command begins. The reactor would discard an exception.
+        # Record interrupts until the command starts, since the reactor would discard an exception.
         signal.signal(signal.SIGINT, lambda signum, _: _interrupts.append(signum))
     from twisted.internet import reactor as installed
 
     reactor: Any = installed
-    # Before the first callLater, as in the servers: timeouts must not follow steps of the wall clock.
+    # Timeouts must not follow wall clock steps. As in the servers, set this before the first callLater.
     reactor.seconds = time.monotonic
     globalLogBeginner.beginLoggingTo([_show_event], redirectStandardIO=False, discardBuffer=True)
     ended: list[int] = []
@@ -94,12 +95,12 @@ def run(command: Command, endless: bool = False) -> int:
 
 
 def last_interrupt() -> int:
-    """Return the last signal by which the user has interrupted the command, SIGTERM if there was none."""
+    """Return the last signal with which the user interrupted the command, or SIGTERM if there was none."""
     return _interrupts[-1] if _interrupts else signal.SIGTERM
 
 
 def call_interruptibly(read: Callable[[], Read]) -> Read:
-    """Call a function that may block while it reads from a terminal, so that Ctrl-C ends it.
+    """Call a function that may block reading from a terminal, and let Ctrl-C interrupt it.
 
     While it blocks, the reactor cannot cancel the command.
 
@@ -107,7 +108,7 @@ def call_interruptibly(read: Callable[[], Read]) -> Read:
         CancelledError: the user interrupted it.
     """
     handlers = {signum: signal.getsignal(signum) for signum in (signal.SIGINT, signal.SIGTERM)}
-    # Others are ignored, or end the process at once.
+    # The other signals are ignored, or end the process immediately.
     before = {signum: handler for signum, handler in handlers.items() if callable(handler)}
 
     def interrupt(signum: int, frame: Any) -> None:
@@ -124,7 +125,7 @@ def call_interruptibly(read: Callable[[], Read]) -> Read:
 
 
 def interruptible_file(file: BinaryIO) -> BinaryIO:
-    """Return a file whose reads end at Ctrl-C."""
+    """Return a file whose reads Ctrl-C can interrupt."""
     return cast(BinaryIO, _InterruptibleFile(file))
 
 
@@ -143,7 +144,7 @@ class _InterruptibleFile:
 
 @contextmanager
 def exiting_when_interrupted() -> Iterator[None]:
-    """Let Ctrl-C end the process at once, in a command that has nothing to clean up and does not use the reactor.
+    """Let Ctrl-C end the process immediately, for a command that needs no cleanup and does not use the reactor.
 
     An exception would be lost in the functions that SQLite calls.
     """
@@ -179,7 +180,7 @@ def interrupted_status(signum: int, endless: bool, result: Any = None) -> int:
 
 @implementer(ILogObserver)
 def _show_event(event: LogEvent) -> None:
-    """Show the one event that helps the user of a command."""
+    """Show the only log event that is useful to a command's user."""
     if event.get("event") == "cluster_unconfirmed":
         write_error(f"warning: {formatEvent(event)}")
 

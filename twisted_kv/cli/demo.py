@@ -50,12 +50,12 @@ async def demo(
 ) -> None:
     """Run the demo in a new directory, and stop all processes at the end.
 
-    The directory is then deleted, unless the demo failed: its logs show why.
+    The directory is then deleted, unless the demo failed, in which case its logs show why.
 
     Args:
         keep: leave the cluster running until this is cancelled.
         consensus: "raft", "paxos", or "mixed": Raft for the controllers and the first group, Paxos for the others.
-        replicas: servers of each group.
+        replicas: the number of servers per group.
     Raises:
         CommandRefused: a value was not read back, or the cluster did not work as expected.
     """
@@ -109,7 +109,7 @@ class Demo:
         make_clerk, make_admin: create a Clerk and a ControllerClerk for the endpoints of hosts.
         write_line: writes a line.
         bar: a context manager that shows progress, called with title and total.
-        replicas: servers of each group.
+        replicas: the number of servers per group.
     """
 
     def __init__(
@@ -170,7 +170,7 @@ class Demo:
     async def _found(self) -> str:
         """Do what ``twisted-kv host init`` does."""
         if self._consensus == MIXED:
-            # All new groups of a cluster use one algorithm, but a kv-node that it takes over keeps its own.
+            # All of a cluster's new groups use one algorithm, but an adopted kv-node keeps its own.
             node = self._cluster.start_node("host-1")
             await self._wait_until_serving(node)
             node.kill(signal.SIGTERM)
@@ -197,7 +197,7 @@ class Demo:
         running = {child.endpoint for child in self._cluster.hosts if child.running}
 
         def is_complete(overview: Overview) -> bool:
-            """Each running host has servers, all of them vote, and a killed host has none left."""
+            """Return whether every running host has servers, all of them vote, and killed hosts have none."""
             used = {host.endpoint for host in overview.hosts if _names(host)}
             roles = {server.role for host in overview.hosts for server in host.servers}
             return used == running and roles <= {"leader", "voter", "unneeded"} and overview.hosts_survived > 0

@@ -16,7 +16,7 @@ from twisted_kv.errors import CommandRefused, KVError
 
 
 def import_commands(arguments: Collection[str] = ()) -> None:
-    """Import the commands that these arguments can mean; for a help text, a completion or an unknown command, all."""
+    """Import the commands that these arguments may refer to. Help, completion and unknown commands need them all."""
     modules = [module for module, names in COMMANDS.items() if not set(names).isdisjoint(arguments)]
     if not modules or "--help" in arguments or "-h" in arguments:
         modules = [*COMMANDS]

@@ -1,8 +1,8 @@
 """Options that all commands share, such as controllers and credentials.
 
-The options can stand before or after the name of the command. The later one wins, with a warning, so that it can
-override that of an alias. The environment counts only if neither is given. Secrets are read from files, because other
-users can see the command line.
+The options can appear before or after the command name. The later one wins, with a warning, so that it can override an
+option in an alias. The environment is used only if neither is given. Secrets are read from files, because other users
+can see the command line.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ class ConnectionOptions:
     """Values of the options that all commands share.
 
     Attributes:
-        controllers: client endpoints of controllers.
-        timeout: of each call, in seconds.
-        as_json: whether to answer in JSON.
+        controllers: the controllers' client endpoints.
+        timeout: the timeout of each call, in seconds.
+        as_json: whether to print JSON.
         tls_ca, tls_cert, tls_key: file names, as in ``Credentials``.
-        tls_label: as ``Credentials.label``.
-        user, secret_file: user name, and the file with its secret; - is standard input.
-        credentials_file, data: a file of credentials, or the directory of a host. Either provides the controllers and
-            the credentials that are not given otherwise.
+        tls_label: the same as ``Credentials.label``.
+        user, secret_file: the user name, and the file containing its secret (- for standard input).
+        credentials_file, data: a credentials file, or a host's directory. Either one provides the controllers and
+            credentials unless other options do.
     """
 
     controllers: tuple[str, ...] = ()
@@ -65,9 +65,9 @@ class ConnectionOptions:
     data: str | None = None
 
     def with_options(self, options: Mapping[str, Any]) -> ConnectionOptions:
-        """Return these options with the given ones in their place.
+        """Return a copy of these options, overridden by the given ones.
 
-        A login replaces a certificate and the reverse, so that a user is never identified by both.
+        A login replaces a certificate and vice versa, so that a user is never identified by both.
         """
         given = {name: value for name, value in options.items() if value}
         for method, other in (_LOGIN_METHODS, _LOGIN_METHODS[::-1], _BUNDLES, _BUNDLES[::-1]):
@@ -92,7 +92,7 @@ class ConnectionOptions:
 
     @cached_property
     def credentials(self) -> Credentials | None:
-        """Credentials for the servers; None without TLS.
+        """The credentials for the servers, or None without TLS.
 
         Raises:
             CommandRefused: the options contradict each other, or a file cannot be read.
@@ -118,19 +118,19 @@ class ConnectionOptions:
         return client_environment.with_secret_file(credentials, self.secret_file)
 
     def network(self, reactor: Any) -> PBNetwork:
-        """Return a network for requests to single servers."""
+        """Return a network for requests to individual servers."""
         credentials = self.credentials
         return PBNetwork(reactor, security=load_security(credentials), login=make_login(credentials))
 
     @property
     def endpoints(self) -> list[str]:
-        """Client endpoints of the controllers: from the options, the environment, or the kv-node of this machine.
+        """The controllers' client endpoints, from the options or the environment. The default is the local kv-node.
 
         With credentials, endpoints without TLS are refused.
         """
         needs_tls = self.tls_ca is not None or self._bundle[1] is not None
         default = TLS_NODE_ENDPOINT if needs_tls else NODE_ENDPOINT
-        # The directory of a host is given on purpose, while a variable may be left from other work.
+        # A host directory is given deliberately, whereas the variable may be left over from other work.
         variable = None if self.data else os.environ.get(CONTROLLERS_VARIABLE)
         named = self.controllers or ((variable,) if variable else self._bundle[0]) or (default,)
         listed = [endpoint for text in named for endpoint in split_list(text)]
@@ -164,7 +164,7 @@ def pass_connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _warn_of_overridden(root: click.Context, options: ConnectionOptions) -> None:
-    """Name the options before the command that do not count, because of one after it."""
+    """Warn about options before the command name that are overridden by options after it."""
     _, typed = split_by_source(root, root.params)
     for option in root.command.params:
         if (name := option.name) in _OPTION_NAMES and typed.get(name) and typed[name] != getattr(options, name):
@@ -172,7 +172,7 @@ def _warn_of_overridden(root: click.Context, options: ConnectionOptions) -> None
 
 
 def split_by_source(context: click.Context, options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Split options into those from the environment and those from the command line."""
+    """Split options by their source: the environment or the command line."""
     from_environment = {
         name: value for name, value in options.items() if context.get_parameter_source(name) is ENVIRONMENT
     }
@@ -195,7 +195,7 @@ def check_utf8(context: click.Context) -> None:
 
 
 _LOGIN_METHODS: Final = (("tls_cert", "tls_key"), ("user", "secret_file"))
-"""Options of the two ways to identify a user."""
+"""The options for each of the two ways to identify a user."""
 _BUNDLES: Final = (("data",), ("credentials_file",))
 _CREDENTIAL_OPTIONS: Final = (
     ("tls-ca", "FILE", "CA certificate for the servers (PEM); enables TLS."),
@@ -207,15 +207,15 @@ _CREDENTIAL_OPTIONS: Final = (
 )
 _OPTION_NAMES: Final = tuple(field.name for field in fields(ConnectionOptions))
 _TECHNICAL_BOUND_MIN: Final = 10**12
-"""An upper bound of this size is named only to a user who has exceeded it."""
+"""An upper bound this large is mentioned only to a user who has exceeded it."""
 
 
 class NumberRange(click.ParamType):  # type: ignore[type-arg]  # of a later click than the oldest allowed
-    """A number in a range. Unlike the ranges of click, it refuses nan, and describes its bounds in words.
+    """A number in a range. Unlike click's ranges, it rejects nan, and describes its bounds in words.
 
     Args:
-        least, most: the bounds; None: no upper bound.
-        min_open, max_open: the bound itself is refused.
+        least, most: the bounds. ``most`` is None if there is no upper bound.
+        min_open, max_open: whether the bound itself is rejected.
     """
 
     name = "number"
@@ -277,11 +277,11 @@ class PathParameter(_HomeExpanding, click.Path):
 
 
 class FileParameter(_HomeExpanding, click.File):
-    """A file that is opened; - is standard input."""
+    """A file to open, or - for standard input."""
 
 
 def connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``-c``, ``--timeout``, ``--json`` and the options of the credentials to a command."""
+    """Add ``-c``, ``--timeout``, ``--json`` and the credential options to a command."""
     common = partial(click.option, cls=CommonOption)
     for option in (
         *(
@@ -323,7 +323,7 @@ def connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def read_value(argument: str) -> str | bytes:
-    """Return the value for a VALUE argument: itself, or standard input for ``-``; bytes if it is not UTF-8.
+    """Return a VALUE argument, or standard input if it is ``-``. The result is bytes if it is not UTF-8.
 
     Raises:
         ValueTooLarge: no cluster accepts it. Nothing is read beyond the limit.
@@ -346,7 +346,7 @@ def read_secret(path: str) -> str:
 
 
 def parse_group(argument: str) -> tuple[int, list[str]]:
-    """Return gid and endpoints of ``GID=EP,EP``. The controllers check whether the gid exists."""
+    """Parse ``GID=EP,EP`` into a gid and endpoints. The controllers check whether the gid exists."""
     gid, equals, endpoints = argument.partition("=")
     try:
         number = int(gid)
@@ -363,7 +363,7 @@ def parse_group(argument: str) -> tuple[int, list[str]]:
 
 
 def parse_groups(arguments: Iterable[str]) -> dict[int, list[str]]:
-    """Return gid → endpoints of several ``GID=EP,EP``."""
+    """Parse several ``GID=EP,EP`` arguments into endpoints by gid."""
     groups: dict[int, list[str]] = {}
     for gid, endpoints in map(parse_group, arguments):
         if groups.setdefault(gid, endpoints) != endpoints:
@@ -375,7 +375,7 @@ def parse_groups(arguments: Iterable[str]) -> dict[int, list[str]]:
 
 
 def parse_endpoint(endpoint: str, needs_tls: bool = False) -> str:
-    """Return a client endpoint after a check that Twisted can parse it, and that it uses TLS if needed."""
+    """Return a client endpoint after checking that Twisted can parse it, and that it uses TLS if required."""
     if not endpoint.strip():
         raise click.BadParameter(
             "the endpoint between two commas, or after the last one, is empty", param_hint="endpoint"

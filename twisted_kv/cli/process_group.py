@@ -1,14 +1,14 @@
-"""Runs a program in a process group of its own, and ends when all processes of the group have ended.
+"""Runs a program in its own process group, and exits when all of the group's processes have exited.
 
     python process_group.py IGNORED
 
-``twisted-kv lock`` starts this file, and sends it the command through a pipe: after ``pkill -9 -f COMMAND``, this
-process must live to end the group. Then requests follow: signals for the group, and how long it may still run. When the
-time is over, since twisted-kv is suspended, or when the pipe closes, since it died, the group is killed. Only the
-standard library is used, for a quick start.
+``twisted-kv lock`` starts this file, and sends the command through a pipe, so that this process survives ``pkill -9 -f
+COMMAND`` and can end the group. It then sends requests, with signals for the group and a time limit. The group is
+killed if the time runs out (twisted-kv is suspended) or the pipe closes (twisted-kv died). Only the standard library is
+used, for a quick start.
 
-The program gets the terminal at once if it reads and writes there. Otherwise it gets it when it tries to use it: in
-``twisted-kv lock x -- cat f | less``, another program needs it.
+The program gets the terminal immediately if that is both its input and its output. Otherwise it gets the terminal only
+when it tries to use it, because in ``twisted-kv lock x -- cat f | less`` another program needs it.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ from struct import Struct
 
 REQUESTS_FD = 3
 GROUP_FD = 4
-"""Gets the number of the group."""
+"""The descriptor to which the process group's ID is written."""
 REQUEST = Struct("<Bd")
-"""A signal for the group, 0: none; and for how many seconds it may still run, 0: as before."""
+"""A signal for the group (0 for none), and the seconds for which it may still run (0 for no change)."""
 POLL_SECONDS = 0.05
-"""Nothing reports the end of processes whose parent has ended, or that the shell has returned the terminal."""
+"""The polling interval. No event reports that an orphan has exited, or that the shell has returned the terminal."""
 CLOCK_SECONDS = 1.0
-"""The time goes on while the machine sleeps, but not that of ``select``."""
+"""How often the time limit is checked, since ``select`` does not count the time that the machine sleeps."""
 NOT_EXECUTED = 1
 PR_SET_CHILD_SUBREAPER = 36
 CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 LEFT_TO_PARENT = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
-"""Signals that twisted-kv gets too: it sends the group those that concern it."""
+"""Signals that twisted-kv also receives. It forwards the relevant ones to the group."""
 
 
 def encode_command(path: str, command: Sequence[str]) -> bytes:
@@ -50,7 +50,7 @@ def main(ignored: str) -> int:
     """Run the program; return its exit status as shells report it.
 
     Args:
-        ignored: numbers of the signals that the program shall ignore, with commas.
+        ignored: the comma-separated numbers of the signals that the program should ignore.
     """
     for descriptor in (REQUESTS_FD, GROUP_FD):
         os.set_inheritable(descriptor, False)
@@ -64,7 +64,7 @@ def main(ignored: str) -> int:
     _adopt_orphans()
     path, *command = _read(int.from_bytes(_read(4), "little")).split(b"\0")
     terminal = _Terminal()
-    signal.pthread_sigmask(signal.SIG_BLOCK, LEFT_TO_PARENT)  # until the program does not ignore them any more
+    signal.pthread_sigmask(signal.SIG_BLOCK, LEFT_TO_PARENT)  # until the program has stopped ignoring them
     program = os.fork()
     if program == 0:
         _execute(terminal, [int(number) for number in ignored.split(",") if number], path, command)
@@ -83,7 +83,7 @@ def _read(size: int) -> bytes:
 
 
 class _Terminal:
-    """The controlling terminal, if there is one. One process group at a time can read from it, and gets Ctrl-C."""
+    """The controlling terminal, if any. Only one process group at a time can read from it and receive Ctrl-C."""
 
     def __init__(self) -> None:
         self._descriptor = -1
@@ -92,14 +92,14 @@ class _Terminal:
 
     @property
     def owner(self) -> int:
-        """The group that has it; 0: none."""
+        """The foreground process group, or 0 if there is none."""
         try:
             return os.tcgetpgrp(self._descriptor)
         except OSError:
             return 0
 
     def give_to(self, group: int) -> None:
-        """Let another group have it."""
+        """Make another process group the foreground group."""
         with suppress(OSError):
             os.tcsetpgrp(self._descriptor, group)
 
@@ -113,14 +113,14 @@ class _Group:
         self._status: int | None = None
         self._waits_for_terminal = False
         self._ends_at = inf
-        with suppress(OSError):  # it has done that itself, and begun, or ended
+        with suppress(OSError):  # it has already done this itself and started, or it has exited
             os.setpgid(program, program)
 
     def run(self, woken: int) -> int:
-        """Follow the requests until all processes have ended.
+        """Handle requests until all processes have exited.
 
         Args:
-            woken: descriptor that can be read after a signal.
+            woken: a descriptor that becomes readable after a signal.
         """
         descriptors = [woken, REQUESTS_FD]
         while self._status is None or self._exists():
@@ -147,7 +147,7 @@ class _Group:
         return max(POLL_SECONDS, min(CLOCK_SECONDS, self._ends_at - time.clock_gettime(CLOCK)))
 
     def _follow_requests(self) -> bool:
-        """Return False if there will be no more."""
+        """Handle the pending requests. Return False if the pipe is closed."""
         requests = os.read(REQUESTS_FD, 32 * REQUEST.size)
         for signum, seconds in REQUEST.iter_unpack(requests):
             if seconds:
@@ -160,7 +160,7 @@ class _Group:
 
     def _send(self, signum: int) -> None:
         if signum == signal.SIGINT and self._status is not None:
-            signum = signal.SIGTERM  # a shell lets what it starts in the background ignore Ctrl-C
+            signum = signal.SIGTERM  # a shell makes its background processes ignore Ctrl-C
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(self._program, signum)
             os.killpg(self._program, signal.SIGCONT)  # a suspended process would not react
@@ -175,7 +175,7 @@ class _Group:
         return True
 
     def _reap(self) -> None:
-        """Wait for all processes that have ended, and continue the program if it was suspended."""
+        """Reap all processes that have exited, and resume the program if it was suspended."""
         with suppress(ChildProcessError):
             while (ended := os.waitpid(-1, os.WNOHANG | os.WUNTRACED))[0]:
                 if os.WIFSTOPPED(ended[1]):
@@ -189,7 +189,7 @@ class _Group:
                     self._leave_terminal(is_interrupted=code == -signal.SIGINT)
 
     def _leave_terminal(self, is_interrupted: bool) -> None:
-        """Take the terminal back after the end of the program; others of the group may still run."""
+        """Take the terminal back after the program has exited. Other processes in its group may still be running."""
         had_terminal = self._terminal.owner == self._program
         if had_terminal:
             self._terminal.give_to(os.getpgrp())
@@ -214,7 +214,7 @@ def _execute(terminal: _Terminal, ignored: list[int], path: bytes, command: list
         except OSError as error:
             if error.errno != errno.ENOEXEC:
                 raise
-            os.execv("/bin/sh", [b"sh", path, *command[1:]])  # a script without a first line that names its shell
+            os.execv("/bin/sh", [b"sh", path, *command[1:]])  # a script without a shebang line
     except OSError as error:
         sys.stderr.write(f"twisted-kv: {os.fsdecode(path)}: {error.strerror}\n")
         sys.stderr.flush()
@@ -222,7 +222,7 @@ def _execute(terminal: _Terminal, ignored: list[int], path: bytes, command: list
 
 
 def _adopt_orphans() -> None:
-    """Become the parent of processes whose own one ends: in a container, nobody else may wait for them."""
+    """Become the parent of orphaned processes, since in a container there may be nothing else to reap them."""
     if sys.platform == "linux":
         import ctypes
 

@@ -1,6 +1,6 @@
 """A scheduled backup, run by a controller: ``python -m twisted_kv.cli.regular_backup DIR TARGET CLUSTER KEEP``.
 
-It runs the command ``backup`` on the host in DIR, and then deletes old backups. If KEEP is 0, it only tries the target.
+It runs the ``backup`` command on the host in DIR, and then deletes old backups. If KEEP is 0, it only tests the target.
 hosts/backup_process reads its output.
 """
 
@@ -29,7 +29,7 @@ CALL_SECONDS: Final = 60
 
 
 def run(data: str, folder: str, cluster: str, keep: str) -> None:
-    """Do the work, and exit with the status of a command."""
+    """Take the backup or test the target, and exit with a status as a command would."""
     try:
         if int(keep):
             _take(data, parse_target(folder), cluster, int(keep))
@@ -44,7 +44,7 @@ def run(data: str, folder: str, cluster: str, keep: str) -> None:
 def _take(data: str, folder: Target, cluster: str, keep: int) -> None:
     import_commands(["backup"])
     with HostDirectory(Path(data)).staging_backup() as staging:
-        # The usual place of temporary files may be in memory.
+        # The default temporary directory may be in memory.
         tempfile.tempdir = str(staging)
         threading.Thread(target=_end_with_parent, args=(staging,), daemon=True).start()
         backup = ScheduledBackup(folder, cluster, datetime.now(UTC))

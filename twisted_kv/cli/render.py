@@ -64,7 +64,7 @@ def json_value(value: str | bytes | None) -> dict[str, Any]:
 
 
 def json_entry(entry: Entry | None) -> dict[str, Any]:
-    """Return the JSON fields of a value with its numbers; without an entry the revision is 0."""
+    """Return the JSON fields of a value and its metadata. Without an entry, the revision is 0."""
     if entry is None:
         return {"value": None, "revision": 0}
     numbers = {"revision": entry.revision, "created": entry.created, "version": entry.version, "ttl": entry.ttl}
@@ -72,7 +72,7 @@ def json_entry(entry: Entry | None) -> dict[str, Any]:
 
 
 def one_line(value: str | bytes) -> str:
-    """Return a value as one line: with escapes for control characters, and bytes as a Python literal.
+    """Return a value as one line, with control characters escaped and bytes as a Python literal.
 
     >>> print(one_line("é\\t\\n\\x1b[0m"), one_line(b"a\\xff"))
     é\\t\\n\\x1b[0m b'a\\xff'
@@ -140,7 +140,7 @@ def _member_cells(member: MemberStatus) -> list[str]:
 
 
 def write_next_status(report: ClusterReport, as_json: bool) -> None:
-    """Write one of many status reports: clears a terminal before it, and ends a text with an empty line."""
+    """Write one report of a series. Clear a terminal first, and end text output with an empty line."""
     if sys.stdout.isatty() and not as_json:
         sys.stdout.write("\x1b[2J\x1b[H")
     write_status(report, as_json)
@@ -201,10 +201,10 @@ def columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
 def progress_bar(title: str, total: int | None) -> Iterator[Callable[..., None]]:
     """Show a progress bar with the rate and the remaining time on standard error, if that is a terminal.
 
-    Yields a function that takes how much is done, and perhaps the estimated share that this is of all.
+    Yields a function that takes the amount done and, optionally, its estimated fraction of the total.
 
     Args:
-        total: how much there is to do; None if it is not known.
+        total: the total amount, or None if it is unknown.
     """
     if not sys.stderr.isatty():
         yield lambda done, share=0.0: None
@@ -214,7 +214,7 @@ def progress_bar(title: str, total: int | None) -> Iterator[Callable[..., None]]
     from rich.progress import Progress as Bar
 
     columns = (TextColumn("{task.description}"), BarColumn(), TextColumn("{task.fields[text]}"))
-    # Updates draw it, without a refresh thread.
+    # Each update redraws the bar, so no refresh thread is needed.
     with Bar(*columns, console=Console(stderr=True), auto_refresh=False) as bar:
         task, drawn_at = bar.add_task(title, total=total, text=""), 0.0
 

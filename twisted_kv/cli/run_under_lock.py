@@ -1,7 +1,7 @@
 """Runs a program while a lock is held, and ends it before somebody else can hold the lock.
 
-The program and what it starts are a process group (process_group.py). The lock is released when all of it has ended,
-and the group is killed if this process dies.
+The program and its descendants form a process group (process_group.py). The lock is released when the whole group has
+exited, and the group is killed if this process dies.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def find_program(command: Sequence[str]) -> str:
 
 
 class Interrupted(CancelledError):
-    """This command was interrupted, and the program has then ended with ``status``."""
+    """This command was interrupted, and the program then exited with ``status``."""
 
     def __init__(self, status: int) -> None:
         super().__init__()
@@ -67,7 +67,7 @@ class _Child(ProcessProtocol):
     """A running process group.
 
     Attributes:
-        ended: fires with the exit status of the program, as shells report it, when the whole group has ended.
+        ended: fires with the program's exit status, as shells report it, when the whole group has exited.
     """
 
     def __init__(self) -> None:
@@ -89,7 +89,7 @@ class _Child(ProcessProtocol):
         self._request(signum, 0.0)
 
     def limit(self, seconds: float) -> None:
-        """Let the group be killed after this time, even if this process is suspended; replaces an earlier limit."""
+        """Have the group killed after this time, even if this process is suspended. Replaces any earlier limit."""
         self._request(0, seconds)
 
     def _request(self, signum: int, seconds: float) -> None:
@@ -98,13 +98,13 @@ class _Child(ProcessProtocol):
 
 
 def start_group(reactor: Any, command: Sequence[str], variables: Mapping[str, str], stdin: int = 0) -> _Child:
-    """Start a program in a process group of its own, with these environment variables besides those of this process."""
+    """Start a program in its own process group, adding ``variables`` to this process's environment."""
     child = _Child()
     # Twisted resets signals that nohup ignores.
     ignored = "1" if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else ""
     script = [sys.executable, "-I", "-S", process_group.__file__, ignored]
     files = {0: stdin, 1: 1, 2: 2, process_group.REQUESTS_FD: "w", process_group.GROUP_FD: "r"}
-    # Ctrl-C would end the new process until it ignores that.
+    # Block the signals, since Ctrl-C would end the new process before it starts ignoring them.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, process_group.LEFT_TO_PARENT)
     try:
         transport = reactor.spawnProcess(child, sys.executable, script, {**os.environ, **variables}, childFDs=files)
@@ -120,13 +120,13 @@ async def run_under_lock(lock: Lock, command: Sequence[str]) -> int:
         async with lock:
             return await run_while_held(lock, command)
     except CancelledError:
-        # Ctrl-C ends the program too. If that was noticed first, the cancelled wait was that for the release.
+        # Ctrl-C ends the program too. If its exit was noticed first, the wait for the release was cancelled.
         await lock.release()
         raise
 
 
 async def run_once(job: Once, command: Sequence[str], report: Callable[[Any], None]) -> int:
-    """Run a program unless another client has done so; then ``report`` gets its value. Return the exit status."""
+    """Run a program and return its status. If another client has run it, pass that client's value to ``report``."""
     try:
         await job.acquire()
         if job.done_by is not None:
@@ -152,7 +152,7 @@ async def run_while_held(lock: Lock, command: Sequence[str]) -> int:
 async def run_guarded(
     held: Lock | Lease, noun: str, command: Sequence[str], variables: Mapping[str, str], stdin: int = 0
 ) -> int:
-    """Do the same for a lock or the lease of a job. ``noun`` names it in messages."""
+    """Run a program, and end it before a lock or a job's lease is lost. Messages call that ``noun``."""
     from twisted.internet import reactor as installed
 
     reactor: Any = installed
@@ -169,7 +169,7 @@ async def run_guarded(
 
 
 class _Guard:
-    """Ends a program so early that it can be killed before the lock is lost."""
+    """Terminates a program early enough that it can still be killed before the lock is lost."""
 
     def __init__(self, reactor: Any, lock: Lock | Lease, noun: str, child: _Child, name: str) -> None:
         self.has_ended_program = False
@@ -184,7 +184,7 @@ class _Guard:
         lock.lost.addCallback(lambda _: self._check())
 
     def stop(self) -> None:
-        """Do nothing more: the program has ended."""
+        """Stop guarding, because the program has exited."""
         self._timer.stop()
 
     def _check(self) -> None:
@@ -203,10 +203,10 @@ class _Guard:
 
 
 async def _end(child: _Child) -> int:
-    """End a program that runs, and return its status: until then the lock must not be released.
+    """End a running program, and return its status. The lock must not be released until then.
 
-    It gets the signal that this process got: many programs clean up only after Ctrl-C. A further interrupt, by an
-    impatient user, kills it.
+    It gets the signal that this process received, since many programs clean up only after Ctrl-C. A second interrupt
+    kills it.
     """
     signum = last_interrupt()
     while True:

@@ -31,7 +31,7 @@ def exit_interrupted() -> NoReturn:
 
 
 def _is_in_foreground() -> bool:
-    """Return whether this process gets Ctrl-C from its terminal."""
+    """Return whether this process would receive Ctrl-C from its terminal."""
     try:
         terminal = os.open("/dev/tty", os.O_RDONLY)
     except OSError:

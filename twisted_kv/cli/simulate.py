@@ -39,16 +39,16 @@ from twisted_kv.simulation.world.rare_events import likely_plans
 SEEDS: Final = 20
 PLAN: Final = "everything"
 LINE_EVERY: Final = 100
-"""Without a terminal, a line of progress is printed after so many runs, or after each tenth of a shorter series."""
+"""Without a terminal, progress is printed after this many runs, or after each tenth of a shorter series."""
 RARE_FACTOR: Final = 3
 """While rare events are missing, a series continues up to this multiple of its seeds or minutes."""
 RARE_ROUND_RUNS: Final = 4
 RANDOM_SEED_MAX: Final = 1_000_000_000
-"""The first of new seeds is below this number."""
+"""The upper bound for the first seed with ``--new-seeds``."""
 
 
 class SimulateOptions:
-    """The options of the command, after a check that they can be combined."""
+    """The command's options, checked for conflicts."""
 
     def __init__(
         self,
@@ -180,7 +180,7 @@ def run_many(asked: SimulateOptions) -> int:
             interrupted = True
         except CampaignError as error:
             raise click.ClickException(str(error)) from None
-    # The exit status of a campaign follows from all its runs.
+    # A campaign's exit status depends on all its runs.
     summary = tally if campaign is None else campaign.tally()
     if asked.digests:
         for *_, line in sorted(digests):
@@ -214,7 +214,7 @@ def start_runs(
 
 
 def report_run(report: Report, tally: Tally, total: int | None, began: float) -> None:
-    """Print a failure at once, and now and then a line of progress if there is no progress bar."""
+    """Print a failure immediately, and an occasional progress line if there is no progress bar."""
     if report.verdict != OK:
         write_text(str(report))
     runs = tally.total.runs
@@ -225,7 +225,7 @@ def report_run(report: Report, tally: Tally, total: int | None, began: float) ->
 
 
 def write_text(text: str) -> None:
-    """Write a text; above the progress bar if there is one, which replaces standard output meanwhile."""
+    """Write text. It appears above the progress bar, if there is one, since the bar replaces standard output."""
     if sys.stderr.isatty():
         sys.stdout.write(text + "\n")
         sys.stdout.flush()
@@ -234,7 +234,7 @@ def write_text(text: str) -> None:
 
 
 def digest_line(report: Report) -> str:
-    """Return a line that must be the same on every Python."""
+    """Return a line that must be the same on every Python version."""
     return f"{report.plan} {report.seed} {report.digest}"
 
 

@@ -1,8 +1,7 @@
 """Sets standard streams, arguments and file names to UTF-8 in every locale, and replaces closed streams.
 
-Python sets a stream that was closed at the start (``get k >&-``) to None. It is replaced by one that fails with an
-OSError, because a closed input must not be read as an empty value. What nobody can read on standard error is
-discarded.
+Python sets a stream that was closed at startup (``get k >&-``) to None. It is replaced by one that fails with an
+OSError, because a closed input must not be read as an empty value. Output to an unwritable standard error is discarded.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ class ClosedStream(io.RawIOBase):
 
 
 class ErrorStream(io.FileIO):
-    """Standard error. If its reader has ended or the disk is full, the command goes on and keeps its exit status."""
+    """Standard error. If its reader has exited or the disk is full, the command continues and keeps its status."""
 
     def write(self, data: Any) -> int:
         try:
@@ -50,8 +49,8 @@ class ErrorStream(io.FileIO):
 def restart_in_utf8() -> None:
     """Restart this process in Python's UTF-8 mode, unless it already decodes arguments and file names as UTF-8.
 
-    Python decodes them by the locale. In another encoding, ``put größe x`` would store a different key than was typed,
-    and JSON would be written in that encoding.
+    Python decodes them according to the locale. In another encoding, ``put größe x`` would store a different key than
+    was typed, and JSON would be written in that encoding.
     """
     chosen = "utf8" in sys._xoptions  # by a restart, or by the user, who may have switched it off
     if sys.getfilesystemencoding() != "utf-8" and sys.executable and not chosen:
@@ -83,6 +82,6 @@ def prepare_streams() -> None:
 
 
 def make_closed_stream(name: str) -> io.TextIOWrapper:
-    """Return a text stream that fails on every use; it has no buffer that would be written at exit."""
+    """Return a text stream that fails on every use. It is unbuffered, so nothing is flushed at exit."""
     raw: Any = ClosedStream(name)
     return io.TextIOWrapper(raw, encoding="utf-8", write_through=True)

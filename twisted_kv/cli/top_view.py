@@ -1,4 +1,4 @@
-"""Shows the frames of ``cluster_status.top``: in place on a terminal, elsewhere as text, one below the other."""
+"""Shows the frames of ``cluster_status.top``, in place on a terminal, and otherwise as consecutive text."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def _plain_text(value: object) -> str:
 
 
 def frame_title(frame: Mapping[str, Any], at: str) -> str:
-    """Return the first line."""
+    """Return a frame's first line."""
     groups = sum(group["listed"] and group["group"] != "controller" for group in frame["groups"])
     num = frame["configuration"]
     known = "no controller has answered yet" if num is None else f"configuration {num}, {counted(groups, 'group')}"

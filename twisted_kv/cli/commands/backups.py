@@ -70,12 +70,12 @@ _PARTLY_RESTORED: Final = "warning: this backup was taken during a restore, so i
 
 
 class _TargetParameter(PathParameter):
-    """The directory of a backup, or its URL. Its manifest names it too, even if it has regular backups within."""
+    """A backup's directory or URL. The path of its manifest also selects it, even if it contains scheduled backups."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if "://" in value or (self.exists and value.endswith(f"/{MANIFEST}")):
             return value
-        parse_target(value.lstrip("~"))  # a misspelt URL is no missing directory
+        parse_target(value.lstrip("~"))  # do not report a misspelt URL as a missing directory
         return super().convert(value, param, ctx)
 
 
@@ -153,7 +153,7 @@ def load_command(options: ConnectionOptions, file: BinaryIO, escapes: bool | Non
 
 
 def _share_read(file: BinaryIO) -> float:
-    """Return the share of a file that was read; 0 for a pipe."""
+    """Return the fraction of a file that has been read, or 0 for a pipe."""
     with suppress(OSError, ZeroDivisionError):
         return min(1.0, file.tell() / os.fstat(file.fileno()).st_size)
     return 0.0
@@ -328,7 +328,7 @@ def write_manifest(manifest: Manifest, as_json: bool) -> None:
 
 @contextmanager
 def _open_backup(text: str, earlier_max: int | None) -> Iterator[Archive]:
-    """Yield a backup. Of a folder of regular ones, name the newest, and so many earlier ones."""
+    """Yield a backup. For a folder of scheduled backups, report the newest and up to ``earlier_max`` earlier ones."""
     # SIGTERM would leave the downloaded files behind.
     before = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))
     try:
@@ -429,12 +429,12 @@ def restore_command(
 
 @dataclass
 class _Restore:
-    """What a user wants of a backup.
+    """A user's request to restore or check a backup.
 
     Attributes:
-        names: each prefix, also that of a queue → what it is called in messages.
+        names: the name used in messages for each prefix, including queue prefixes.
         prefixes: the values of ``--prefix``.
-        users: None if they are not wanted.
+        users: the users to restore, or None if they were not requested.
     """
 
     archive: Archive
@@ -455,12 +455,12 @@ class _Restore:
         self._marks: dict[str, str | bytes] = {}
 
     async def write(self, clients: CommandClients) -> int:
-        """Restore it."""
+        """Restore the backup."""
         clerk, reactor, manifest, timeout = clients.clerk, clients.reactor, self._manifest, self._timeout
         admin, is_all = _admin_of(clients), self._selection.is_all
         configuration = await wait_for_a_group(clerk, reactor, timeout)
         with _explaining_interrupt("run the same command again to continue"), ExitStack() as stack:
-            bars: list[Callable[[int], None]] = []  # a bar would hide the question, so it appears after that
+            bars: list[Callable[[int], None]] = []  # created after the prompt, which a bar would hide
 
             async def begin() -> None:
                 await self._begin(clients, configuration)
@@ -506,7 +506,7 @@ class _Restore:
         clerk, manifest, timeout = clients.clerk, self._manifest, self._timeout
         if not (self.archive.directory / MANIFEST).exists():
             raise CommandRefused(f"{self.archive.directory} was deleted meanwhile; nothing was written")
-        # This ends the history of all watches, which a repair of some keys need not do to other applications.
+        # Raising the revisions discards every watch's history. A partial repair spares other applications that.
         is_repair = not self._selection.is_all and manifest.cluster == clerk.cluster
         if not is_repair and (revision := following_revision(manifest, datetime.now(UTC))):
             await announce_revision(clients.admin, revision, timeout)
@@ -546,7 +546,7 @@ class _Restore:
         return {"begun": self._manifest.begun, "backup_keys": self._manifest.keys}
 
     def _report_unused_prefixes(self) -> None:
-        """A queue may well have been empty, and ``--replace`` may be meant to delete all keys with a prefix."""
+        """Report prefixes that the backup lacks. This is no error for a queue, or if ``--replace`` deletes keys."""
         selection = self._selection
         for prefix in [prefix for prefix in self.names if prefix and prefix not in selection.in_backup]:
             is_meant = prefix not in self.prefixes or (self.mode == "replace" and prefix in selection.in_cluster)
@@ -554,7 +554,7 @@ class _Restore:
             report(f"this backup has no key with {self.names[prefix]}; an older one may have")
 
     async def check(self, clients: CommandClients) -> int:
-        """Compare it with the cluster."""
+        """Compare the backup with the cluster."""
         clerk, timeout, finds_added = clients.clerk, self._timeout, self.mode == "replace"
         with render.progress_bar("comparing keys", self._total) as on_progress:
             now = datetime.now(UTC)

@@ -20,7 +20,7 @@ from twisted_kv.errors import CommandRefused
 
 COORDINATION = cli.add_section("Coordination")
 TTL_SECONDS: Final = 15.0
-"""A program is ended when its lock could not be renewed for two thirds of this."""
+"""A program is terminated if its lock cannot be renewed for two thirds of this time."""
 _UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
@@ -42,7 +42,7 @@ def watch(options: ConnectionOptions, prefix: str, present: bool, after: str | N
         raise click.UsageError("--present and --after exclude each other")
 
     async def work(clients: CommandClients) -> int:
-        # A watch waits for its servers without a limit, and would not say that the endpoints are wrong.
+        # A watch waits for its servers indefinitely, so it would not report wrong endpoints.
         await clients.clerk.configuration(timeout=options.timeout_seconds)
         async for change in clients.clerk.watch(prefix, after="" if present else after):
             if options.as_json:

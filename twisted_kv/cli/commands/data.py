@@ -70,7 +70,7 @@ def get(options: ConnectionOptions, key: str, exists: bool, revision: bool) -> i
 def add_write_command(name: str, method: str, help_text: str, option: Callable[[Any], Any] = lambda f: f) -> None:
     """Add a command with the arguments KEY and VALUE that calls a method of the Clerk.
 
-    ``option``: of the command; its value becomes a keyword argument if it is given.
+    ``option`` adds the command's options. Each one that is given becomes a keyword argument.
     """
 
     @DATA.command(name, help=help_text)

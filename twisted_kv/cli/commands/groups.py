@@ -1,4 +1,4 @@
-"""Help section "Groups": commands that show and change the configuration. Each makes at most one new configuration."""
+"""Help section "Groups": commands that show and change the configuration. Each creates at most one configuration."""
 
 from __future__ import annotations
 
@@ -107,7 +107,10 @@ async def move(options: ConnectionOptions, clients: CommandClients, shard: int, 
 
 
 async def _warn_of_outages(clients: CommandClients, newest: Configuration, change: ConfigurationChange) -> None:
-    """The status is collected only if it is needed, because it waits for every server that is down."""
+    """Warn of outages that a change may cause.
+
+    Collecting the status waits for failed servers, so avoid it if possible.
+    """
     gids = {gid for _, *owners in change_plan.moving_shards(newest, change) for gid in owners} - {NO_GROUP}
     with suppress(KVError, CommandRefused):
         if not await group_changes.are_groups_healthy(clients.admin, gids, QUERY_SECONDS):
@@ -301,7 +304,7 @@ def show_plan(options: ConnectionOptions, change: Callable[[], ConfigurationChan
 
 
 async def _check(clients: CommandClients, newest: Configuration, change: ConfigurationChange) -> list[str]:
-    """Run the checks of the real change. Those of the servers of new groups only return warnings."""
+    """Run the same checks as the real change. Problems with the servers of new groups are only returned as warnings."""
     if isinstance(change, Leave):
         group_changes.check_leave(newest, change.gids)
     await group_changes.check_memory(LeaderPool(clients.reactor, Random(), clients.network), newest, change)

@@ -1,4 +1,4 @@
-"""Help section "Hosts": founding a cluster of hosts, adding and removing them, and balancing the load."""
+"""Help section "Hosts": creating a cluster of hosts, adding and removing hosts, and balancing the load."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def init_cluster(
 
 
 def _ask_to_found(directory: HostDirectory, request: InitRequest, seconds: float) -> None:
-    """Return when the host has joined its own cluster. It may have been started a moment ago."""
+    """Ask the host to create a cluster, and wait until it has joined it. The host may still be starting."""
     if directory.load() is not None:
         raise CommandRefused(f"the host of {directory.path} belongs to a cluster already; host token prints a token")
     started_by, deadline = time.monotonic() + min(seconds, 10), time.monotonic() + seconds
@@ -220,7 +220,7 @@ def token_command(options: ConnectionOptions, seconds: float, lists: bool, revok
 
 
 def _token_id_in(text: str) -> str:
-    """Return the id that the value of ``--revoke`` means; "": all tokens."""
+    """Return the token ID that the value of ``--revoke`` refers to, or "" for all tokens."""
     if (word := text.strip().lower()) == "all":
         return ""
     if re.fullmatch("[0-9a-f]" * TOKEN_ID_CHARACTERS, word):
@@ -233,7 +233,7 @@ def _token_id_in(text: str) -> str:
 
 
 async def _list_tokens(options: ConnectionOptions, revoked: str | None, admin: HostAdmin) -> int:
-    """Show the valid tokens, after the one with the id ``revoked`` was revoked."""
+    """Revoke the token with the ID ``revoked``, if given, and show the valid tokens."""
     if (tokens := (await admin.overview()).tokens) is None:
         raise CommandRefused("the leader of the controllers has an older version, which cannot do this: upgrade it")
     if revoked and all(token.id != revoked for token in tokens):
@@ -297,7 +297,7 @@ def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, histo
                 render.write_line(f"{_local_time(event.at)} {event.text}")
             shown = [each for each in overview.hosts if each.state != "removed"]
             render.write_table(_COLUMNS, [*map(_cells, shown)])
-            # An older leader of the controllers does not know the versions.
+            # An older controller leader does not know the versions.
             versions = [] if any(each.version for each in shown) else version_lines(report)
             for line in dict.fromkeys([*_lines_of(overview), *versions, *backup_lines(report), *warning_lines(report)]):
                 render.write_line(line)
@@ -350,7 +350,7 @@ def remove_host(options: ConnectionOptions, names: tuple[str, ...], cancel: bool
         try:
             overview = before if cancel else await admin.wait(has_ended, _Progress().show, options.timeout)
         except NotAuthorized as error:
-            # The command runs on the host that was removed, whose certificate the refusal names as revoked.
+            # If this command runs on the removed host, the error names that host's certificate as revoked.
             if not any(id in error.text for id in named):
                 raise
             if len(named) > 1:
@@ -403,7 +403,7 @@ def replace_server(options: ConnectionOptions, name: str) -> int:
             return "; ".join([text for text in _blocked_steps(overview) if text.startswith(f"{group_text(old.gid)} ")])
 
         def has_ended(overview: Overview) -> bool:
-            """Other groups may have troubles of their own."""
+            """Check only this server's group, since other groups may have unrelated problems."""
             roles = {each.node: each.role for host in overview.hosts for each in host.servers if each.gid == old.gid}
             is_complete = sum(role in ("leader", "voter") for role in roles.values()) >= voters
             is_gone = roles.get(old.node, "unneeded") == "unneeded"
@@ -508,7 +508,7 @@ def set_command(
     twisted-kv host set --no-leaders 10.0.0.3
     twisted-kv host set --backup-to s3://backups/kv --backup-every 3600 --backup-keep 48
     """
-    if target := given["backup_target"]:  # one with a secret must not be sent
+    if target := given["backup_target"]:  # a target that contains a secret must not be sent
         check_backups(BackupSettings(str(target)))
         options = replace(options, timeout=options.timeout or 2 * TRIAL_SECONDS)
 
@@ -600,7 +600,7 @@ def _cells(host: HostSummary) -> list[str]:
 
 
 def _lines_of(overview: Overview) -> list[str]:
-    """Return why servers do not run, and what is being done."""
+    """Return lines that explain why servers are not running, and what is being done."""
     titles = {Action.WAIT: "waiting", Action.BLOCKED: "blocked", Action.NOTE: "note"}
     servers = [(host, each) for host in overview.hosts for each in host.servers if each.role != "unneeded"]
     return [f"{each.name} on {host.name} does not run: {each.error}" for host, each in servers if each.error] + [
@@ -609,10 +609,10 @@ def _lines_of(overview: Overview) -> list[str]:
 
 
 class _Progress:
-    """Writes to standard error what has happened, and what is waited for if that takes a while.
+    """Writes events to standard error and, if a wait takes a while, what it is waiting for.
 
     Args:
-        hosts_min: the number of hosts that is waited for.
+        hosts_min: the number of hosts to wait for.
     """
 
     def __init__(self, hosts_min: int = 0) -> None:

@@ -91,7 +91,7 @@ def mapreduce_command(
 
 
 def load_job(job: str) -> tuple[Any, Any]:
-    """Run the file of a job, and return its functions ``map`` and ``reduce``. It can import the modules beside it.
+    """Run a job's file, and return its ``map`` and ``reduce`` functions. It can import modules from its directory.
 
     Raises:
         CommandRefused: there is no such file, it fails, or it lacks a function.

@@ -47,7 +47,7 @@ class GroupParameter(click.ParamType):  # type: ignore[type-arg]  # of a later c
 
 
 class ServerParameter(click.ParamType):  # type: ignore[type-arg]
-    """``N=ENDPOINT``. After the argument ``node``, the number can be left out if it is that one."""
+    """``N=ENDPOINT``. If it follows a ``node`` argument, the number defaults to that node."""
 
     name = "server"
 
@@ -91,7 +91,7 @@ async def open_servers(
 
 
 async def _collect(options: ConnectionOptions, clients: CommandClients) -> ClusterReport:
-    """Return the status, once the controllers have a leader: only that one reports the hosts."""
+    """Return the status once the controllers have a leader, since only the leader reports the hosts."""
     await clients.admin.owner(CONTROLLERS, timeout=options.timeout_seconds)
     return await StatusCollector(clients.network, clients.endpoints).collect()
 
@@ -99,7 +99,7 @@ async def _collect(options: ConnectionOptions, clients: CommandClients) -> Clust
 def run_member_command(
     options: ConnectionOptions, gid: int, work: Callable[[GroupServers], Awaitable[MembersReport]], sets: bool = False
 ) -> int:
-    """Do something with the servers of a group, and print them. ``sets``: it changes how many voters are needed."""
+    """Run ``work`` on a group's servers, and print them. ``sets`` means that it changes the number of voters needed."""
 
     async def command(clients: CommandClients) -> int:
         report = await _collect(options, clients) if sets else None
@@ -130,7 +130,7 @@ def change_servers(options: ConnectionOptions, change: ServerChange) -> int:
 
 
 def write_members(report: MembersReport, as_json: bool) -> None:
-    """Print a line for each server: number, endpoint, whether it votes, and how far it is, if the report says so."""
+    """Print a line for each server, with its number, its endpoint, whether it votes and, if known, its progress."""
     progress = {each.node: each for each in report.progress}
     rows = []
     for server in (*report.voters, *report.learners):

@@ -1,8 +1,8 @@
 """Help section "Status", second part: ``twisted-kv probe``, a health check of one server, for example in a container.
 
-A server is alive if it answers, in any state. It is serving if each of its members knows a leader, has caught up
-with it, and votes or is a spare. A restart does not help a server that is alive but not serving: it needs its peers.
-A host is serving if it reports to the controllers, and all its servers are ready.
+A server is alive if it answers, in any state. It is serving if each of its members knows a leader, has caught up with
+it, and votes or is a spare. Restarting a server that is alive but not serving does not help, because it needs its
+peers. A host is serving if it reports to the controllers and all its servers are ready.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def _report(options: ConnectionOptions, members: Mapping[str, Mapping[str, Any]]
 
 
 async def query_members(network: IPlainNetwork, endpoint: str, timeout: float) -> Mapping[str, Mapping[str, Any]]:
-    """Return kind → status of each member of a server; a kv-node has two.
+    """Return the status of each of a server's members, by kind. A kv-node has two.
 
     Raises:
         NotAuthorized: the server has refused the login.
@@ -89,7 +89,7 @@ async def query_members(network: IPlainNetwork, endpoint: str, timeout: float) -
 
 
 def _serving_problem(kind: str, member: Mapping[str, Any]) -> str:
-    """Return why a member is not serving; "" if it is."""
+    """Return why a member is not serving, or "" if it is."""
     if member["role"] == "waiting":
         return "it belongs to no cluster yet"
     if kind == "host":

@@ -105,7 +105,7 @@ async def jobs(
 
 
 async def _report_unknown_queue(options: ConnectionOptions, clients: CommandClients, name: str) -> None:
-    """Say so if a queue has no keys at all, which is all that tells a misspelt name."""
+    """Warn if a queue has no keys at all, which is the only sign of a misspelt name."""
     prefix = queue_prefix("queue", name)
     if not await clients.clerk.count(prefix, timeout=options.timeout_seconds):
         write_error(f"the queue {name!r} has no jobs and no workers; twisted-kv queue list shows the others")
@@ -275,7 +275,7 @@ def work(
     async def do_jobs(clients: CommandClients) -> int:
         clients.clerk.timeout = options.timeout_seconds
         waiting = clients.clerk.queue(name, ttl=ttl, attempts_max=attempts_max, failed_ttl=failed_ttl)
-        # A worker waits for its servers without a limit, and would not say that the endpoints are wrong.
+        # A worker waits for its servers indefinitely, so it would not report wrong endpoints.
         await clients.clerk.configuration()
         while (job := await waiting.next(wait=wait)) is not None:
             try:

@@ -132,7 +132,7 @@ async def recover_group(
     """Show what is left of a group, and recover it if the user agrees. Return the report, with ``recovered``."""
     with ExitStack() as resources:
         try:
-            # A directory can be named twice, also in other words.
+            # A directory may be given twice, possibly by different paths.
             paths = {os.path.realpath(path): str(path) for path in reversed(directories)}
             group = LostGroup([*paths.values()][::-1], resources, again)
             await check(group)
@@ -153,9 +153,9 @@ async def recover_group(
 
 
 def _refusal_of(refused: StartRefused) -> CommandRefused:
-    """Return the error of the command for a directory that could not be read or recovered."""
+    """Return the command's error for a directory that could not be read or recovered."""
     problem, is_damaged, _ = refused.text.partition(f": {MOVE_AWAY_ADVICE}")
-    if is_damaged:  # it can only be replaced by a copy while the others are a majority
+    if is_damaged:  # replacing it with a copy only works while the others form a majority
         return UnusableDirectory(problem, "leave this directory out, or restore a backup")
     if problem.endswith(f": {LEAVE_OUT_ADVICE}"):
         return UnusableDirectory(problem.removesuffix(f": {LEAVE_OUT_ADVICE}"), LEAVE_OUT_ADVICE)
@@ -163,7 +163,7 @@ def _refusal_of(refused: StartRefused) -> CommandRefused:
 
 
 async def refuse_if_running(options: ConnectionOptions, reactor: Any, group: LostGroup) -> None:
-    """Raise StartRefused if a majority of the group answers. A recovery must not depend on being able to ask."""
+    """Raise StartRefused if a majority of the group answers. If the check itself fails, only warn."""
     if not options.names_controllers:
         write_error(f"{NOT_ASKED}: no controller is named")
         return

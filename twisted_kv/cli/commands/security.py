@@ -1,4 +1,4 @@
-"""Help section "Users and certificates": certificates, users with their rights, and the audit log.
+"""Help section "Users and certificates": certificates, users and their permissions, and the audit log.
 
 Secrets are not accepted on the command line, where other users could read them, and only a generated one is printed.
 """
@@ -280,7 +280,7 @@ def rotate_user(options: ConnectionOptions, name: str, out: Path | None, grace: 
 async def _verifier_for(
     options: ConnectionOptions, clients: CommandClients, before: User | None, secret: str
 ) -> Verifier:
-    """Return the verifier for a chosen password. Without TLS, there are no logins to keep."""
+    """Return the verifier for a chosen password. Without TLS, there are no existing logins to preserve."""
     if before is None or before.verifier is None or options.credentials is None:
         return passwords.salted_verifier(secret)
     as_user = clients.new_controller_clerk(password_credentials(options.credentials, before.name, secret))
@@ -288,7 +288,7 @@ async def _verifier_for(
 
 
 async def _endpoints(options: ConnectionOptions, clients: CommandClients) -> list[str]:
-    """Return the endpoints of some hosts, or those of the controllers if the cluster has no hosts."""
+    """Return the endpoints of some hosts, or the controllers' endpoints if the cluster has no hosts."""
     admin = HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
     # Older controllers do not answer this request.
     with suppress(Unavailable):
@@ -310,7 +310,7 @@ def _warn(text: str) -> None:
 
 
 def _lost_permissions(before: User, after: User) -> list[str]:
-    """Return the options for the rights that a user has lost, also in part."""
+    """Return the options for the permissions that a user has lost, fully or partly."""
     if after.admin or before.admin:
         return [] if after.admin else ["--admin"]
     kinds = ("--reads", before.reads, after.reads), ("--writes", before.writes, after.writes)

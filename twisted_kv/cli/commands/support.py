@@ -93,6 +93,6 @@ def completion(shell: str) -> int:
     kind = get_completion_class(shell)
     assert kind is not None, "click supports these shells"
     script = kind(cli, {}, "twisted-kv", "_TWISTED_KV_COMPLETE")
-    # Not by its source(), which starts bash to find out its version.
+    # Avoid source(), which starts bash to find out its version.
     render.write_line(script.source_template % script.source_vars())
     return ExitStatus.DONE

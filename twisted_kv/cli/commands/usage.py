@@ -22,7 +22,7 @@ _OWNERS: Final = {
     r"\{etcd:[^}]*\}": "etcd space",
     r"\{etcd-listeners\}.*": "etcd listeners",
 }
-"""A pattern for prefixes that the store adds to keys → their description."""
+"""Descriptions of the prefixes that the store adds to keys, by pattern."""
 
 
 @DATA.command()
