@@ -13,7 +13,7 @@ from twisted_kv.replica.handlers.conflicts import WAITS_FOR, CallKind, QueuedCal
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.replica.handlers.turn_index import QueuedTurn
+from twisted_kv.replica.handlers.turn_index import QueuedTurn, TurnIndex
 from twisted_kv.state_machine.keys.footprints import Access, Footprint
 
 SETTINGS = QueueSettings()
@@ -163,6 +163,49 @@ def test_a_call_with_little_time_ends_a_long_turn_unless_it_is_as_slow(name, sec
     assert name not in key.running
     key.clock.advance(0.02)
     assert (name in key.running) == is_ended
+
+
+def test_a_waiting_lock_shortens_a_turn_that_is_admitted_after_its_arrival():
+    key = Key()
+    key.send("turn 1", seconds=5.0)
+    key.send("lock 2", seconds_left=0.9)
+    key.unlock()
+    key.clock.advance(0.29)
+    assert [*key.running] == ["turn 1"]
+    key.clock.advance(0.02)
+    assert "lock 2" in key.running
+
+
+def test_a_pass_compares_a_call_only_with_the_turns_on_its_keys(monkeypatch):
+    key, compared, delays = Key(is_locked=False), [], QueuedTurn.delays
+    for number in range(1, 101):
+        key.send(f"turn {number}", key=f"k{number}")
+        key.send(f"write {number}", key=f"k{number}")
+    monkeypatch.setattr(QueuedTurn, "delays", lambda turn, call: compared.append(turn) or delays(turn, call))
+    key.queue.admit()
+    assert len(key.running) == 100 and 100 <= len(compared) <= 300
+
+
+def test_the_index_finds_the_same_turns_as_a_full_search():
+    random = Random(1)
+
+    def make_access():
+        names = random.sample("abcdefgh", random.randint(1, 3))
+        ranges = [("c", "f")] * (random.random() < 0.1)
+        written = Footprint([name for name in names if random.random() < 0.3], ranges * (random.random() < 0.3))
+        return Access(Footprint(names, ranges), written)
+
+    index, turns = TurnIndex(), []
+    for number in range(1, 1000):
+        turns.append(QueuedTurn(CallKind.TURN, make_access(), turn=number, rank=(0.0, number), is_admitted=True))
+        index.add(turns[-1])
+        if len(turns) > 8:
+            index.remove(turns.pop(random.randrange(len(turns))))
+        call = QueuedCall(CallKind.WRITE, make_access())
+        assert {*index.delaying(call)} == {turn for turn in index.all_heads() if turn.delays(call)}
+    for turn in turns:
+        index.remove(turn)
+    assert not index._heads_at
 
 
 def test_a_write_that_cannot_wait_in_the_queue_ends_a_turn():

@@ -231,6 +231,53 @@ def test_a_burst_that_exceeds_the_room_in_its_home_is_retried_soon(bank, monkeyp
     assert all(bank.cluster.run(gatherResults(calls)))
 
 
+def test_a_burst_that_exceeds_the_room_in_its_coordinator_is_retried_on_a_slow_link(bank, monkeypatch):
+    monkeypatch.setattr(cross_shard_transactions, "OPEN_MAX", 10)
+    bank.cluster.network(delay=(0.2, 0.22))
+    for _ in range(3):
+        bank.cluster.run(bank.clerk.increment(bank.ann))
+    calls = [bank.transfer(bank.ann, bank.key_in(101, f"order{n}-"), timeout=4.0) for n in range(15)]
+    assert all(bank.cluster.run(gatherResults(calls)))
+
+
+def test_one_slow_write_does_not_make_a_contended_function_give_up(bank):
+    cluster, other, attempts = bank.cluster, bank.cluster.clerk(), count()
+
+    async def slow(tx):
+        began = cluster.now
+        await tx.get(bank.bob)
+        if next(attempts) == 0:
+            await other.increment(bank.bob)
+        else:
+            cluster.network(delay=(0.5, 0.5))
+            await bank.clerk.put(bank.key_in(101, "other"), "")
+            cluster.network()
+        await cluster.sleep(began + 3 - cluster.now)
+        tx.put(bank.ann, "1")
+
+    cluster.run(bank.clerk.transaction(slow, timeout=10))
+    assert next(attempts) == 2
+
+
+def test_a_function_allows_for_its_commit_when_it_has_only_read_the_contended_group(bank):
+    cluster, clerk, attempts = bank.cluster, bank.cluster.clerk(), count()
+    cluster.run(clerk.get_many([bank.ann, bank.bob]))
+    cluster.network(delay=(0.05, 0.055))
+    cluster.run(clerk.put(bank.ann, "1"))
+
+    async def slow(tx):
+        await tx.get(bank.ann)
+        await tx.get(bank.bob)
+        if next(attempts) == 0:
+            await bank.clerk.increment(bank.bob)
+        await cluster.sleep(1)
+        tx.put(bank.ann, "2")
+
+    with pytest.raises(KVError) as raised:
+        cluster.run(clerk.transaction(slow, timeout=3.0))
+    assert raised.value.definite
+
+
 def test_a_burst_that_just_fits_into_its_timeout_succeeds(bank):
     def burst(timeout):
         began = bank.cluster.now
@@ -257,7 +304,9 @@ def test_a_reservation_that_waits_for_a_dead_group_delays_locks_for_two_seconds_
         bank.cluster.pass_time(0.2)
 
 
-@pytest.mark.parametrize(("held", "timeout"), [(1.8, 2.0), (3.8, 4.0), (9.6, 10.0), (9.8, 10.0), (12.0, 10.0)])
+@pytest.mark.parametrize(
+    ("held", "timeout"), [(1.8, 2.0), (3.8, 4.0), (9.6, 10.0), (9.75, 10.0), (9.8, 10.0), (12.0, 10.0)]
+)
 def test_a_transaction_without_rivals_waits_for_a_lock_until_its_timeout(bank, held, timeout):
     bank.withheld.update([SHARD_FINISH, SHARD_ASK])
     bank.cluster.run(bank.transfer(bank.ann, bank.bob))

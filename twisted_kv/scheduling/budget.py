@@ -24,7 +24,7 @@ ANSWER_SHARE_MAX: Final = 1 / 4
 """The same limit for a call that already waits at its leader."""
 CROSS_GROUP_WRITES: Final = 3
 """A cross-group commit takes about as long as this many writes."""
-OVERLOAD_SHARE: Final = 1 / 4
+OVERLOAD_SHARE: Final = 1 / 8
 OVERLOAD_SECONDS: Final = 1.0
 """A call stops waiting for an overloaded key when the smaller of these two is left, or a multiple if it needs more."""
 OVERLOAD_SHARE_MAX: Final = 3 / 4
@@ -92,8 +92,8 @@ class CallBudget(NamedTuple):
 
     def retry_delay(self, now: float, backoff: float, work_seconds: float, is_overloaded: bool) -> float | None:
         """Return how long to wait before a retry, at most ``backoff``. Return None if it could not end in time."""
-        if is_overloaded:  # a retry must arrive before it would have to give up again
-            usable = self.give_up_at(work_seconds) - seconds_needed(work_seconds) - now
+        if is_overloaded:  # the retry needs time to reach the key's queue and to commit
+            usable = min(self.latest_start(2 * work_seconds), self.give_up_at(0.0)) - now
         else:
             usable = RETRY_SHARE * (self.latest_start(work_seconds) - now)
         return min(backoff, usable) if usable > 0 else None

@@ -43,7 +43,7 @@ class Aborts:
         """Return the delay before an aborted call is retried, or None if it is left to time out.
 
         Args:
-            write_seconds: how long the last write to its group took.
+            write_seconds: how long a write to its group takes.
         """
         if abort.kind is AbortKind.REDIRECT:
             assert isinstance(call.value, bytes)
@@ -51,12 +51,10 @@ class Aborts:
             call.last_failure = KEY_IS_LOCKED + quote(call.key)
             self._remember(call.key)
             return 0.0
-        backoff, is_overloaded = (
-            BACKOFFS[abort.kind].delay(call.waits, self._random),
-            abort.kind is not AbortKind.NO_VOTE,
-        )
+        backoff = BACKOFFS[abort.kind].delay(call.waits, self._random)
         call.last_failure = abort.text
-        call.waits += is_overloaded
+        call.waits += abort.kind is not AbortKind.NO_VOTE
+        is_overloaded = abort.kind in (AbortKind.QUEUE_FULL, AbortKind.LOCKED)
         return call.budget.retry_delay(now, backoff, CROSS_GROUP_WRITES * write_seconds, is_overloaded)
 
     def _remember(self, key: str) -> None:

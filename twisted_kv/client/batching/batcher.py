@@ -114,7 +114,7 @@ class Batcher(ABC):
 
     Attributes:
         level: the group's feature level, which is known once a session has been opened.
-        request_time: the duration of this queue's last request.
+        request_time: the durations of this queue's latest requests.
     """
 
     _log_system: ClassVar[str]
@@ -378,7 +378,7 @@ class Batcher(ABC):
         if kind != "write":
             return request_seconds(call.deadline, now)
         # The leader itself rejects a long write that is too late.
-        return call.budget.latest_answer(0.0 if _is_long(call) else self.request_time.seconds) - now
+        return call.budget.latest_answer(0.0 if _is_long(call) else self.request_time.last_seconds) - now
 
     def _retry(
         self, calls: Sequence[Call], failure: str, maybe_executed: bool = False, retry_after: float | None = None

@@ -82,7 +82,7 @@ class WriteBatcher(Batcher):
 
     def _encode_ids(self, calls: list[Call]) -> bytes:
         ids = [(call.shard, session.number, call.sequence) for call in calls if (session := call.session) is not None]
-        now, write_seconds = self._clock.seconds(), self.request_time.seconds
+        now, write_seconds = self._clock.seconds(), self.request_time.last_seconds
         seconds = [max(call.budget.latest_answer(write_seconds) - now, 1e-3) for call in calls]
         return DECISION_READS.encode(
             ReadDecisions(tuple(ids), self._router.caller, self._router.cluster, tuple(seconds))
@@ -149,7 +149,7 @@ class WriteBatcher(Batcher):
             return
         if abort.kind is AbortKind.COORDINATOR_FULL:
             abort = abort._replace(text=f"{abort.text} (the shard of {quote(call.key)})")
-        self._router.on_aborted(call, abort, self.request_time.seconds)
+        self._router.on_aborted(call, abort, self.request_time.typical_seconds)
 
     def _on_expired(self, call: Call) -> None:
         """Handle a lost session: the call continues in a new one, unless an earlier attempt may have been executed."""

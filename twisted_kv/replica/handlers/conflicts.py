@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import IntEnum, auto
+from math import inf
 from typing import Final
 
 from twisted_kv.state_machine.commit_commands import TransactionId
@@ -52,6 +53,7 @@ class QueuedCall:
         turn: the number of the function's attempt to which the call belongs, or 0.
         age: how long the call has already waited elsewhere.
         since: its position in the queue, which is its arrival time minus some credit for its age.
+        deadline: when the first call of its request times out.
         is_next: whether an exclusive call only waits for running calls to end. Later calls then wait for it.
         is_admitted: whether it may be executed.
     """
@@ -64,6 +66,7 @@ class QueuedCall:
     turn: int = 0
     age: float = 0.0
     since: float = 0.0
+    deadline: float = inf
     is_next: bool = False
     is_admitted: bool = False
     _keys: AccessSet | None = None

@@ -101,6 +101,8 @@ class LockQueue:
         """
         request: Request = Deferred()
         now, self._timers[request] = self._clock.seconds(), None
+        for call in calls:
+            call.deadline = now + seconds_left
         if calls and isinstance(turn := calls[0], QueuedTurn):
             turn.rank = now - turn.age, next(self._serials)
             self._waiting_turns[request], self._request_of[turn] = turn, request
@@ -112,7 +114,7 @@ class LockQueue:
             self._line_up(request, calls)
         if seconds > 0 and len(self._requests) <= POLLS_MAX and not self._long_polls.is_closed:
             self._timers[request] = self._clock.callLater(seconds, self._start, request)
-            self._shorten_turns(calls, now + seconds, seconds_left)
+            self._shorten_turns(calls, now + seconds)
             self._admit_soon()
         else:
             self.admit()
@@ -244,18 +246,19 @@ class LockQueue:
             turn.since = self._clock.seconds()
             self._line_up(self._request_of[turn], [turn])
 
-    def _shorten_turns(self, calls: Sequence[QueuedCall], until: float, seconds_left: float) -> None:
+    def _shorten_turns(self, calls: Sequence[QueuedCall], until: float) -> None:
         """Shorten the turns that would make waiting calls time out.
 
         A waiting turn shortens only much longer ones. Otherwise slow functions would interrupt each other forever.
         """
         for call in calls if self.turns.heads else ():
+            seconds = turn_wait_seconds(call.deadline - self._clock.seconds())
             for turn in self.turns.delaying(call):
                 if not isinstance(call, QueuedTurn):
                     turn.met_at = inf
                 elif turn.seconds <= 2 * call.seconds:
                     continue
-                if (ends_by := turn.admitted_at + turn_wait_seconds(seconds_left)) <= until:
+                if (ends_by := turn.admitted_at + seconds) <= until:
                     self._end_turn_by(turn, ends_by)
 
     # ── admission ──────────────────────────────────────────────────────────────────────────────────
@@ -313,6 +316,10 @@ class LockQueue:
                     continue
             if call is not line[-1][1] and self._keeps_position(call):
                 waiting.add(call)
+        if any(request in self._waiting_turns for request in ready):
+            for request, call in line:
+                if not call.is_admitted and (timer := self._timers.get(request)) is not None:
+                    self._shorten_turns([call], timer.getTime())
         return [*ready]
 
     def _keeps_position(self, call: QueuedCall) -> bool:

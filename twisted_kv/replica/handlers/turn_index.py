@@ -15,10 +15,12 @@ from math import inf
 from operator import attrgetter
 from typing import Final
 
-from twisted_kv.replica.handlers.conflicts import WAITS_FOR, QueuedCall
-from twisted_kv.state_machine.keys.footprints import AccessSet, FootprintSet
+from twisted_kv.replica.handlers.conflicts import COPIED_NAMES_MAX, WAITS_FOR, QueuedCall
+from twisted_kv.state_machine.keys.footprints import Access, AccessSet, FootprintSet
 
 _RANK: Final = attrgetter("rank")
+_Entry = tuple[str | int, bool] | None
+"""Where a head is indexed: a name and whether it is written. A head with ranges or many names is under None."""
 
 
 @dataclass(slots=True, eq=False)
@@ -76,6 +78,7 @@ class TurnIndex:
     def __init__(self) -> None:
         self.heads: dict[int, list[QueuedTurn]] = {}
         self.keys = AccessSet()
+        self._heads_at: dict[_Entry, dict[QueuedTurn, None]] = {}
         self._parked: list[QueuedTurn] = []
         self._parked_of: dict[int, list[QueuedTurn]] = {}
         self._count = 0
@@ -91,7 +94,7 @@ class TurnIndex:
         """Return the admitted turns for which a call must wait. A commit that has a turn here waits for none."""
         if (call.turn in self.heads and not isinstance(call, QueuedTurn)) or not self.keys.excludes(call.access):
             return iter(())
-        return (turn for turn in self.all_heads() if turn.is_admitted and turn.delays(call))
+        return (turn for turn in self._heads_near(call.access) if turn.is_admitted and turn.delays(call))
 
     def has_contenders(self, turn: QueuedTurn, count: int) -> bool:
         """Return whether at least this many parked turns conflict with a turn."""
@@ -110,6 +113,10 @@ class TurnIndex:
         if turn.blocker is None:
             self.keys.remove(turn.access)
             _remove(self.heads, turn)
+            for entry in _entries_of(turn.access):
+                del self._heads_at[entry][turn]
+                if not self._heads_at[entry]:
+                    del self._heads_at[entry]
         else:
             self._unpark(turn)
         return self._advance(turn.parked)
@@ -125,6 +132,8 @@ class TurnIndex:
                 self._unpark(turn)
                 self.keys.add(turn.access)
                 self.heads.setdefault(turn.turn, []).append(turn)
+                for entry in _entries_of(turn.access):
+                    self._heads_at.setdefault(entry, {})[turn] = None
                 heads[turn] = None
                 left += self._parked_of.get(turn.turn, ())
         return [*heads]
@@ -137,12 +146,27 @@ class TurnIndex:
                     return self._parked[index]
         if not self.keys.excludes(turn.access):
             return None
-        return next((head for head in self.all_heads() if head.delays(turn)), None)
+        return next((head for head in self._heads_near(turn.access) if head.delays(turn)), None)
+
+    def _heads_near(self, access: Access) -> Iterator[QueuedTurn]:
+        """Return every head that may conflict with an access. A head can appear more than once."""
+        if access.used.ranges or len(access.used.names) > len(self.heads):
+            return self.all_heads()
+        entries: list[_Entry] = [(name, True) for name in access.used.names]
+        entries += [None, *[(name, False) for name in access.written.names]]
+        return chain.from_iterable([self._heads_at.get(entry, ()) for entry in entries])
 
     def _unpark(self, turn: QueuedTurn) -> None:
         del self._parked[bisect_left(self._parked, turn.rank, key=_RANK)]
         _remove(self._parked_of, turn)
         turn.park_behind(None)
+
+
+def _entries_of(access: Access) -> set[_Entry]:
+    if access.used.ranges or len(access.used.names) > COPIED_NAMES_MAX:
+        return {None}
+    written = {*access.written.names}
+    return {(name, name in written) for name in access.used.names}
 
 
 def _remove(by_attempt: dict[int, list[QueuedTurn]], turn: QueuedTurn) -> None:

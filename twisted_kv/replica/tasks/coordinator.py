@@ -30,7 +30,7 @@ from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.replica.tasks.contention import Contention
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.replica.tasks.voting import WAITS_FOR_LOCK, Voting
-from twisted_kv.scheduling.budget import lock_wait_seconds, old_clerk_seconds
+from twisted_kv.scheduling.budget import lock_wait_seconds, old_clerk_seconds, poll_seconds
 from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED
@@ -331,7 +331,8 @@ class Coordinator:
         elif is_overloaded:
             await self._time_out(voting.id, voting)
         else:
-            await deferLater(self._clock, self._settings.probe_seconds + voting.extra_seconds / 10)
+            seconds_max = max(self._settings.retry_seconds, poll_seconds(voting.deadline - self._clock.seconds()))
+            await deferLater(self._clock, min(self._settings.probe_seconds, seconds_max) + voting.extra_seconds / 10)
 
     async def _lock(self, voting: Voting, gid: int, shards: tuple[int, ...], is_slow: bool) -> None:
         """Ask one group for its vote, once. A part waits in that group's lock queue only after it has met a lock."""
