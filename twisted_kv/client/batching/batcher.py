@@ -374,11 +374,12 @@ class Batcher(ABC):
             attempt.addCallback(self._handle_answer, request).addErrback(self._log_bug)
 
     def _wait_seconds(self, call: Call, kind: WaitKind, now: float) -> float:
-        """Return how long a call may still wait in long polls. Only a write must end early, to have a known outcome."""
-        if kind != "write":
+        """Return how long a call may still wait in long polls. A write must end early, to have a known outcome."""
+        if kind == "decisions":  # this poll executes nothing, and it is the only way to learn the outcome
             return request_seconds(call.deadline, now)
         # The leader itself rejects a long write that is too late.
-        return call.budget.latest_answer(0.0 if _is_long(call) else self.request_time.last_seconds) - now
+        must_end_early = kind == "write" and not _is_long(call)
+        return call.budget.latest_answer(self.request_time.last_seconds if must_end_early else 0.0) - now
 
     def _retry(
         self, calls: Sequence[Call], failure: str, maybe_executed: bool = False, retry_after: float | None = None
