@@ -182,10 +182,11 @@ class _TemporaryTable:
 
 
 class JobOrder(_TemporaryTable):
-    """Holds back the keys that let workers take jobs (state_machine/keys/jobs), until the end of their shard.
+    """Buffers the keys by which workers find jobs, so that they are written after the other keys of their shard.
 
-    A job must not be taken before its value and its delay are there. Waiting jobs are taken in the order in which their
-    keys were created, so a file has them in that order, and they are written in the order of the file.
+    Otherwise a worker could take a job before its value and delay exist (state_machine/keys/jobs). Workers take waiting
+    jobs in key creation order, so the buffered keys are released in that order. Backups and exports store them in the
+    same order, and imports preserve it.
     """
 
     _COLUMNS = "created, key, fields"

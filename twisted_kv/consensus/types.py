@@ -193,7 +193,10 @@ class Ready(msgspec.Struct, frozen=True):
 
     @property
     def can_apply_first(self) -> bool:
-        """Whether the save only adds entries after the committed ones, so that applying and reads need not wait."""
+        """Whether committed entries can be applied, and reads served, before this Ready is saved to disk.
+
+        This is true if the save only appends log entries, all of which come after the committed entries.
+        """
         if not self.entries or self.hard_state is not None or self.cut is not None:
             return False
         return not self.committed or self.committed[-1].index < min([entry.index for entry in self.entries])

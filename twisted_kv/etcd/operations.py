@@ -248,11 +248,11 @@ def transact(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> Et
 
 
 def _transact(space: Space, asked: Fields, present: Present, operations_max: int) -> EtcdOperation:
-    """Translate a TxnRequest, which can be within another one.
+    """Translate an etcd TxnRequest, which may be nested in another, into an operation.
 
     Args:
-        present: the current entries of the ``kept_keys``.
-        operations_max: the limit on its comparisons, and on the operations in each branch.
+        present: the current entries of the keys that are put with ``ignore_value`` or ``ignore_lease``.
+        operations_max: the maximum number of comparisons, and of operations in each branch.
     """
     compare, *lists = (asked.messages(name) for name in ("compare", "success", "failure"))
     longest = max(map(len, (compare, *lists)))

@@ -208,7 +208,11 @@ class HostRegistry(Handlers):
             )
 
     def _find_predecessor(self, report: SupervisorReport, row: HostRow | None) -> HostRow | None:
-        """Return the row that a host would replace: its own at another address, or another ID's at its address."""
+        """Return the existing host record that the reporting host would replace, or None.
+
+        ``row`` is the record with the host's ID, if any, and is returned if the host's address has changed. For an
+        unknown ID, return the record of another host at the same address, preferring one that has not been removed.
+        """
         if row is not None:
             return None if row.address == report.address else row
         rows = [each for each in self._machine.hosts.hosts.values() if each.address == report.address]

@@ -48,7 +48,10 @@ class RequestMemory:
         return wanted_bytes > self._free_bytes
 
     def exceeds(self, held_bytes: int, bytes_max: int) -> bool:
-        """Return whether ``held_bytes`` is too much for the buffers of one kind."""
+        """Return whether one kind of buffer would use too much memory by holding ``held_bytes`` in total.
+
+        The limit is ``bytes_max``. Above ALWAYS_BYTES, there must also be enough free memory.
+        """
         return held_bytes > bytes_max or (held_bytes > ALWAYS_BYTES and self.lacks_room(held_bytes))
 
 

@@ -70,7 +70,7 @@ def shown(word: bytes) -> str:
 
 
 def translated(error: Exception) -> Exception:
-    """Return the RedisError for a definite error of a Clerk, and any other error as it is.
+    """Convert a KVError to a RedisError if the call definitely had no effect. Return other errors unchanged.
 
     >>> translated(NotAuthorized("user bob may not read this key"))
     RedisError('NOPERM user bob may not read this key')

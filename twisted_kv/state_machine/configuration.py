@@ -48,7 +48,13 @@ class GroupEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ShardOwner(msgspec.Struct, frozen=True, array_like=True):
-    """The member (gid, joined) that has the data of a shard, which it got by configuration ``num``."""
+    """The group that stores a shard's data.
+
+    Attributes:
+        gid: the group's ID.
+        joined: the number of the configuration in which the group joined.
+        num: the number of the configuration that assigned the shard to the group.
+    """
 
     gid: int
     joined: int

@@ -38,10 +38,10 @@ def is_disk_full(error: BaseException) -> bool:
 
 
 def is_index_full(error: BaseException) -> bool:
-    """Return whether the disk had no space for the index of the write-ahead log, the ``-shm`` file.
+    """Return whether the error means that the disk had no space for the write-ahead log's index (the ``-shm`` file).
 
-    SQLite extends it after it has written and synced the commit, so the commit appears at the next start unless the
-    write-ahead log is truncated first.
+    SQLite extends the index only after writing and syncing a commit. The commit that failed will therefore take effect
+    at the next start, unless the write-ahead log is truncated first.
     """
     return getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE
 

@@ -155,7 +155,7 @@ class Connection:
 
     @property
     def handshake_due(self) -> float:
-        """The time until which the last handshake can account for the server's silence."""
+        """The time until which a slow handshake could explain a lack of response. Timeouts start no earlier."""
         return self._attempts[0].next_step_due if self._attempts else self._last_handshake_due
 
     @property

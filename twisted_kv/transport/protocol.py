@@ -266,9 +266,12 @@ class PresentControllers(msgspec.Struct, frozen=True, array_like=True, tag="pc")
 
 
 class FindLeader(msgspec.Struct, frozen=True, array_like=True):
-    """A probe, which a server that knows no leader may hold for ``seconds``. Version 0.3 has no such field.
+    """A request for the current leader, optionally as a long poll.
 
-    The server also holds it while its leader is the node ``known``. Version 0.4 ignores that field.
+    Attributes:
+        seconds: how long a server that knows of no leader may delay its response. Version 0.3 has no such field.
+        known: the node number of the leader that the client already knows. The server also delays its response while
+            that node remains its leader. Version 0.4 ignores this field.
     """
 
     seconds: float | None = None

@@ -89,12 +89,12 @@ class WebServer:
         names: Callable[[str], ControllerFunctions] | None = None,
         key_functions: Callable[[str], KeyFunctions] | None = None,
     ) -> None:
-        """Add the parts of the server; its directories are open.
+        """Start monitoring the server and connect the console to it. Call this once the data directories are open.
 
         Args:
             auth: decides who may log in to the console. If it is None, nobody may.
-            names: returns functions of a ControllerClerk, for a caller.
-            key_functions: returns functions of a Clerk, for a caller.
+            names: given a caller, returns the administration functions that the console calls for it, by name.
+            key_functions: given a caller, returns the key and queue functions that the console calls for it, by name.
         """
         if key_functions is not None:
             self._key_functions = key_functions

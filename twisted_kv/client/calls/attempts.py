@@ -62,16 +62,17 @@ def turn_seconds(work_seconds: float, lost_turns: int, commit_seconds: float = 0
 
 
 class Attempt:
-    """What one run of the function has read and written.
+    """The reads and writes of one run of a transaction function.
 
     Attributes:
-        fetched: the entries that were prefetched for it.
+        fetched: the entries that were prefetched for this attempt.
         snapshot: the snapshot that ``fetched`` came from, if any.
-        has_left_snapshot: whether it has read anything outside that snapshot.
-        scans: the ranges that it has asked for.
-        entries: the entry of each key that it has read.
-        pages: maps the conditions under which a page that it has read is unchanged to that page's bounds.
-        is_invalid: whether what it has read is known to have changed.
+        has_left_snapshot: whether the attempt has read anything outside that snapshot.
+        scans: the key ranges requested so far.
+        entries: the entry of each key read so far.
+        pages: the scan pages read so far. Each dictionary key is a tuple of conditions that hold while the page is
+            unchanged, and its value is the page's (start, end) bounds.
+        is_invalid: whether any data that the attempt has read is known to have changed.
     """
 
     def __init__(self, began: float) -> None:

@@ -573,8 +573,8 @@ class PresentKeys:
     """The state of a resync: the keys read so far, and the changes made since.
 
     After each page, the watch requests the changes since the previous page, because the servers' history may not last
-    until all keys are read. A change is news to the program only if it affects a key that was already returned, or a
-    new key that still exists.
+    until all keys are read. These changes are delivered at the end of the resync. If a key was created and deleted
+    without ever being returned to the program, those changes are normally omitted (see ``finish``).
 
     Attributes:
         scan: the position of the key scan.

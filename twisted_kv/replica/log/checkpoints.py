@@ -205,11 +205,12 @@ class Checkpoints:
         """Write a checkpoint, and reclaim the space of deleted rows. Do not call this while ``busy``.
 
         Args:
-            copies: the (shard, num) of each shard copy that has shrunk considerably.
+            copies: the locally stored shards that have shrunk considerably, as (shard, configuration number) pairs.
             data_bytes: the size of all remaining data.
 
         Returns:
-            a Deferred that fires with False if it must be tried again: the disk is full, or the replica stops.
+            a Deferred that fires with True on success, or False if the disk is full or the replica is stopping. The
+            caller must then retry later.
         """
         if self._stopped or self.log_bytes_max == NEVER:
             return succeed(not self._stopped)

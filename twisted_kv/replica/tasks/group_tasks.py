@@ -282,7 +282,10 @@ class GroupTasks(Tasks):
         return (await self._configuration(-1, self._gid)).configuration
 
     async def _get_claim(self, member: GroupEntry, cluster: str) -> str:
-        """Claim the gid, and return the identity of the group that owns the claim."""
+        """Ask the controllers to register this group as the owner of its gid, and return the owner's identity.
+
+        The first claim wins, so the result may identify another group.
+        """
         claim = CONTROLLER_COMMANDS.encode(Claim(self._gid, member.joined, self._identity, cluster))
         granted = await self._ask_controllers(CTL_CLAIM, claim, ASK_SECONDS)
         if not isinstance(granted, Done):

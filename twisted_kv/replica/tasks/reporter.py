@@ -27,10 +27,12 @@ STALLED_SECONDS: Final = 0.1
 
 
 class Reporter:
-    """Reports periodically, and immediately if a member falls behind, because recovering from it would lose writes.
+    """Reports the group's state to the controllers periodically, and immediately if a member falls behind.
+
+    The immediate report matters because recovering the group from that member would lose writes.
 
     Args:
-        fetch_newest: returns the newest configuration, and the owner of this gid's claim in it.
+        fetch_newest: returns the newest configuration, with the identity of the group registered as the gid's owner.
         applied: returns the number of the configuration that the group has applied.
     """
 

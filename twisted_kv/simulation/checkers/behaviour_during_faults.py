@@ -1,14 +1,15 @@
-"""Checks how members behave during faults. In particular, a member that cannot serve must report that.
+"""Checks how members behave during faults. In particular, a member that cannot serve requests must report that.
 
-What must hold after the faults is in runner/recovery.py. These checks run at every tick, on the clock of the member's
-own host, with limits that a correct member never reaches:
+These checks run at every tick, using the clock of the member's host, with limits that a correct member never reaches:
 
-- A leader gets answers from a majority, or steps down after a few election timeouts (Raft thesis §6.2).
-- A leader's disk saves, or the leader steps down after three times the limit in replica/log/ready_loop.py.
-- Calls at a member that is not the leader, or has stopped, get an answer.
-- A member that receives nothing keeps its term, so it deposes no leader when it returns (Raft thesis §9.6).
-- A failed save has an unknown outcome, so the process never saves again.
-- If the leader does not answer a change that a controller forwarded, the outcome is reported as unknown.
+- A leader that gets no responses from a majority steps down within a few election timeouts (Raft thesis §6.2).
+- A leader whose disk write hangs steps down within three times the limit in replica/log/ready_loop.py.
+- A member that is not the leader, or has stopped, leaves no call waiting indefinitely.
+- A member that receives no messages keeps its term, so it does not depose the leader on its return (Raft thesis §9.6).
+- A process never writes to disk again after a failed write, because the outcome of that write is unknown.
+- If the leader does not respond to a change that a controller forwarded, the outcome is reported as unknown.
+
+The checks that run after the faults have ended are in runner/recovery.py.
 """
 
 from __future__ import annotations

@@ -63,15 +63,17 @@ class RecordedCall(msgspec.Struct):
 
 
 class CallHistory:
-    """All calls of a run. Each starts with ``begin``, and ends with ``succeeded``, ``failed`` or ``unknown``.
+    """Records all client calls in a simulation run.
+
+    ``begin`` records the start of a call, and ``succeeded``, ``failed`` or ``unknown`` records its outcome.
 
     Args:
-        on_event: called with each event: client and text.
+        on_event: called with the client's name and a description whenever a call starts or ends.
 
     Attributes:
-        writes_count: number of writes that succeeded.
-        before_losses: copies of a key's calls from just before ``lose`` discarded writes to it. Each is stored under
-            the key and the number of the last event.
+        writes_count: the number of writes that succeeded.
+        before_losses: a copy of each affected key's history, taken whenever ``lose`` records possible data loss. The
+            copies are stored under "KEY until N", where N is the number of the last event before the loss.
     """
 
     def __init__(self, on_event: Callable[[str, str], object] = lambda who, what: None) -> None:

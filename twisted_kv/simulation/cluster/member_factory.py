@@ -321,7 +321,10 @@ class MemberFactory:
 
 
 class SimulatedDirectory:
-    """A ReplicaDirectory that is observed, and can also close what a killed process left open."""
+    """Wraps a ReplicaDirectory so that the simulation can observe its log and data stores.
+
+    ``close`` also closes any snapshots that a killed process left open.
+    """
 
     def __init__(self, directory: ReplicaDirectory, member: ObservedMember) -> None:
         self._directory = directory

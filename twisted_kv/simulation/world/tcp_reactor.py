@@ -656,7 +656,7 @@ class Connector:
         return IPv4Address("TCP", *self._address)
 
     def on_connected(self, end: SimulatedSocket) -> None:
-        """Handle the confirmation of the other side, in an iteration of the host."""
+        """Complete the connection once the server has accepted it. This runs in the client host's reactor."""
         if not self.connecting:
             end.refuse()
             return

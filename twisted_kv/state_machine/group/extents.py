@@ -82,7 +82,10 @@ def count_many_steps(transaction: object) -> int:
 
 
 def extent_of(transaction: Transaction, key: str | None = None) -> Extent:
-    """Return the extent of a valid transaction. ``key`` is any key of its shard, or None if it is cross-shard."""
+    """Return the amount of work in a valid transaction: the number of its parts, and the key ranges that it covers.
+
+    ``key`` is any key in the transaction's shard, or None for a cross-shard transaction.
+    """
     parts = [*transaction.parts()]
     return Extent(len(parts), [_range_of(part, key or part.key, part.end) for part in parts if part.end is not None])
 

@@ -85,11 +85,12 @@ class GroupState:
         users: users and their permissions.
         levels: the feature level.
         recoveries: the group's recoveries (replica/membership/recovery).
-        controllers: the controllers, as last changed.
-        claimed_identity: the identity under which a recovered group regained the claim of its gid; otherwise "".
-        claimed_num: the configuration under which it then began to serve; 0 if unknown.
-        clock: the replicated clock in ms. It runs while the group has a leader and sessions or expiring keys
-            (state_machine/keys/expiry).
+        controllers: the controllers' most recently recorded endpoints.
+        claimed_identity: the identity with which the group was registered again as the owner of its gid after a
+            recovery, or "" if that has never happened.
+        claimed_num: the number of the configuration in which the recovered group resumed serving, or 0 if unknown.
+        clock: the replicated clock in ms. It advances only while the group has a leader, and has sessions or expiring
+            keys (state_machine/keys/expiry).
         full: the rules for a full group, or None if the group is not full.
         fragments: the fragments of a large command received so far.
     """

@@ -243,7 +243,7 @@ class GroupMachine:
 
     @property
     def needs_claim(self) -> bool:
-        """Whether the group was recovered and has not yet regained the claim of its gid."""
+        """Whether the group was recovered and has not yet been registered again as the owner of its gid."""
         return self.group_state.needs_claim
 
     @property

@@ -296,7 +296,10 @@ class History:
         return past
 
     def forget_idle_ranges(self) -> bool:
-        """Forget the past ranges that were not read during several of these calls; return whether others are left."""
+        """Discard each cached PastRange that has not been read for more than IDLE_CHECKS_MAX calls of this method.
+
+        Return whether any remain.
+        """
         for past in self._past_ranges:
             past.idle_checks += 1
         self._past_ranges = [past for past in self._past_ranges if past.idle_checks <= IDLE_CHECKS_MAX]

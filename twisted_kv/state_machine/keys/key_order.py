@@ -30,14 +30,16 @@ It is probably no longer used, and sorting again would take about as long as app
 
 
 class KeyOrder:
-    """Sorted keys.
+    """A sorted index of keys, which is built and updated incrementally.
 
     Args:
-        tables: the keys that exist now. They are read one after another, so no key may move to a later table.
+        tables: the collections that contain the current keys. They are read lazily and in order, so a key must not move
+            to a later collection.
         exists: returns whether a key exists.
 
     Attributes:
-        is_outdated: whether another order must be made, since this one no longer records changes.
+        is_outdated: whether too many changes have accumulated. If so, the index has been discarded, and the caller must
+            create a new one.
     """
 
     def __init__(self, tables: Sequence[Collection[str]], exists: Callable[[str], bool]) -> None:

@@ -24,12 +24,12 @@ KEYS_PER_LEASE_MAX: Final = 10_000
 
 
 class LeaseChange(msgspec.Struct, frozen=True, array_like=True):
-    """Grant, renew or revoke a lease; revoking deletes its keys.
+    """Grant, renew or revoke a lease. Revoking a lease deletes its keys.
 
-    This is the value of an operation whose key selects the shard.
+    This request is sent in the value field of an operation. The operation's key only selects the shard.
 
-    Result: Done(time to live in ms), or Done(None) if there is no such lease. For a revocation, Done(whether it
-    existed).
+    A grant or renewal returns Done(time to live in ms), or Done(None) if the lease does not exist. A revocation returns
+    Done(whether the lease existed).
     """
 
     action: Literal["grant", "renew", "revoke"]

@@ -47,7 +47,11 @@ class CoveringModel(Model[State, Step], Protocol[State, Step]):
     """A model in which additional elements, such as messages that may never arrive, exclude no step."""
 
     def covering_key(self, state: State) -> tuple[Hashable, frozenset[Any]]:
-        """Return the part that must be equal, and the elements of which a covering state may have more."""
+        """Split a state into a key and a set of additional elements.
+
+        One state *covers* another if their keys are equal and its set is a superset of the other's. The search skips
+        covered states, because the covering state allows all the same steps.
+        """
 
     def cost(self, state: State) -> int:
         """Return the cost of this state as a whole number. Steps never reduce it."""

@@ -1,8 +1,9 @@
-"""Runs replica/membership/recovery on the disks of a state, for each choice and order of them, and checks the result.
+"""Checks group recovery (replica/membership/recovery) from every ordered subset of the disks in a model state.
 
-The recovered log must have each committed entry that is on one of these disks, including every entry that their nodes
-have applied. A majority of the voters must be refused without ``--again``, and lose nothing with it. The same entries
-must survive a crash after each write of the recovery and a second recovery. The recovered core must commit a command.
+- The recovered log must contain every committed entry on those disks, including every entry their nodes have applied.
+- Recovery from a majority of the voters must be rejected without ``--again``, and must lose no committed entry with it.
+- If recovery crashes after any of its writes and is then repeated, the committed entries on those disks must survive.
+- The recovered consensus core must be able to commit a new command.
 """
 
 from __future__ import annotations
