@@ -68,15 +68,18 @@ def run_callers(workload, latency, timeout, callers):
         async def repeat(index):
             await cluster.sleep(timeout * index / callers)
             while (began := cluster.now) < end:
+                pause = 0
                 try:
                     await workload(bank, clerks[index % CLERKS], next(numbers), timeout)
                 except KVError as error:
                     run.errors.append(error)
-                    await cluster.sleep(getattr(error, "retry_after", 0))
+                    pause = getattr(error, "retry_after", 0)
                 else:
                     next(added)
                     run.successes[index % CLERKS] += warm <= cluster.now < end
                 run.longest = max(run.longest, cluster.now - began)
+                if pause:
+                    await cluster.sleep(pause)
 
         async def watch(name, call):
             for _ in range(3):
