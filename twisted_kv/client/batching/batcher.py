@@ -24,7 +24,7 @@ from twisted_kv.client.batching.older_servers import is_too_new
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, MIB, OUTBOX_BYTES_MAX
 from twisted_kv.errors import Reason, by_name
 from twisted_kv.scheduling.budget import JITTER_SECONDS, SEND_SECONDS, poll_seconds, request_seconds, seconds_needed
 from twisted_kv.state_machine.abort_reasons import Abort
@@ -43,13 +43,15 @@ REST_CALLS_MAX: Final = BATCH_CALLS_MAX // 2
 BATCH_BYTES: Final = 512 * KIB
 BATCHES_IN_FLIGHT_MAX: Final = 6
 BYTES_IN_FLIGHT_MAX: Final = 12 * MIB
-"""With one more batch of any size, this fits into the outbox of a connection."""
 PURGE_SECONDS: Final = 1.0
 """While there is no route, settled calls are removed from the queue at this interval."""
 KEY_LOCKED: Final = "a transaction has locked a key"
 _REPLACEABLE_VERBS: Final = (CHANGE_JOB, WRITE_BULK)
 """These calls do not wait for a server upgrade, because the client can fall back to older calls."""
 _BY_NUMBER: Final = attrgetter("number")
+
+assert BYTES_IN_FLIGHT_MAX + ENTRY_BYTES_MAX <= OUTBOX_BYTES_MAX, "one more batch of any size must fit into the outbox"
+assert BATCHES_IN_FLIGHT_MAX * BATCH_BYTES < BYTES_IN_FLIGHT_MAX, "only oversized batches may reach the byte limit"
 
 
 class IRouter(Protocol):

@@ -169,7 +169,6 @@ class Coordinator:
         Returns:
             its ``shard``, its age in ``seconds``, its transaction's coordinator shard (``home``) and that shard's group
                 (``home_gid``). ``waits_for`` is "home" if that group is unresponsive, and otherwise "decision".
-            shard's group ``home_gid``; ``waits_for``: "home" if that group does not answer, else "decision".
         """
         for lock, seen in self._ages.seen.items():
             return {

@@ -135,7 +135,6 @@ class RecoveryPhase:
         Returns:
             gid → connected members. Wiped members do not vote, so they are not part of a majority. A group of two, or
                 one with spares, loses one server if it can survive that.
-            one with spares, lacks one server, if it can.
         """
         healed: dict[int, Sequence[str]] = {}
         rest: list[str] = []
