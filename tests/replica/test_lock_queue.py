@@ -176,6 +176,16 @@ def test_a_waiting_lock_shortens_a_turn_that_is_admitted_after_its_arrival():
     assert "lock 2" in key.running
 
 
+def test_a_turn_on_another_key_shortens_no_turn():
+    key = Key(is_locked=False)
+    key.send("turn 1", seconds=5.0)
+    key.send("write 2", seconds_left=1.5)
+    key.clock.advance(0.4)
+    key.send("turn 3", key="other")
+    key.clock.advance(0.09)
+    assert [*key.running] == ["turn 1", "turn 3"]
+
+
 def test_a_pass_compares_a_call_only_with_the_turns_on_its_keys(monkeypatch):
     key, compared, delays = Key(is_locked=False), [], QueuedTurn.delays
     for number in range(1, 101):

@@ -240,6 +240,13 @@ def test_a_burst_that_exceeds_the_room_in_its_coordinator_is_retried_on_a_slow_l
     assert all(bank.cluster.run(gatherResults(calls)))
 
 
+def test_a_burst_gets_definite_errors_when_the_link_has_just_become_slow(bank):
+    bank.cluster.network(delay=(0.025, 0.0275))
+    calls = [bank.transfer(bank.ann, bank.bob, timeout=1.0) for _ in range(60)]
+    errors = [each.value for done, each in bank.cluster.run(DeferredList(calls, consumeErrors=True)) if not done]
+    assert errors and all(error.definite for error in errors)
+
+
 def test_one_slow_write_does_not_make_a_contended_function_give_up(bank):
     cluster, other, attempts = bank.cluster, bank.cluster.clerk(), count()
 

@@ -20,8 +20,8 @@ SAFETY_FACTOR: Final = 1.5
 """Work may take this many times as long as it has recently."""
 ESTIMATE_SHARE_MAX: Final = 1 / 2
 """An estimate reserves at most this share of a timeout, so that an outdated one cannot reject every call."""
-ANSWER_SHARE_MAX: Final = 1 / 4
-"""The same limit for a call that already waits at its leader."""
+COMMIT_SHARE_MAX: Final = 1 / 4
+"""The same limit for a call that has already waited or run its function."""
 CROSS_GROUP_WRITES: Final = 3
 """A cross-group commit takes about as long as this many writes."""
 OVERLOAD_SHARE: Final = 1 / 8
@@ -45,7 +45,7 @@ OLD_CLERK_SECONDS: Final = 0.1
 
 assert SEND_SECONDS < JITTER_SECONDS <= OLD_CLERK_SECONDS
 assert QUEUE_SHARE + ESTIMATE_SHARE_MAX < 1, "a queued call must still have time when it is sent"
-assert ADMISSION_SHARE + ANSWER_SHARE_MAX < 1, "a large request must learn that it was not admitted"
+assert ADMISSION_SHARE + COMMIT_SHARE_MAX < 1, "a large request must learn that it was not admitted"
 assert TURN_SHARE < POLL_SHARE, "a turn must end during the poll of the call that ends it"
 assert OVERLOAD_SHARE < ESTIMATE_SHARE_MAX < OVERLOAD_SHARE_MAX < 1, "a call that gets its key may still commit"
 
@@ -64,6 +64,16 @@ class CallBudget(NamedTuple):
         """
         return self.deadline - min(seconds_needed(work_seconds), ESTIMATE_SHARE_MAX * self.timeout)
 
+    def latest_commit(self, work_seconds: float) -> float:
+        """Return ``latest_start`` for a call that has already waited or run its function.
+
+        It reserves a smaller share of the timeout, because one slow write must not waste what the call has done.
+
+        >>> CallBudget(10, 10).latest_commit(0.1), CallBudget(10, 10).latest_commit(60)
+        (9.8, 7.5)
+        """
+        return self.deadline - min(seconds_needed(work_seconds), COMMIT_SHARE_MAX * self.timeout)
+
     def latest_answer(self, write_seconds: float) -> float:
         """Return when a leader must stop holding a write, so that the Clerk learns the outcome in time.
 
@@ -72,7 +82,7 @@ class CallBudget(NamedTuple):
         >>> CallBudget(10, 10).latest_answer(0.1), CallBudget(10, 10).latest_answer(60)
         (9.65, 7.5)
         """
-        return self.deadline - min(seconds_needed(2 * write_seconds), ANSWER_SHARE_MAX * self.timeout)
+        return self.latest_commit(2 * write_seconds)
 
     def give_up_at(self, work_seconds: float) -> float:
         """Return when the call stops waiting for an overloaded key, if it needs this long once it has the key.

@@ -116,7 +116,7 @@ class Batcher(ABC):
 
     Attributes:
         level: the group's feature level, which is known once a session has been opened.
-        request_time: the durations of this queue's latest requests.
+        request_time: the duration of this queue's last request.
     """
 
     _log_system: ClassVar[str]
@@ -377,11 +377,12 @@ class Batcher(ABC):
 
     def _wait_seconds(self, call: Call, kind: WaitKind, now: float) -> float:
         """Return how long a call may still wait in long polls. A write must end early, to have a known outcome."""
-        if kind == "decisions":  # this poll executes nothing, and it is the only way to learn the outcome
-            return request_seconds(call.deadline, now)
         # The leader itself rejects a long write that is too late.
-        must_end_early = kind == "write" and not _is_long(call)
-        return call.budget.latest_answer(self.request_time.last_seconds if must_end_early else 0.0) - now
+        if kind == "write":
+            return call.budget.latest_answer(0.0 if _is_long(call) else self.request_time.seconds) - now
+        if kind != "decisions" and now >= call.budget.latest_answer(0.0):
+            return 0.0  # another poll would only time out, and its error would hide why the call has waited
+        return request_seconds(call.deadline, now)
 
     def _retry(
         self, calls: Sequence[Call], failure: str, maybe_executed: bool = False, retry_after: float | None = None

@@ -340,9 +340,9 @@ class KeyRouter:
         """Return how long a write to a key's group takes, or else to the slowest group. Return 0 if none is known."""
         shards = self._group_of_shard
         group = shards[shard_of(key, len(shards))] if shards else None
-        if group is not None and (seconds := group.writes.request_time.typical_seconds):
+        if group is not None and (seconds := group.writes.request_time.seconds):
             return seconds
-        return max([each.writes.request_time.typical_seconds for each in self._groups.values()], default=0.0)
+        return max([each.writes.request_time.seconds for each in self._groups.values()], default=0.0)
 
     def on_aborted(self, call: Call, abort: Abort, write_seconds: float) -> None:
         delay = self.aborts.prepare_retry(call, abort, self.clock.seconds(), write_seconds)

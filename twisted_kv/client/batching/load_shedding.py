@@ -28,44 +28,33 @@ VALID_SECONDS: Final = 10.0
 
 
 class RequestTime:
-    """How long the latest requests of one queue took. For writes, this is the Clerk's only estimate of commit time.
+    """How long the last request of one queue took. For writes, this is the Clerk's only estimate of commit time.
 
     Attributes:
-        sharing: the number of requests that were in flight together with the last one, and so shared its time.
-        was_large: whether the last request exceeded the usual size of a batch.
+        sharing: the number of requests that were in flight together, and so shared that time.
+        was_large: whether the request exceeded the usual size of a batch.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
-        # When each of the latest requests ended, and its duration.
-        self._samples: deque[tuple[float, float]] = deque(maxlen=3)
+        self._seconds = self._measured_at = 0.0
         self._is_of_backlog = False
         self.sharing = 1
         self.was_large = False
 
     @property
-    def last_seconds(self) -> float:
-        """The duration of the last request, or 0 if none has ended recently."""
-        return (self._recent() or [0.0])[-1]
-
-    @property
-    def typical_seconds(self) -> float:
-        """The median of the recent durations, or 0. A single slow request must not make calls give up."""
-        recent = sorted(self._recent())
-        return recent[(len(recent) - 1) // 2] if recent else 0.0
+    def seconds(self) -> float:
+        """The duration, or 0 if no request has ended recently."""
+        return self._seconds if self._clock.seconds() < self._measured_at + VALID_SECONDS else 0.0
 
     @property
     def backlog_seconds(self) -> float:
-        """The duration of the last request, or 0 if the queue has been empty since then."""
-        return self._samples[-1][1] if self._is_of_backlog else 0.0
-
-    def _recent(self) -> list[float]:
-        oldest = self._clock.seconds() - VALID_SECONDS
-        return [seconds for ended_at, seconds in self._samples if ended_at > oldest]
+        """The duration, or 0 if the queue has been empty since then."""
+        return self._seconds if self._is_of_backlog else 0.0
 
     def record(self, seconds: float, sharing: int) -> None:
         """Record a request that has just ended."""
-        self._samples.append((self._clock.seconds(), seconds))
+        self._seconds, self._measured_at = seconds, self._clock.seconds()
         self._is_of_backlog, self.sharing = True, sharing
 
     def end_backlog(self) -> None:

@@ -18,6 +18,7 @@ from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import by_name
+from twisted_kv.scheduling.budget import CROSS_GROUP_WRITES
 from twisted_kv.state_machine.abort_reasons import AbortKind, parse_abort
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -37,6 +38,7 @@ from twisted_kv.state_machine.commit_commands import (
 )
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.transport.protocol import KV_OPEN, KV_WRITE, ErrorAnswer
 
 SESSION_FULL_RETRY_SECONDS: Final = 0.1
@@ -82,13 +84,18 @@ class WriteBatcher(Batcher):
 
     def _encode_ids(self, calls: list[Call]) -> bytes:
         ids = [(call.shard, session.number, call.sequence) for call in calls if (session := call.session) is not None]
-        now, write_seconds = self._clock.seconds(), self.request_time.last_seconds
+        now, write_seconds = self._clock.seconds(), self.request_time.seconds
         seconds = [max(call.budget.latest_answer(write_seconds) - now, 1e-3) for call in calls]
         return DECISION_READS.encode(
             ReadDecisions(tuple(ids), self._router.caller, self._router.cluster, tuple(seconds))
         )
 
     def _can_send(self, call: Call) -> bool:
+        if call.has_waited and not call.maybe_executed and call.verb in TRANSACTION_VERBS:
+            # Its retry was planned in time, but it may then have waited for a sequence number.
+            latest = call.budget.latest_commit(CROSS_GROUP_WRITES * self.request_time.seconds)
+            if self._clock.seconds() > latest:
+                return False
         if call.sequence:
             return True
         session = self._router.session_of(call.shard)
@@ -149,7 +156,7 @@ class WriteBatcher(Batcher):
             return
         if abort.kind is AbortKind.COORDINATOR_FULL:
             abort = abort._replace(text=f"{abort.text} (the shard of {quote(call.key)})")
-        self._router.on_aborted(call, abort, self.request_time.typical_seconds)
+        self._router.on_aborted(call, abort, self.request_time.seconds)
 
     def _on_expired(self, call: Call) -> None:
         """Handle a lost session: the call continues in a new one, unless an earlier attempt may have been executed."""

@@ -192,14 +192,14 @@ class Attempts:
         A contended call also needs enough time for ``writes`` writes, so that its outcome is known.
         """
         now = self._clock.seconds()
-        if self._is_contended and (self._is_late or now >= self._latest_start(writes)):
+        if self._is_contended and (self._is_late or now >= self._latest_commit(writes)):
             raise self._give_up(max(1, self._conflicts), self._contended)
         if now >= self._budget.deadline:
             raise Unavailable(_TIMED_OUT)
         return self._budget.deadline - now
 
-    def _latest_start(self, writes: int) -> float:
-        return self._budget.latest_start(writes * self._write_seconds())
+    def _latest_commit(self, writes: int) -> float:
+        return self._budget.latest_commit(writes * self._write_seconds())
 
     def _write_seconds(self) -> float:
         return self._router.write_seconds(self._contended[0]) if self._contended else 0.0

@@ -114,7 +114,8 @@ class LockQueue:
             self._line_up(request, calls)
         if seconds > 0 and len(self._requests) <= POLLS_MAX and not self._long_polls.is_closed:
             self._timers[request] = self._clock.callLater(seconds, self._start, request)
-            self._shorten_turns(calls, now + seconds)
+            for call in calls if self.turns.heads else ():
+                self._shorten_turns(call, self.turns.delaying(call), now + seconds)
             self._admit_soon()
         else:
             self.admit()
@@ -246,20 +247,19 @@ class LockQueue:
             turn.since = self._clock.seconds()
             self._line_up(self._request_of[turn], [turn])
 
-    def _shorten_turns(self, calls: Sequence[QueuedCall], until: float) -> None:
-        """Shorten the turns that would make waiting calls time out.
+    def _shorten_turns(self, call: QueuedCall, turns: Iterable[QueuedTurn], until: float) -> None:
+        """Shorten turns that would make a call time out. The call's poll lasts ``until`` that time.
 
         A waiting turn shortens only much longer ones. Otherwise slow functions would interrupt each other forever.
         """
-        for call in calls if self.turns.heads else ():
-            seconds = turn_wait_seconds(call.deadline - self._clock.seconds())
-            for turn in self.turns.delaying(call):
-                if not isinstance(call, QueuedTurn):
-                    turn.met_at = inf
-                elif turn.seconds <= 2 * call.seconds:
-                    continue
-                if (ends_by := turn.admitted_at + seconds) <= until:
-                    self._end_turn_by(turn, ends_by)
+        seconds = turn_wait_seconds(call.deadline - self._clock.seconds())
+        for turn in turns:
+            if not isinstance(call, QueuedTurn):
+                turn.met_at = inf
+            elif turn.seconds <= 2 * call.seconds:
+                continue
+            if turn.admitted_at + seconds <= until:
+                self._end_turn_by(turn, turn.admitted_at + seconds)
 
     # ── admission ──────────────────────────────────────────────────────────────────────────────────
 
@@ -316,10 +316,12 @@ class LockQueue:
                     continue
             if call is not line[-1][1] and self._keeps_position(call):
                 waiting.add(call)
-        if any(request in self._waiting_turns for request in ready):
+        if new_turns := {self._waiting_turns[request] for request in ready if request in self._waiting_turns}:
             for request, call in line:
                 if not call.is_admitted and (timer := self._timers.get(request)) is not None:
-                    self._shorten_turns([call], timer.getTime())
+                    self._shorten_turns(
+                        call, filter(new_turns.__contains__, self.turns.delaying(call)), timer.getTime()
+                    )
         return [*ready]
 
     def _keeps_position(self, call: QueuedCall) -> bool:
