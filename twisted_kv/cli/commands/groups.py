@@ -143,7 +143,8 @@ async def query(options: ConnectionOptions, clients: CommandClients, num: int) -
 @click.option(
     "--newer-servers-lost",
     is_flag=True,
-    help="Accept a recovered group that is missing writes, because the servers that had them are permanently lost.",
+    help="Accept a recovered group that is missing writes, because the servers that had them are permanently lost. "
+    "Also skips the check for configurations that the controllers have lost.",
 )
 @pass_connection_options
 def readdress(options: ConnectionOptions, group: str, unchecked: bool, newer_servers_lost: bool) -> int:

@@ -61,7 +61,8 @@ ONLY_ONE: Final = "If the controllers were recovered before, stop these servers,
 @click.option(
     "--newer-servers-lost",
     is_flag=True,
-    help="With --data only: let a group serve even if the controllers know that its directory is missing writes.",
+    help="With --data only: let a group serve even if the controllers know that its directory is missing writes. "
+    "Also skips the check for configurations that the controllers have lost.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @pass_connection_options
