@@ -91,7 +91,11 @@ class Owner(NamedTuple):
 
 
 class NewClaim(NamedTuple):
-    """The gid claim that a change revokes, and the group that takes it over (see AdminCommand)."""
+    """The options of a ``readdress`` that transfers ownership of a gid from one group to another.
+
+    A group's *claim* is the controllers' record that the group owns its gid. ``ControllerClerk.readdress`` describes
+    the fields, which are sent in the AdminCommand.
+    """
 
     disclaimed: str = ""
     claimant: str = ""
@@ -430,7 +434,10 @@ class ControllerClerk:
 
 
 def record_restored_cluster(clerk: ControllerClerk, origin: str, timeout: float) -> Deferred[Configuration]:
-    """Record that a backup of the cluster ``origin`` was restored here, so that its running Clerks switch over."""
+    """Record that a backup of the cluster ``origin`` was restored into this cluster.
+
+    Running Clerks of the original cluster can then switch to this one.
+    """
     return clerk._change(lambda: RecordRestore(origin), timeout)
 
 
@@ -440,7 +447,7 @@ def reserve_revisions(clerk: ControllerClerk, revision: int, timeout: float) -> 
 
 
 async def query_group(clerk: ControllerClerk, num: int, gid: int, timeout: float) -> ConfigurationAnswer:
-    """Return a configuration, with what the controllers know about one of its groups."""
+    """Return configuration ``num``, together with the controllers' information about the group ``gid``."""
     return await clerk._fetch_configuration(num, clerk._clock.seconds() + timeout, gid)
 
 
@@ -450,7 +457,10 @@ def exchange_shards(clerk: ControllerClerk, shards: Sequence[int], num: int, tim
 
 
 async def claim_of(clerk: ControllerClerk, member: GroupEntry, timeout: float) -> str:
-    """Return the identity of the group that claimed a current or previous membership, or "" if none did."""
+    """Return the identity of the group that is registered as the owner of ``member``'s gid, or "" if none is.
+
+    ``member`` can be a current group or a group that has left.
+    """
     return (await query_group(clerk, member.joined, member.gid, timeout)).claimed_by
 
 
@@ -460,7 +470,10 @@ def abandon_group(clerk: ControllerClerk, member: GroupEntry, timeout: float) ->
 
 
 async def find_user(clerk: ControllerClerk, name: str, timeout: float) -> User | None:
-    """Return a user, or None. Its verifier has only the salt and cost; older controllers return no verifier."""
+    """Return the user with this name, or None if there is no such user.
+
+    The user's verifier contains only the salt and the cost. Older controllers return no verifier.
+    """
     return (await clerk._users(timeout, name if NAME_PATTERN.fullmatch(name) else "")).by_name.get(name)
 
 
@@ -492,5 +505,5 @@ class AdminSession:
         return sequence, min(self._in_flight)
 
     def end(self, sequence: int) -> None:
-        """Remove a change whose result is no longer needed."""
+        """Record that the change with this sequence number is no longer in flight."""
         self._in_flight.discard(sequence)

@@ -11,10 +11,10 @@ from twisted_kv.errors import Unavailable
 
 
 class SharedWork:
-    """Lets the first caller do the work while the others wait.
+    """Lets the first of several concurrent callers do a piece of work while the other callers wait.
 
-    Unlike a DeferredLock, it does not resume each caller from within the previous one, because a hundred nested callers
-    would overflow Python's stack.
+    A DeferredLock would resume each caller from within the previous caller, and a hundred nested callers would overflow
+    Python's stack. This class resumes them in a loop instead.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -23,7 +23,10 @@ class SharedWork:
         self._is_working = self._is_waking = False
 
     async def run(self, is_done: Callable[[], bool], work: Callable[[], Awaitable[None]], deadline: float) -> None:
-        """Return once ``is_done`` is true. If a caller's work fails, that caller gets the error and the next one tries.
+        """Run ``work``, or wait for another caller's work, until ``is_done`` returns True.
+
+        If the work fails, only the caller that ran it gets the error. The next waiting caller then runs its own
+        ``work``.
 
         Raises:
             Unavailable: another caller's work did not finish before the deadline.

@@ -1,15 +1,16 @@
 """Reads and writes many keys, with as little work for each key as possible.
 
-Keys are written in *rounds*. A round's keys are split by shard into *pieces*, and each piece is one operation
-(state_machine/bulk_writes). Several pieces are in flight, but few enough that they barely delay other clients. Reads
-send multi-key requests to each group's leader.
+Keys are written in large batches called *rounds*. A round's keys are split by shard into *pieces*, and each piece is
+written by one operation (state_machine/bulk_writes). Several pieces are in flight at once, but few enough that they
+barely delay other clients. Reads send multi-key requests to each group's leader.
 
-A piece's timeout starts when it is sent, so a piece must not wait long behind the others. The bytes in flight are
-therefore limited by a *window*, which grows while pieces finish quickly and shrinks otherwise. Keys that are rejected
-as Overloaded are retried as long as other keys succeed.
+A piece's timeout starts when it is sent, so a piece must not wait long behind earlier pieces. The number of bytes in
+flight is therefore limited by a *window*, which grows while pieces finish quickly and shrinks otherwise. Keys that are
+rejected as Overloaded are retried as long as other keys succeed.
 
-Anything that this fast path cannot handle falls back to single-key calls, so that such cases follow one set of rules.
-They are older servers, missing permissions and full groups, and for reads also locks, moving shards and lost leaders.
+Special cases fall back to single-key calls, so that the rules for them are implemented only once. Writes fall back for
+older servers, missing permissions and full groups. Reads also fall back for locked keys, moving shards and lost
+leaders.
 """
 
 from __future__ import annotations
@@ -109,8 +110,8 @@ class BulkWriter:
     Attributes:
         written: the number of keys that were put or deleted so far.
         deleted: the number of deleted keys that existed.
-        failed: the error for each key that was not written, or may not have been. Later keys in the round may have been
-            written.
+        failed: the error for each key that was not written, or whose outcome is unknown. Later keys in the same round
+            may still have been written.
     """
 
     def __init__(self, router: Router, timeout: float | None, single: SingleCall | None = None) -> None:
@@ -127,10 +128,11 @@ class BulkWriter:
         self.failed: dict[str, KVError] = {}
 
     async def write_all(self, changes: Changes, ttl: Seconds | None = None) -> int:
-        """Write any number of valid keys, and return how many were deleted.
+        """Write any number of already validated keys, and return the number of existing keys that were deleted.
 
         Raises:
-            KVError: the message says how many keys were written. The error is ``definite`` only if none was or will be.
+            KVError: some keys failed. The message says how many keys were written. The error is ``definite`` only if no
+                key was written or can still be written.
         """
         for part in _in_parts(changes, ROUND_KEYS, ROUND_BYTES):
             try:
@@ -142,7 +144,7 @@ class BulkWriter:
         return self.deleted
 
     async def write(self, changes: Changes, ttls: Mapping[str, Seconds], in_order: bool = False) -> None:
-        """Write one round, adding the errors for individual keys to ``failed``.
+        """Write one round (a batch of keys). Errors for individual keys are added to ``failed``, not raised.
 
         Args:
             ttls: the time to live of each key that has one.
@@ -164,14 +166,17 @@ class BulkWriter:
             self._leave_window()
 
     def _take_window(self) -> None:
-        """Reuse the previous write's window. Only one of several concurrent writes gets it."""
+        """Start with the window (the limit on bytes in flight) that a recent write saved in the router.
+
+        The saved window is removed, so only one of several concurrent writes gets it.
+        """
         kept, self._router.bulk_window = self._router.bulk_window, None
         if kept is not None and self._router.clock.seconds() - kept.ended_at < WINDOW_KEPT_SECONDS:
             scaled = int(kept.size_bytes * self._sizing_seconds() / kept.timeout)
             self._window_bytes = min(kept.size_bytes, max(scaled, BYTES_IN_FLIGHT))
 
     def _leave_window(self) -> None:
-        """Save the window for the next write, limited to the size that this write has tested."""
+        """Save the window for the next write, capped according to the most bytes that this write had in flight."""
         size = min(self._window_bytes, max(2 * self._peak_bytes, BYTES_IN_FLIGHT))
         self._router.bulk_window = BulkWindow(size, self._sizing_seconds(), self._router.clock.seconds())
 
@@ -184,7 +189,10 @@ class BulkWriter:
         return is_recent and {*map(type, self.failed.values())} == {Overloaded}
 
     def _has_overtaken_key(self, changes: Changes, count: int) -> bool:
-        """Return whether a key has failed although a later key of its shard was written."""
+        """Return whether a key has failed although a later key in the same shard was written.
+
+        Retrying the failed key would then write the keys out of order.
+        """
         pairs = (pair for own in _by_shard(changes, count).values() for pair in pairwise(own))
         return any(key in self.failed and later not in self.failed for key, later in pairs)
 
@@ -205,7 +213,11 @@ class BulkWriter:
         return lanes + [[(None, piece)] for piece in _in_parts(singles, PIECE_KEYS, PIECE_BYTES)]
 
     async def _write_lanes(self, lanes: Sequence[Lane]) -> None:
-        """Start each lane when its largest piece fits into the window, and wait for all of them."""
+        """Write all lanes, and wait until they have finished.
+
+        A lane is a list of pieces that are sent one after another. Each lane starts when the limits on keys and bytes
+        in flight leave room for its largest piece.
+        """
         ended: DeferredQueue[tuple[int, int, Failure | None]] = DeferredQueue()
         started: list[Deferred[None]] = []
         lanes_in_flight = keys_in_flight = bytes_in_flight = 0
@@ -255,7 +267,10 @@ class BulkWriter:
             self._resize_window(began, size, bytes_in_flight)
 
     def _resize_window(self, began: float, size: int, bytes_in_flight: int) -> None:
-        """Set the window to the size that would have been quick at this piece's speed."""
+        """Adjust the limit on bytes in flight after a piece has finished.
+
+        The new limit is the number of bytes that could be written quickly (see QUICK_SHARE) at the observed speed.
+        """
         if self._outage is not None and self._router.clock.seconds() == began:
             return  # the piece was not sent
         seconds, timeout = self._router.clock.seconds() - began, self._sizing_seconds()
@@ -267,7 +282,10 @@ class BulkWriter:
         self._window_bytes = max(BYTES_IN_FLIGHT // 2, int(min(fitting, self._window_bytes + GROWTH_MAX * size)))
 
     async def _write_together(self, piece: Changes) -> bool:
-        """Send a piece as one operation. Return False if it was rejected, so its keys must be written one by one."""
+        """Send a piece (a batch of keys in one shard) as one operation, and record the outcome.
+
+        Return False if the operation was rejected and the keys must be written one by one instead.
+        """
         ttls = self._ttls
         ttls_ms = [to_ms(ttls[key]) if key in ttls else 0 for key in piece] if ttls else []
         try:
@@ -327,7 +345,7 @@ class BulkWriter:
 
 
 async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str, timeout: float | None) -> Changes:
-    """Validate puts or deletions, depending on ``verb``, and return them with plain keys and values.
+    """Validate puts or deletions, depending on ``verb``. Return them with keys and values as plain str or bytes.
 
     Raises:
         BadRequest, NotAuthorized: a change is invalid, or the user does not have permission to make it.
@@ -356,9 +374,11 @@ async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str,
 async def _check_permissions(router: Router, keys: Changes, timeout: float | None) -> None:
     """Raise NotAuthorized unless the user may write all of these keys.
 
-    Each group is asked which prefixes the user may write, because groups learn of a change at different times. Keys
-    that no answer covers are probed: either they are forbidden, their shard has moved, or their group is old or
-    unresponsive. Old groups cannot return prefixes, but one probe of the common prefix usually covers all their keys.
+    Each group is asked which prefixes the user may write, because groups learn of permission changes at different
+    times. A key may match none of the returned prefixes because it is forbidden, its shard has moved, or its group is
+    unresponsive or runs an older version. Such keys are checked with ``_probe``.
+
+    Older groups cannot return prefixes. For them, a single probe of the keys' common prefix is usually enough.
     """
     deadline = router.deadline_after(timeout)
     by_shard = _by_shard(keys, await router.count_shards(deadline))
@@ -407,7 +427,11 @@ async def _check_permissions(router: Router, keys: Changes, timeout: float | Non
 
 
 async def _probe(router: Router, keys: Sequence[str], timeout: float) -> None:
-    """Check write permission for keys in one shard. Servers also check a transaction's unexecuted steps."""
+    """Raise NotAuthorized unless the user may write these keys, which must be in one shard.
+
+    This sends a transaction that deletes the keys in a branch that never runs. Nothing changes, but servers check the
+    permissions for both branches.
+    """
     try:
         await router.transact((), (), [*map(Delete, keys)], timeout)
     except GroupFull:
@@ -433,10 +457,11 @@ def _plain_value(value: Any) -> Any:
 async def read_many(
     router: Router, keys: Sequence[str], timeout: float | None, as_entries: bool = False
 ) -> dict[str, Any]:
-    """Read distinct, plain keys, and return a dict of the existing keys and their values.
+    """Read many keys, and return a dict of the existing keys and their values.
 
-    With ``as_entries``, each value is the fields of an Entry. ``timeout`` applies to each request. Each read is
-    linearizable, but the keys are not read at a single point in time.
+    The keys must be distinct, and of type str rather than a subclass. With ``as_entries``, each value is the fields of
+    an Entry. ``timeout`` applies to each request. Each read is linearizable, but the keys are not read at a single
+    point in time.
     """
     for key in keys:
         if refused := check_key(key):

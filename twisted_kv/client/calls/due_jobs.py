@@ -1,7 +1,7 @@
 """Requeues jobs that have become due before new jobs are added (state_machine/keys/jobs).
 
-The servers move a job whose delay has ended, or whose worker has died, to the end of its queue only when a worker takes
-a job. While all workers are busy or stopped, new jobs would overtake it.
+A job becomes *due* when its delay ends or its worker dies. The servers move due jobs to the end of their queue only
+when a worker takes a job. While all workers are busy or stopped, new jobs would therefore overtake the due jobs.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ class DueJobs:
         self._unreadable: dict[str, None] = {}
 
     async def before_adding(self, prefixes: Iterable[str], deadline: float) -> None:
-        """Wait until jobs can be added to these queues, for at most half of the remaining time."""
+        """Requeue the due jobs in the queues with these prefixes, unless the queues were checked recently.
+
+        Wait for at most CHECK_SECONDS, or half the time until ``deadline`` if that is shorter.
+        """
         now, waits = self._clock.seconds(), list[Deferred[None]]()
         while self._next_checks and next(iter(self._next_checks.values())) <= now:
             self._next_checks.popitem(last=False)
@@ -77,7 +80,9 @@ class DueJobs:
         self._checking.pop(prefix).happen()
 
     async def let_wait(self, prefix: str, deadline: float, on_answer: Callable[[float], None] = lambda _: None) -> None:
-        """Move running jobs that have no worker to the end of their queue, unless workers are already doing so.
+        """Move the jobs that are marked as running but have no worker to the end of their queue.
+
+        Stop if one of the jobs changes in the meantime, because workers are then already requeuing them.
 
         Args:
             on_answer: called with the time of each answer.

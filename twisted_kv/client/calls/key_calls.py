@@ -303,7 +303,10 @@ class KeyCalls(ABC):
         return done.addCallback(_check_conflict, change.key, revision)
 
     async def _prepare_jobs(self, steps: Iterable[AnyStep | Enqueue], deadline: float) -> NewJobs:
-        """Requeue the due jobs of the queues that these steps add to, and return a NewJobs to name the new ones."""
+        """Prepare to add the jobs in these steps, and return a NewJobs object that names them.
+
+        Due jobs in the same queues are requeued first, so that the new jobs do not overtake them.
+        """
         prefixes = {queue_prefix("queue", step.queue): None for step in steps if isinstance(step, Enqueue)}
         await self._router.due_jobs.before_adding(prefixes, deadline)
         return NewJobs(self._router.unix_time(), self._router.random)
@@ -327,7 +330,7 @@ class KeyCalls(ABC):
         otherwise: Sequence[AnyStep | Enqueue],
         timeout: float | None,
     ) -> Transacted:
-        """Execute a transaction with jobs. If it is rejected because job IDs are in use, retry without those jobs."""
+        """Execute a transaction that adds jobs. If some job IDs are already in use, retry it without those jobs."""
         deadline = self._router.deadline_after(timeout)
         left = partial(self._router.seconds_until, deadline)
         jobs = await self._prepare_jobs([*then, *otherwise], deadline)

@@ -1,8 +1,8 @@
-"""Reads the keys of a range in order, page by page, with any kind of client.
+"""Reads the keys of a range in order, page by page. All kinds of Clerk use this module.
 
-A page is merged from the answers of several groups. It ends where the shortest answer ended, so that no key is skipped,
-and the next page starts after its last key. A key that exists throughout the scan is therefore returned exactly once,
-even while shards move.
+A page is merged from the answers of several groups. The merged page stops at the first point where any group's answer
+was cut off, so that no key is skipped. The next page continues from there. A key that exists throughout the scan is
+therefore returned exactly once, even while shards move.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ class PageRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         prefix: the prefix of all keys in the scan.
-        is_continued: whether an earlier page was full, so that this one will probably be long, too.
+        is_continued: whether an earlier page returned keys without finishing the scan. The scan is then probably long,
+            so larger pages are requested.
         shard: the only shard to read, or None for all shards.
         length_max: the length to which values may be truncated, or 0 for no limit.
     """

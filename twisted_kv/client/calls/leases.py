@@ -1,8 +1,9 @@
 """Client-side leases, whose keys are deleted when the client stops renewing them.
 
-A lease's keys can be in several shards, each of which stores the lease under the same number. The client uses its own
-clock to decide whether it can rely on the lease, because a shard keeps the lease for at least its time to live after a
-renewal was sent.
+A lease's keys can be in several shards. Each of those shards stores the lease under the same number.
+
+A shard keeps a lease for at least its time to live, counted from when the client sent the last renewal. The client can
+therefore use its own clock to decide whether the lease is still valid.
 """
 
 from __future__ import annotations
@@ -89,7 +90,11 @@ class AnyLease(Protocol):
 
 
 class Loss(Occurrence):
-    """The loss of a lease or lock, which may never happen. Deferreds that were discarded unused are forgotten."""
+    """An event that fires when a lease or lock is lost.
+
+    The event may never fire. To avoid leaking memory, ``wait`` drops earlier Deferreds that have no callbacks and that
+    the program no longer references.
+    """
 
     def wait(self) -> Deferred[Any]:
         # Iterate over a copy, because the garbage collector may cancel the Deferreds of discarded asyncio Futures.
@@ -238,10 +243,10 @@ class Lease:
         self._refuse_if_ended(key)
 
     async def begin_with(self, key: str, send: Callable[[], Deferred[T]], deadline: float) -> T:
-        """Grant a new lease in a key's shard, in the same request as a call that uses it. Return the call's result.
+        """Grant a new lease in a key's shard together with a call that uses the lease, and return the call's result.
 
-        The call fails with LeaseLost in the rare case that it overtakes the grant. After any error, the caller must
-        revoke the lease.
+        ``send`` makes the call, which travels in the same request as the grant. In the rare case that the call is
+        executed before the grant, it fails with LeaseLost. After any error, the caller must revoke the lease.
         """
 
         async def send_both() -> T:
@@ -265,7 +270,7 @@ class Lease:
         After an error, the caller must revoke the lease.
 
         Args:
-            grant: a function that makes the call. It calls ``forget`` if the lease was definitely not granted.
+            grant: a function that makes the call. It must call ``forget`` if the lease was definitely not granted.
         Raises:
             LeaseLost: the lease ended before the answer arrived.
         """
@@ -328,7 +333,10 @@ class Lease:
         return self._clock.seconds() >= part.renewed_at + self.ttl / RENEWALS / 2
 
     def _check(self) -> None:
-        """Renew the lease where that is due, or close it if it has expired."""
+        """Renew the lease in each shard where a renewal is due, and schedule the next check.
+
+        Close the lease instead if it has expired, or revoke it if ``is_dropped`` returns True.
+        """
         now, ends_at = self._clock.seconds(), self._ends_at()
         if self._is_lost or now >= ends_at:
             self.close()

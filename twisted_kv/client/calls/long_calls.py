@@ -1,4 +1,4 @@
-"""Implements the timeout of a long call, which may continue for as long as its leaders stay responsive."""
+"""Implements the timeout for long-running calls, which may continue as long as the leaders stay responsive."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Increments with a time to live. The servers have no such step, so the client adds a put if the key is missing."""
+"""Implements increments with a time to live.
+
+The servers have no such step. If the counter does not exist yet, the client first creates it with a put that sets the
+time to live.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,10 @@ def counter_keys(steps: Iterable[AnyStep | Enqueue]) -> list[str]:
 
 
 def expand_counters(steps: Steps, existing: Mapping[str, bool]) -> list[Steps]:
-    """Return the steps to send for each step, given which of the ``counter_keys`` exist before the transaction."""
+    """Translate each step into a list of steps that the servers support.
+
+    ``existing`` says, for each of the ``counter_keys``, whether the key exists before the transaction.
+    """
     exists, parts = dict(existing), list[Steps]()
     for step in steps:
         part: Steps = [step]
@@ -40,10 +47,13 @@ async def transact_with_counters(
     then: Steps,
     otherwise: Steps,
 ) -> Transacted:
-    """Execute a transaction using ``send``, which cannot increment with a TTL and fails once the call times out.
+    """Execute a transaction that contains increments with a time to live.
 
-    Each request has additional conditions on the counters, which are initially assumed to exist. A failed request
-    therefore does not prove that ``when`` failed, so ``otherwise`` needs a separate request.
+    ``send`` executes an ordinary transaction, and fails once the call has timed out.
+
+    The steps to send depend on which counters exist. The first request assumes that all of them do. Every request
+    includes conditions that check its assumptions, and is retried if they were wrong. A failed request therefore does
+    not prove that ``when`` failed, so the ``otherwise`` steps are sent in a separate request.
     """
     for step in (*then, *otherwise):
         if isinstance(step, Increment) and step.ttl is not None:

@@ -51,7 +51,9 @@ class TrackedEnqueue(Enqueue, frozen=True, kw_only=True):
 
 
 class NewJobs:
-    """Names the jobs of one transaction. Their numbers ascend, because jobs of equal age are taken in name order.
+    """Generates the names and steps for the jobs that one transaction adds.
+
+    Each name contains a number. The numbers ascend, because jobs that are added together are taken in name order.
 
     Args:
         now: the current Unix time.
@@ -78,7 +80,10 @@ class NewJobs:
         return name, steps
 
     def expand(self, steps: Iterable[AnyStep | Enqueue], used: Collection[str]) -> list[list[AnyStep]]:
-        """Return the steps to send for each step. A job whose ID key is in ``used`` gets none."""
+        """Translate each step into a list of steps that the servers support.
+
+        An Enqueue becomes an empty list if its ID key is in ``used``, or if an earlier step has the same ID key.
+        """
         seen, parts = {*used}, []
         for step in steps:
             if not isinstance(step, Enqueue):

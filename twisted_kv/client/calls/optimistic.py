@@ -29,9 +29,10 @@ T = TypeVar("T")
 
 
 class Fence(NamedTuple):
-    """The key through which a client holds a lock. The lock is held while the key's ``created`` equals ``token``.
+    """Identifies a held lock, so that a transaction can check at commit that the client still holds it.
 
-    The token of a lock that is not held is 0.
+    The client holds the lock as long as the creation revision of ``key`` equals ``token``. The token is 0 if the lock
+    is not held.
 
     Attributes:
         lost: the error message to use if the lock is not held.
@@ -43,13 +44,17 @@ class Fence(NamedTuple):
 
 
 class JobFence(NamedTuple):
-    """What a transaction checks and writes to finish a job (client/coordination/job_claim).
+    """Describes how a transaction checks that a worker still owns a job, and then finishes the job.
+
+    See client/coordination/job_claim.
 
     Attributes:
-        key, token, steps: if the key's revision is ``token``, the worker still has the job, and these steps finish it.
-            The token is 0 if the lease has ended.
-        keys, steps_given: otherwise, ``steps_given`` takes the entries of these keys and returns the steps, or None if
-            the job is lost.
+        key: the job's worker key, which exists while the worker's lease lasts.
+        token: the revision that ``key`` has while the worker owns the job, or 0 if the lease has ended.
+        steps: the steps that finish the job if ``key`` still has that revision.
+        keys: the keys to read if ``key`` no longer has that revision.
+        steps_given: takes the entries of ``keys``, and returns the steps that finish the job, or None if the worker has
+            lost the job.
         lost: the error message to use if the job is lost.
         on_commit: called in the Clerk's reactor after the commit.
     """
@@ -144,7 +149,7 @@ class TransactionWrites:
         return make()
 
     def _read_page(self, request: PageRequest, timeout: None = None) -> Any:
-        """Return the next page of a scan, through ``run``."""
+        """Read the next page of a scan. ``run`` converts the result to the form that this kind of Clerk uses."""
         return self._request(lambda: self._attempts.read_page(self._attempt, request))
 
     def _request(self, begin: Callable[[], Awaitable[T]]) -> Deferred[T]:
@@ -159,7 +164,8 @@ class TransactionWrites:
     def _end(self, commits: bool) -> Any:
         """End this attempt, committing its writes if ``commits`` is true.
 
-        Return through ``run`` whether it was valid.
+        The result is True if the attempt's reads were still valid, or False if the function must run again. ``run``
+        converts the result to the form that this kind of Clerk uses.
         """
         self._has_ended = True
         return self._run(lambda: ensureDeferred(self._conclude(commits)))
@@ -186,7 +192,7 @@ class TransactionWrites:
         return False
 
     async def _prepare_commit(self) -> None:
-        """Expand jobs and counters into their steps, and add the fences' keys to the read set."""
+        """Expand jobs and counters into ordinary steps, and make the commit depend on the required locks and jobs."""
         attempts, attempt = self._attempts, self._attempt
         if keys := listed_keys(counter_keys(attempt.steps)):
             await attempts.read(attempt, keys)
@@ -208,7 +214,10 @@ class TransactionWrites:
         self._check_fences(attempt.entries)
 
     async def _steps_to_finish(self, fence: JobFence) -> Sequence[AnyStep | Enqueue]:
-        """Return the steps that finish a job, and add the keys that prove the claim to the read set."""
+        """Return the steps that finish a job, or raise LeaseLost if the worker has lost the job.
+
+        The keys that show that the worker owns the job are added to the read set, so that the commit checks them.
+        """
         attempt, (key, token, *_) = self._attempt, fence
         known = attempt.entries.get(key, attempt.fetched.get(key, Entry(key, "", token, token, 1)))
         if known is not None and known.revision == token != 0:
@@ -310,7 +319,11 @@ TxFunction = Callable[[Tx], Awaitable[T]]
 
 
 def begin_attempts(clerk: KeyCalls, function: object, timeout: float | None, key: str | None = None) -> Attempts:
-    """Start a transaction. With ``key``, it is an update of that key, and fails with Unavailable, not Conflict."""
+    """Start a transaction, and return the Attempts object that tracks its retries.
+
+    ``key`` is given for an update of a single key. If every attempt conflicts, such an update fails with Unavailable
+    instead of Conflict.
+    """
     check_function(function)
 
     def give_up(attempts: int, contended: Sequence[str]) -> KVError:
@@ -323,7 +336,7 @@ def begin_attempts(clerk: KeyCalls, function: object, timeout: float | None, key
 
 
 async def run_attempts(make: Callable[[], TransactionWrites], function: Callable[[Any], Any]) -> Any:
-    """Run a function in successive attempts until one is valid."""
+    """Run a transaction function, and retry it until the data that it read is still unchanged when it ends."""
     while True:
         attempt = make()
         try:
@@ -364,9 +377,9 @@ def _lease_lost(text: str) -> LeaseLost:
 
 
 def read_again_with(tx: TransactionWrites, key: str, read_entry: Callable[..., Entry | None]) -> Any:
-    """Reread a key with a subclass's blocking ``entry`` method, and return its value in the attempt.
+    """Reread a key with a Clerk subclass's blocking ``entry`` method, and return the value that the attempt sees.
 
-    The new entry is ignored if the method returns a different key.
+    The new entry is ignored if the method returns an entry for a different key.
     """
     entry, key = read_entry(key, timeout=tx._attempts.timeout()), plain_text(key)
     if entry is not None and entry.key == key:

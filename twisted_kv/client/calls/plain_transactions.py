@@ -27,7 +27,7 @@ _STEPS: Final[Mapping[str, type[AnyStep | Enqueue]]] = {
 
 
 def parse_transaction(plain: Any) -> tuple[list[Is], list[AnyStep | Enqueue], list[AnyStep | Enqueue]]:
-    """Return the arguments of ``Clerk.transact``.
+    """Convert a transaction given as dicts and lists into the three arguments of ``Clerk.transact``.
 
     Raises:
         BadRequest: the transaction is invalid. The message names the invalid part.
@@ -83,7 +83,7 @@ def _step(part: Mapping[str, Any], location: str) -> AnyStep | Enqueue:
 
 
 def _with_value(part: Mapping[str, Any], location: str) -> dict[str, Any]:
-    """Decode ``value_base64``, which represents bytes in JSON."""
+    """Return a copy of a condition or step in which ``value_base64`` is decoded into a bytes ``value``."""
     fields = dict(part)
     if "value_base64" in fields:
         if "value" in fields:

@@ -82,8 +82,8 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
 async def delete_ranges(router: Router, key: str, steps: tuple[Step, ...], timeout: float | None) -> tuple[int, ...]:
     """Execute range deletions in a key's shard, and return the number of keys that each one deleted.
 
-    A leader must receive the request within ``timeout``. It may then take much longer, unless it is unresponsive for
-    that long.
+    A leader must receive the request within ``timeout``. The deletion itself may take much longer, but the call fails
+    if the leader is unresponsive for ``timeout`` seconds.
     """
     deadline = router.deadline_after(timeout)
     shard = shard_of(key, await router.count_shards(deadline))

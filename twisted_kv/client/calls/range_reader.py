@@ -1,8 +1,8 @@
-"""Reads ranges from the groups that serve them, retrying until each shard is covered once, even while shards move.
+"""Reads key ranges from the groups that serve them. It retries until each shard is read once, even while shards move.
 
 Range reads that start in the same reactor iteration are batched into a few requests per group, and each read gets its
-own answer. If the response grows too long, the server omits the last reads, which are then resent. An older server that
-does not support batches answers only the first read, and the rest are then sent one by one.
+own answer. If a response would be too long, the server omits the last reads, and the client resends them. An older
+server that does not support batches answers only the first read, and the client then sends the rest one by one.
 """
 
 from __future__ import annotations
@@ -81,10 +81,10 @@ class RangeReader:
         return await self._read_shard(scan.shard, scan, Scanned, deadline)
 
     async def read_steps(self, keys: Sequence[str], transaction: bytes, deadline: float) -> bytes | None:
-        """Execute a transaction that only reads these keys; return its encoded result.
+        """Execute a read-only transaction on these keys without a log entry, and return its encoded result.
 
-        Return None if the transaction must be logged, because it is too large for a read or no single group serves all
-        its keys.
+        Return None if the caller must send the transaction through the log instead. That is necessary if it is too
+        large for a read request, or if no single group serves all its keys.
         """
         shards = {*shards_of(keys, await self._router.count_shards(deadline))}
         query = ReadSteps(keys[0], transaction, self._router.caller, self._router.cluster, len(shards) > 1)
@@ -148,9 +148,10 @@ class RangeReader:
         return sum(await self._ask_all(wanted, ask, deadline))
 
     async def usage(self, prefix: str | None, deadline: float) -> Usage:
-        """Read the counters of the shards that can contain a prefix, after waiting for any locks on its keys.
+        """Return the usage counters of the shards that can contain keys with this prefix.
 
-        If ``prefix`` is None, read all shards without waiting for locks. An older server rejects this with BadRequest.
+        The read first waits for any locks on those keys. If ``prefix`` is None, it covers all shards and does not wait
+        for locks. An older server rejects this request with BadRequest.
         """
         count = await self._router.count_shards(deadline)
         wanted = [shard_of(prefix, count)] if prefix and has_whole_tag(prefix) else range(count)
@@ -192,7 +193,10 @@ class RangeReader:
         return await self._ask_all(shards, ask, deadline)
 
     async def report_restore(self, report: RestoreReport, deadline: float) -> None:
-        """Ask the leader of the first shard that a restore uses to log the restore. Other groups may be down."""
+        """Ask a server to log that a restore took place.
+
+        The request goes to the leader of the first shard that the restore uses, because other groups may be down.
+        """
         count = await self._router.count_shards(deadline)
         shard = min([shard_of(each, count) if has_whole_tag(each) else 0 for each in report.prefixes], default=0)
         query = ReadRange((), "", "", False, 0, 0, "count", self._router.caller, self._router.cluster, restore=report)
@@ -216,7 +220,7 @@ class RangeReader:
     async def _after_locks(
         self, leader: LeaderClient, query: Scan | ReadRange | ReadSteps | ReadAt, answer: T, deadline: float
     ) -> T:
-        """Return the answer to a query. If the query encountered a lock, repeat it as a long poll.
+        """Return ``answer``, unless it reports a locked key. In that case, repeat the query as a long poll.
 
         Raises:
             Unavailable: the key is still locked.
@@ -257,7 +261,10 @@ class RangeReader:
         ask: Callable[[LeaderClient, Sequence[int]], Awaitable[Covered[T] | None]],
         deadline: float,
     ) -> list[T]:
-        """Ask for these shards until each is covered by one of the results."""
+        """Call ``ask`` for each group that serves some of the ``wanted`` shards, and return the results.
+
+        Shards that no result covers, for example because they have moved, are retried until the deadline.
+        """
         results: list[T] = []
         missing = wanted
         cluster = self._router.cluster
@@ -407,7 +414,7 @@ def _size(query: ReadRange, first: ReadRange) -> int:
 
 
 def _join(batch: Sequence[RangeRead]) -> ReadRange:
-    """Return the request for these reads."""
+    """Combine a batch of reads into one request."""
     first = batch[0].query
     if len(batch) == 1:
         return first

@@ -68,7 +68,10 @@ _SECONDS_LEFT_MIN: Final = 1e-3
 
 
 class BulkWindow(NamedTuple):
-    """The window at the end of a bulk write (client/calls/bulk), and the timeout for which it was sized."""
+    """The limit on bytes in flight that a bulk write ended with, saved for the next one (client/calls/bulk).
+
+    ``timeout`` is the timeout for which that limit was chosen.
+    """
 
     size_bytes: int
     timeout: float
@@ -82,10 +85,10 @@ class Router(KeyRouter):
 
     Attributes:
         reader: reads ranges of keys.
-        hot_keys: the keys on which transactions of this Clerk had conflicts.
-        bulk_window: the window that the latest bulk write saved for the next one.
+        hot_keys: the keys on which this Clerk's transactions recently had conflicts.
+        bulk_window: the limit on bytes in flight that the latest bulk write saved for the next one.
         leases: this Clerk's leases. A lease's timer keeps it alive while it is being renewed.
-        may_lack_permissions: whether the servers treat this Clerk as a user, who may be missing permissions.
+        may_lack_permissions: whether the servers treat this Clerk as a user whose permissions may be restricted.
         unix_time, process_name: functions that return the wall-clock time, and the host name and process ID. Outside
             simulations, the Clerk's creator sets them.
     """
@@ -115,13 +118,19 @@ class Router(KeyRouter):
     def shield(
         self, work: Deferred[T], undo: Callable[[T], object], deadline: float, kind: Hashable = None
     ) -> Deferred[T]:
-        """Like ``ShieldedWork.wait``. Closing the Clerk or exiting the program waits briefly for the work."""
+        """Wait for work that continues even if the wait is cancelled or times out (see ``ShieldedWork.wait``).
+
+        Closing the Clerk or exiting the program waits briefly for the work to finish.
+        """
         waiting = self.shielded.wait(work, undo, deadline, kind)
         self.finish_before_close(lambda: work)
         return waiting
 
     def finish_before_close(self, start: Callable[[], Deferred[T]]) -> Deferred[T]:
-        """Start some work, even during ``close``. Closing the Clerk or exiting the program waits briefly for it."""
+        """Call ``start`` to begin some work, which may make calls even if the Clerk is already closing.
+
+        Closing the Clerk or exiting the program waits briefly for the work to finish.
+        """
         took_calls, self.takes_calls = self.takes_calls, True
         try:
             work = start()
@@ -131,7 +140,10 @@ class Router(KeyRouter):
         return work.addBoth(lambda result: self._unfinished.pop(work) or result)
 
     async def finish_shielded(self) -> None:
-        """Reject new calls on keys, fail the waits for shielded work, and wait briefly until that work is undone."""
+        """Begin closing: reject new calls on keys, and fail all callers that are waiting in ``shield``.
+
+        Then wait briefly for their work to finish and be undone, for example by returning a job to its queue.
+        """
         self.takes_calls = False
         self.shielded.close()
         await self._finish_work()
@@ -142,7 +154,11 @@ class Router(KeyRouter):
             await self.wait_briefly([*self._unfinished], left)
 
     def finish_before_exit(self) -> Deferred[None]:
-        """Return unreceived jobs to their queues, delete the keys of ended leases, and close idle sessions."""
+        """Clean up before the program exits.
+
+        Jobs that were taken but never delivered to the program are returned to their queues. The keys of ended leases
+        are deleted, and idle sessions are closed.
+        """
 
         async def finish() -> None:
             await self._finish_work()
@@ -182,7 +198,10 @@ class Router(KeyRouter):
     def send_transaction(
         self, key: str, transaction: Transaction, encoded: bytes, timeout: float | None
     ) -> Deferred[bytes]:
-        """Send a transaction with the verb that its keys need. Older servers can execute single-shard transactions."""
+        """Send a transaction as a single-shard or a cross-shard request, depending on where its keys are.
+
+        The single-shard request is used whenever possible, because older servers also support it.
+        """
         keys = {key, *[part.key for part in transaction.parts()]}
         if len(keys) > 1 and not self.known_shards:
             return ensureDeferred(self._send_when_configured(key, transaction, encoded, timeout))
@@ -235,7 +254,10 @@ class Router(KeyRouter):
         timeout: float | None,
         turn: int = 0,
     ) -> Deferred[Transacted]:
-        """Encode and execute a program's steps. ``turn`` is the number of the turn that the commit ends."""
+        """Encode and execute a transaction given as conditions and steps.
+
+        If the caller has a turn on the keys (client/calls/turns), ``turn`` is its number, and the commit ends it.
+        """
         try:
             key, transaction, encoded = encode_transaction(when, then, otherwise, self.value_bytes_max, turn)
         except KVError as error:
@@ -259,7 +281,7 @@ class Router(KeyRouter):
         return await send(self.seconds_until(deadline))
 
     async def read_usage(self, prefix: str | None, timeout: float | None) -> Usage:
-        """Read the counters of the shards that can contain a prefix, or of all shards if it is None."""
+        """Return the usage counters of the shards that can contain this prefix, or of all shards if it is None."""
         return await self.reader.usage(prefix, self.deadline_after(timeout))
 
     async def read_range(self, query: ReadAt, timeout: float) -> PageAt:
@@ -269,14 +291,17 @@ class Router(KeyRouter):
     async def commit(
         self, when: Sequence[Condition], steps: Sequence[AnyStep | Enqueue], turn: int, timeout: float
     ) -> bool:
-        """Execute steps if the conditions hold, and return whether they held. Tx has already expanded each Enqueue."""
+        """Execute steps if the conditions hold, and return whether they held.
+
+        The caller must already have expanded each Enqueue into ordinary steps.
+        """
         if steps:
             return bool(await self.transact(when, cast("Sequence[AnyStep]", steps), (), timeout, turn))
         key, transaction, _ = encode_transaction(when, (), (), self.value_bytes_max)
         return (await self.read_steps(key, transaction, timeout)).succeeded
 
     def new_turn(self, seconds: float, delays_locks: bool, began: float) -> Turn:
-        """Return a new turn that has not been taken yet."""
+        """Create a Turn, with which a transaction can make other writers wait (client/calls/turns)."""
         request = TakeTurn(1 + self.random.getrandbits(62), seconds, delays_locks=delays_locks)
         return Turn(self, self.clock, request, began)
 

@@ -1,4 +1,7 @@
-"""Work that continues after its caller stops waiting, such as a request for a job that may already be taken."""
+"""Shields work from cancellation, so that it continues after its caller stops waiting.
+
+For example, a request for a job must run to its end, because the server may already have assigned the job.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ class _Shielded:
 
 
 class ShieldedWork:
-    """The shielded work of one Clerk."""
+    """Tracks one Clerk's shielded work: requests that continue after their callers stop waiting."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._awaited: Deadlines[_Shielded] = Deadlines(clock, lambda work: self._end_wait(work, TimeoutError()))
@@ -32,10 +35,10 @@ class ShieldedWork:
     def wait(
         self, running: Deferred[T], undo: Callable[[T], object], deadline: float, kind: Hashable = None
     ) -> Deferred[T]:
-        """Fire with the result of some work, or fail with TimeoutError at a deadline.
+        """Fire with the result of ``running``, or fail with TimeoutError at the deadline.
 
-        If this wait times out or is canceled, the work continues. ``undo`` is then called with its result, unless
-        another caller has resumed the wait.
+        If this wait times out or is canceled, the work continues. ``undo`` is then called with the work's result,
+        unless another caller has taken over the wait by calling ``resume`` with the same ``kind``.
         """
         work = _Shielded(kind)
 
@@ -51,7 +54,7 @@ class ShieldedWork:
         return waiting
 
     def resume(self, kind: Hashable, deadline: float) -> Deferred[Any] | None:
-        """Wait for the oldest abandoned work of this kind. Return None if there is none."""
+        """Take over the wait for the oldest work of this kind whose caller stopped waiting. Return None if none did."""
         for work in self._abandoned:
             if work.kind == kind:
                 del self._abandoned[work]

@@ -182,7 +182,10 @@ def encode_transaction(
 
 
 def _about_key(part: object) -> str:
-    """Return a phrase that names a valid key, because ``put_many`` and ``transaction`` hide the step numbers."""
+    """Return a phrase that names a step's key in an error message, or "" if the key is invalid.
+
+    A step number alone would not help callers of ``put_many`` or ``transaction``, who never see the list of steps.
+    """
     key: Any = getattr(part, "key", None)
     return f" for the key {key!r}" if check_key(key) is None else ""
 

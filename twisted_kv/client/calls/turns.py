@@ -1,9 +1,11 @@
-"""Asks leaders for a turn on the keys of an attempt, so that other writers wait (replica/handlers/turns).
+"""Reserves the keys of a transaction attempt at their leaders, so that other writers wait (replica/handlers/turns).
 
-After a conflict, the next attempt of ``transaction``, ``update`` or ``touch`` takes a turn. A Clerk remembers such keys
-for a few seconds, and then takes the turn for the first attempt. The turn's length depends on the function's run time,
-up to ``TURN_SECONDS_MAX``. Another write goes ahead after about a third of its timeout, or within a second if it spans
-several groups; the function then runs again.
+Such a temporary reservation is called a *turn*. After a conflict, the next attempt of ``transaction``, ``update`` or
+``touch`` takes a turn. The Clerk also remembers the keys for a few seconds, so that later calls on them take a turn for
+their first attempt.
+
+A turn's length depends on the function's run time, up to ``TURN_SECONDS_MAX``. A waiting write goes ahead anyway after
+about a third of its timeout, or within a second if it spans several groups. The function then has to run again.
 
 A read-only function is retried on a snapshot instead. It takes a turn only if it then reads different keys, or if its
 data exceeds the limits of one transaction.
@@ -39,7 +41,7 @@ HOT_KEYS_MAX: Final = 1000
 
 
 class Wanted(NamedTuple):
-    """The keys and ranges of a turn, as in TakeTurn. Each range lies within one shard."""
+    """The keys and ranges that a turn reserves, as in TakeTurn. Each range lies within one shard."""
 
     read: Collection[str] = ()
     written: Collection[str] = ()
@@ -48,17 +50,18 @@ class Wanted(NamedTuple):
 
 
 class Turn:
-    """The turn of one attempt, in any number of groups.
+    """One transaction attempt's temporary reservation of keys, which can span several groups.
 
     Args:
-        request: the template for its requests, with the turn's number, length and ``delays_locks``.
-        began: when the call began.
+        request: the template for the requests to the leaders, with the turn's number, length and ``delays_locks``.
+        began: when the transaction call began.
 
     Attributes:
-        has_waited: whether another turn was in the way.
-        is_refused: whether a group did not grant the turn, for example because its leader is too old.
-        is_late: whether it was refused because it ran out of time waiting for other turns.
-        is_overloaded: False if the leader's last report showed that few others are waiting.
+        has_waited: whether this turn had to wait for another turn.
+        is_refused: whether a group did not grant the turn, for example because its leader runs an older version.
+        is_late: whether the turn was refused because it ran out of time while waiting for other turns.
+        is_overloaded: whether many other transactions may be waiting. It is True unless the leader's last report showed
+            that few are.
     """
 
     def __init__(self, router: KeyRouter, clock: IReactorTime, request: TakeTurn, began: float) -> None:
@@ -72,7 +75,7 @@ class Turn:
         self.is_overloaded = True
 
     async def take(self, wanted: Wanted, deadline: float, until: Callable[[], float] = lambda: inf) -> None:
-        """Wait for the turn on more keys.
+        """Extend the turn to the ``wanted`` keys, and wait until their leaders grant or refuse it.
 
         The groups are asked in the order in which transactions lock them, so that turns and locks cannot deadlock.
 
@@ -132,9 +135,10 @@ class Turn:
 
 
 class HotKeys:
-    """The keys on which each function has recently needed a turn. Its next calls take the turn immediately.
+    """Remembers the keys on which each transaction function recently needed a turn (a reservation of its keys).
 
-    A first attempt without a turn would most likely fail, and its commit would delay the attempt that has the turn.
+    Later calls of the function on these *hot* keys take a turn immediately. A first attempt without a turn would most
+    likely conflict, and its commit would delay the attempt that has the turn.
     """
 
     def __init__(self, clock: IReactorTime) -> None:

@@ -1,7 +1,9 @@
-"""A worker's claim on a job, which decides whether the worker's result counts (state_machine/keys/jobs).
+"""Decides whether a worker may still finish, fail or requeue a job that it took (state_machine/keys/jobs).
 
-A claim outlasts its lease. Each take increases the job's attempt counter, and a job that is cancelled, cleared or
-retried loses its value key. No other worker has therefore taken the job if the counter and the value key are unchanged.
+This right is the worker's *claim* on the job. The claim can outlast the worker's lease, as long as nothing else has
+happened to the job. To check that, the worker compares two things. The job's attempt counter increases whenever a
+worker takes the job. The job's value key is deleted if the job is cancelled, cleared or retried. If both are unchanged,
+the claim is still valid.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ Steps = Sequence[Put | Delete | Enqueue]
 
 
 class JobClaim:
-    """One attempt at a job.
+    """A worker's right to finish, fail or requeue a job during one attempt.
 
     Args:
         failed_ttl: the number of seconds for which the job is kept if it fails, or None for no limit.
@@ -70,9 +72,9 @@ class JobClaim:
         return [Delete(self._worker), Delete(self._running), Delete(self.value_key)]
 
     def steps_to_requeue(self, delay: float, value: str | bytes | None) -> list[Put | Delete]:
-        """Return the steps that delay the job and replace its value.
+        """Return the steps that requeue the job after ``delay`` seconds, and replace its value if ``value`` is given.
 
-        An undelayed job is requeued when its lease ends.
+        Without a delay, no step is needed to requeue the job, because that happens when its lease ends.
         """
         steps: list[Put | Delete] = [] if value is None else [Put(self.value_key, value)]
         if delay:
@@ -95,7 +97,8 @@ class JobClaim:
     async def execute(self, steps: Steps, timeout: float | None = None) -> bool:
         """Execute steps, unless the job has been taken again, cancelled or cleared. Return whether they were executed.
 
-        A requeued job is first marked as running again. This takes only one request while the lease lasts.
+        While the lease lasts, this takes one request. If the lease has ended and the job is waiting in the queue again,
+        the same transaction first marks the job as running.
         """
         router = self._clerk._router
         deadline, count = router.deadline_after(timeout), str(self.attempt)
@@ -122,7 +125,10 @@ class JobClaim:
         return done.succeeded
 
     def fence(self, on_commit: Callable[[], None], value: str | bytes | None = None) -> JobFence:
-        """Return the fence of a transaction that removes the job, or that keeps it with a new ``value``."""
+        """Return the JobFence with which a transaction checks that this worker still owns the job.
+
+        The transaction then removes the job or, if ``value`` is given, keeps the job and replaces its value.
+        """
         held_steps = self.steps_to_finish()
         late_steps = [Delete(self._waiting), *held_steps]
         if value is not None:
@@ -150,7 +156,7 @@ class JobClaim:
         return JobFence(self._worker, token, held_steps, keys, steps_given, LOST, committed)
 
     def release_removed(self) -> None:
-        """End the claim on a job whose keys a transaction has deleted."""
+        """Give up the job and end its lease, after a transaction has deleted the job's keys."""
         self.is_released = True
         if self.lease.ttl <= UNREVOKED_SECONDS_MAX:
             self.lease.forget()

@@ -1,9 +1,12 @@
 """Requeues a job that the loop ``for job in queue`` has skipped with ``continue``.
 
-A job that the program discards is requeued. However, the loop variable refers to a skipped job until the next one
-arrives, which can take days. Requeuing every unfinished job at the next iteration would break programs that pass their
-jobs to other threads or tasks. A job therefore counts as discarded while the loop waits if the loop variable is the
-only reference to it, and no other function can read that variable. This relies on CPython's reference counts.
+A job is normally requeued when the program drops its last reference to the job. However, the loop variable keeps a
+skipped job alive until the next job arrives, which can take days. Requeuing every unfinished job at the next iteration
+would break programs that pass their jobs to other threads or tasks.
+
+While the loop waits for the next job, the previous job therefore counts as dropped if two conditions hold: the loop
+variable is the only reference to the job, and no other function can read that variable. This relies on CPython's
+reference counts.
 """
 
 from __future__ import annotations
@@ -28,7 +31,10 @@ def job_iterator(queue: Any) -> Any:
 
 
 def _loop_variable(code: CodeType, offset: int) -> str | None:
-    """Return the variable of the loop that starts at a bytecode offset, or None if there is none or it is nonlocal."""
+    """Return the name of the variable of the ``for`` loop that starts at this bytecode offset.
+
+    Return None if no loop starts there, or if the variable is nonlocal.
+    """
     if opname[code.co_code[offset]] not in ("GET_ITER", "GET_AITER"):
         return None
     for each in get_instructions(code):
@@ -39,7 +45,7 @@ def _loop_variable(code: CodeType, offset: int) -> str | None:
 
 
 def _only_holds(frame: FrameType, variable: str, job: ref[Any]) -> bool:
-    """Return whether a waiting frame's variable refers to the job, and nothing else can read that variable."""
+    """Return whether ``variable`` in a waiting frame refers to the job, and no other function can read the variable."""
     code, snapshot = frame.f_code, frame.f_locals
     is_global, values = not code.co_flags & CO_OPTIMIZED, dict(snapshot)
     # Before Python 3.13, the frame keeps this snapshot, which adds references. Clear it unless the program has it too.
@@ -57,9 +63,10 @@ def _only_holds(frame: FrameType, variable: str, job: ref[Any]) -> bool:
 
 
 def _has_reader(code: CodeType, name: str, is_global: bool, idle: list[int]) -> bool:
-    """Return whether an existing inner function may read a variable, judging by the references to its code object.
+    """Return whether a live function that was defined inside ``code`` may read the variable ``name``.
 
-    ``idle`` contains the ``id`` of the code object of each function to ignore.
+    A function counts as live if the reference count of its code object shows that it exists. ``idle`` contains the
+    ``id`` of the code object of each function to ignore.
     """
     constants = code.co_consts
     for index in [index for index, each in enumerate(constants) if isinstance(each, CodeType)]:

@@ -1,7 +1,8 @@
 """A job queue for many workers. state_machine/keys/jobs describes its keys.
 
-A worker takes a job with one request, and finishes it with another. Only the idle worker that holds the idle lock
-watches for new jobs, while the others wait for that lock. Idle workers therefore add nothing to the cost of a job.
+A worker takes a job with one request, and finishes it with another. Idle workers compete for a lock, the *idle lock*.
+Only its holder watches for new jobs, while the other idle workers wait for the lock. The cost of a job therefore does
+not grow with the number of idle workers.
 """
 
 from __future__ import annotations
@@ -157,7 +158,10 @@ class Job:
     def leave_block(
         self, kind: type[BaseException] | None, error: BaseException | str | JobError | None
     ) -> Deferred[None]:
-        """Finish or requeue the job at the end of its block, given the class and instance of any exception."""
+        """Finish or requeue the job when its ``with`` block exits.
+
+        ``kind`` and ``error`` are the class and the instance of the exception that ended the block, if any.
+        """
         if self._is_settled:
             return succeed(None)
         if kind is None:
@@ -168,7 +172,7 @@ class Job:
         return self.give_back(error=error)
 
     def job_fence(self) -> JobFence:
-        """Return the fence that ``Tx.finish`` checks and executes."""
+        """Return the JobFence with which ``Tx.finish`` checks that this worker owns the job, and removes the job."""
         return self.claim.fence(self._on_finished_in_transaction)
 
     def _on_finished_in_transaction(self) -> None:
@@ -182,9 +186,9 @@ class Job:
         )
 
     def _give_back_with(self, steps: Steps, timeout: float | None) -> Deferred[None]:
-        """Execute steps if the claim is still valid, then end the lease.
+        """Execute steps if this worker still owns the job, and then end the lease.
 
-        If they fail, the job is requeued immediately.
+        Errors from the steps are ignored. Ending the lease then requeues the job immediately.
         """
 
         async def give_back() -> None:
@@ -402,11 +406,11 @@ class JobQueue:
         return found
 
     async def _take(self) -> Job | NoJob:
-        """Take the oldest waiting job.
+        """Take the oldest waiting job, or return NoJob if there is none.
 
-        If the caller stops waiting for the answer, the job is returned unused to the end of the queue. The next call on
-        this Clerk therefore resumes such a request. Otherwise, every wait canceled during an outage would requeue a
-        job.
+        If the caller stops waiting, the request continues, and any job that it gets is returned to the end of the
+        queue. To avoid that where possible, this method first takes over any such request that is still pending.
+        Otherwise, every wait that was canceled during an outage would move a job to the end of the queue.
         """
         router, kind = self._router, (self._prefix, self._ttl, self._attempts_max)
         while True:
@@ -427,7 +431,11 @@ class JobQueue:
                 return found
 
     async def _take_any(self) -> Job | NoJob | None:
-        """Take a job under a new lease. Return None if the program cannot have that job, so the caller must retry."""
+        """Take a job under a new lease, or return NoJob if none is waiting.
+
+        Return None if the caller must try again. That happens if another worker was faster, or if the job has no value
+        or no attempts left.
+        """
         lease = await self._clerk.lease(self._ttl)
         try:
             deadline = self._clock.seconds() + TAKE_SECONDS_MAX
@@ -509,7 +517,10 @@ class JobQueue:
             return
 
     async def _finish_late(self, claim: JobClaim, may_be_removed: bool) -> FinishedJob:
-        """Remove a job whose lease has expired. ``may_be_removed`` means that an earlier request may have done so."""
+        """Remove a job whose lease has expired, unless another worker has taken it since.
+
+        ``may_be_removed`` is True if an earlier request from this worker may already have removed the job.
+        """
         if await claim.execute(claim.steps_to_finish()):
             return FinishedJob("removed")
         return FinishedJob("absent" if may_be_removed and await self._clerk.entry(claim.value_key) is None else "lost")

@@ -18,8 +18,8 @@ from twisted_kv.scheduling.tasks import Occurrence
 class PresentValues(Mapping[str, Any]):
     """The contents of a live dictionary. One thread changes them, and other threads see each change atomically.
 
-    No lock is needed, because Python updates or copies a dict without switching threads. A deleted key is therefore
-    first set to None, in the same update as the other keys.
+    No lock is needed, because Python updates or copies a dict without switching threads. To make deletions part of the
+    same atomic update, a deleted key is first set to None, which readers treat as missing, and is removed afterwards.
     """
 
     def __init__(self) -> None:
@@ -217,7 +217,7 @@ class LiveDict(LiveMapping):
             self._publish()
 
     def _publish(self) -> None:
-        """Publish every revision whose changes have all arrived."""
+        """Make the buffered changes visible to the program, for every revision whose changes have all arrived."""
         if not self._watch.is_drained or (self._next is None and not self._incomplete):
             return
         if self._is_revoked and (self._next is None or self._watch.permissions.is_blind):

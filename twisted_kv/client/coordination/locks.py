@@ -1,8 +1,8 @@
 """Locks, semaphores and elections, built from a queue of ordinary keys. Servers have no commands for them.
 
-Each client that wants the lock puts its own key, with a lease. The clients with the oldest keys are the holders, and
-the others wait until a key ahead of theirs is deleted. A key's creation revision increases from holder to holder, so it
-serves as the fencing token.
+Each client that wants the lock creates its own key, attached to a lease. The clients with the oldest keys hold the
+lock, and the other clients wait until a key ahead of theirs is deleted. Each holder's key has a higher creation
+revision than the previous holder's, so that revision serves as the fencing token.
 """
 
 from __future__ import annotations
@@ -101,7 +101,10 @@ def step_before(prefix: str, token: int, holders_max: int) -> Step:
 
 
 def keys_before(found: Sequence[Any], token: int, holders_max: int) -> Sequence[str]:
-    """Return the keys ahead of this client from ``step_before``'s result. Servers without ByAge return all keys."""
+    """Return the keys directly ahead of this client's key, given the result of the ``step_before`` step.
+
+    The result is sorted and filtered here, because servers that do not support ByAge return all keys in the queue.
+    """
     created = sorted([(entry.created, entry.key) for entry in (Entry(*stored) for stored in found)])
     return [key for number, key in created if number < token][-2 * holders_max :]
 
@@ -119,7 +122,10 @@ async def read_position(
 
 
 class NotAwaitable:
-    """Explains the common mistake of awaiting a lock. It is hidden from type checkers, which report it anyway."""
+    """A mixin that raises a helpful error if a lock is awaited by mistake.
+
+    ``__await__`` is hidden from type checkers, so that they still report the mistake.
+    """
 
     if not TYPE_CHECKING:
 
@@ -238,7 +244,7 @@ class Lock(NotAwaitable):
         return self._released.end(self._timeout)
 
     def _lock_fence(self) -> Fence:
-        """Return the fence that ``Tx.require`` checks."""
+        """Return the Fence with which ``Tx.require`` checks that this client still holds the lock."""
         lease = self.lease
         key = self._prefix if lease is None else self._key_of(lease)
         return Fence(key, self.token, f"this client does not hold {self._prefix!r} any more")
@@ -325,7 +331,11 @@ class Lock(NotAwaitable):
     async def _repeat(
         self, call: Callable[[], Awaitable[T]], lease: Lease, ends_at: float | None, has_waited: bool
     ) -> T:
-        """Make a call. If this client has already been in the queue, retry it until the servers are available again."""
+        """Make a call, and return its result.
+
+        If ``has_waited`` is true, this client has already been in the lock's queue. The call is then retried during an
+        outage, until ``ends_at`` or until the lease ends.
+        """
         while True:
             try:
                 return await call()
@@ -338,7 +348,10 @@ class Lock(NotAwaitable):
                 raise LeaseLost("the lease has ended")
 
     async def _enter(self, lease: Lease, ends_at: float | None, has_waited: bool) -> tuple[int, QueuePosition | None]:
-        """Add a key to the queue. Return its token, and its position if the same request could determine it."""
+        """Add this client's key to the lock's queue.
+
+        Return the fencing token, and the key's position in the queue, or None if the position needs a separate read.
+        """
         key = self._key_of(lease)
         # After an outage, servers keep the previous lease's key for a while, and this client would wait for it.
         former: list[AnyStep] = [Delete(self._former_key)] if self._former_key else []
@@ -373,7 +386,10 @@ class Lock(NotAwaitable):
         ) if is_last else None
 
     async def _queue(self, lease: Lease, ends_at: float | None, has_waited: bool) -> tuple[int, int]:
-        """Wait in the queue. Return the token, and a revision at which this client held the lock."""
+        """Join the lock's queue, and wait until this client holds the lock.
+
+        Return the fencing token, and a revision at which this client held the lock.
+        """
         token, known = await self._enter(lease, ends_at, has_waited)
 
         def seconds_left() -> float:
@@ -396,8 +412,9 @@ class Lock(NotAwaitable):
     async def _wait_for_change(self, position: QueuePosition, lease: Lease, seconds: float) -> None:
         """Wait until this client may have become a holder, for at most ``seconds``.
 
-        That requires one of the ``holders_max`` keys directly ahead of it to be deleted. Only a semaphore's first
-        waiters watch the whole queue, so a change wakes a limited number of clients.
+        This client can become a holder only after one of the ``holders_max`` keys directly ahead of its own is deleted,
+        so it watches those keys. Only the first waiters of a semaphore watch the whole queue. A change therefore wakes
+        a limited number of clients.
         """
         keys = [*position.before[-self._holders_max :], self._key_of(lease)]
         if self._holders_max == 1:
@@ -426,7 +443,7 @@ class Lock(NotAwaitable):
             raise LeaseLost("the lease has ended")
 
     async def _wait_for_deletion_of(self, watch: KeyWatch, keys: Collection[str]) -> None:
-        """Wait until one of these keys is deleted. A change without a key means that changes may have been missed."""
+        """Wait until one of these keys is deleted, or until the watch reports that it may have missed changes."""
         async for change in watch:
             if change.value is None and (not change.key or change.key in keys):
                 return

@@ -1,6 +1,6 @@
-"""Takes and finishes jobs with transactions, in a group whose feature level is below JOBS_LEVEL.
+"""Takes and finishes jobs with ordinary transactions, for groups whose feature level is below JOBS_LEVEL.
 
-Several workers can then choose the same job, in which case all but one retry.
+With this method, several workers can choose the same job. One of them gets the job, and the rest retry.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ CHOICES_MAX: Final = 64
 
 
 class OlderQueue:
-    """The queue with a given prefix. ``draw_number`` returns a random integer with the given number of bits."""
+    """Takes and finishes the jobs of the queue with a given prefix, using only ordinary transactions.
+
+    ``draw_number`` returns a random integer with the given number of bits.
+    """
 
     def __init__(self, clerk: KeyCalls, prefix: str, draw_number: Callable[[int], int]) -> None:
         self._clerk = clerk

@@ -35,8 +35,8 @@ async def next_changes(
     """Return the next changes after these positions. The page has no changes if the long poll timed out.
 
     Args:
-        positions: the positions of shards that probably belong to one group. If any has the revision FROM_NOW_ON, the
-            server answers immediately, with or without changes.
+        positions: how far the caller has read in each shard. The shards should belong to one group. If any position has
+            the revision FROM_NOW_ON, the server answers immediately, with or without changes.
         ranges, seconds, expectation: as in ReadChanges.
     Returns:
         a page that contains at least one of the shards.

@@ -84,7 +84,10 @@ class StoredJob(msgspec.Struct, frozen=True):
 
 
 class FailedJob(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The value of the key ``failed/ID/JOB``, as JSON. Older clients write and read only the first two fields."""
+    """The details of a failed job, stored as JSON under the key ``failed/ID/JOB``.
+
+    Older clients write and read only the first two fields.
+    """
 
     attempts: int
     error: str
@@ -94,14 +97,17 @@ class FailedJob(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class JobError(NamedTuple):
-    """The part of its last error that a failed job stores."""
+    """The message and traceback that are stored for a failed job's last error."""
 
     text: str
     traceback: str | None = None
 
 
 def describe_error(error: BaseException | str | JobError) -> JobError:
-    """Truncate an error to the limits, keeping the end of its traceback and the start of each message in it."""
+    """Convert an error to a JobError within the size limits.
+
+    A long message is cut off at its end. A long traceback is cut off at its start.
+    """
     if isinstance(error, JobError):
         return error
     if not isinstance(error, BaseException):
@@ -172,7 +178,7 @@ class StoredJobs:
         return counts_from(keys, Entry(*oldest[0]).key if oldest else "", self._clerk._router.unix_time())
 
     async def jobs(self, state: str | None, limit: int | None) -> list[StoredJob]:
-        """Return the first jobs in one state, or in each state in order if ``state`` is None."""
+        """Return up to ``limit`` jobs in the given state. If ``state`` is None, list the states one after another."""
         if state is not None and state not in JOB_STATES:
             raise BadRequest(f"{state!r} is not a state of jobs: use {', '.join(JOB_STATES)}")
         KeyScan("keys", "", None, None, False, limit)  # checks the limit
@@ -236,7 +242,10 @@ class StoredJobs:
         return sum((await delete_ranges(self._clerk._router, self._prefix, steps, self._timeout))[:2])
 
     async def _look_up(self, id: str) -> tuple[Entry | None, str | None]:
-        """Return the entry of an ID key, and the name of a failed job with this ID. Either may be None."""
+        """Look up a job ID. Return the entry of its ID key, and the name of a failed job that has this ID.
+
+        Each is None if it does not exist.
+        """
         key = id_key(self._prefix, id)
         if (refused := check_key(key)) is not None:
             raise by_name(refused.error, refused.text)
@@ -247,9 +256,9 @@ class StoredJobs:
         return known and Entry(*known), _name_in(Entry(*failed[0]).key) if failed else None
 
     async def _remove(self, name: str, known: Entry | None) -> bool | None:
-        """Remove a job, and its ID key if that is ``known``.
+        """Remove the job with this name. ``known`` is the entry of an ID key, which is deleted if it refers to the job.
 
-        Return False if it is running, or None if it is missing.
+        Return True if the job was removed, False if it is running, or None if it does not exist.
         """
         value, waiting, running, worker = job_keys(self._prefix, name)
         failed, failed_value = failed_keys(self._prefix, name)
@@ -264,7 +273,10 @@ class StoredJobs:
         return done.succeeded and (any(done.results[:2]) or None)
 
     async def _collect(self, state: str, kind: str, found: dict[str, StoredJob], count: int) -> None:
-        """Add the jobs in ``state`` that have a key of this kind, until ``found`` contains ``count`` jobs."""
+        """Scan the queue's keys of one kind, and add the jobs that are in ``state`` to ``found``.
+
+        Stop when ``found`` contains ``count`` jobs.
+        """
         start, end = range_of_kind(self._prefix, kind)
         page_jobs = min(PAGE_JOBS, count - len(found))
         while len(found) < count:

@@ -15,11 +15,12 @@ from twisted_kv.state_machine.readable_ranges import ANY, NO_KEYS, UNKNOWN, WHOL
 
 
 class Readable(NamedTuple):
-    """The permissions under which changes were read.
+    """Summarizes the read permissions under which a watch received its changes.
 
     Attributes:
-        part: the readable part of the watch's range.
-        prefixes: the fingerprint of all readable prefixes, which also applies to a watch of another range.
+        part: identifies the part of the watch's range that the user may read.
+        prefixes: the fingerprint of all prefixes that the user may read. It does not depend on the range, so it can be
+            compared when a watch of a different range resumes from the position.
     """
 
     part: int
@@ -31,13 +32,13 @@ UNREPORTED: Final = Readable(ANY, ANY)
 
 
 class WatchPermissions:
-    """The permissions under which a watch has received its changes.
+    """Tracks, for each shard, the read permissions under which a watch has received its changes.
 
     Args:
-        shards, readable: the shards and the permissions in the position from which the watch resumes.
+        shards, readable: the shards and the permissions recorded in the position from which the watch resumes.
 
     Attributes:
-        readable: the permissions to store in positions. A field is UNKNOWN while the groups disagree on it.
+        readable: the permissions to record in new positions. A field is UNKNOWN while the groups disagree on it.
         revocation: the last error that ``report_revocation`` has returned.
     """
 
@@ -50,17 +51,23 @@ class WatchPermissions:
 
     @property
     def is_blind(self) -> bool:
-        """Whether any group denies the watch access to all its keys."""
+        """Whether at least one group reports that the user may read none of the watched keys."""
         return any(part == NO_KEYS for part, _ in self._known.values())
 
     def expectation(self, shards: Iterable[int]) -> int:
-        """Return the expectation for a request for these shards."""
+        """Return the value that tells the server which permissions the watch expects for these shards.
+
+        The server answers immediately if the actual permissions differ.
+        """
         known = {self._known.get(shard, UNREPORTED) for shard in shards}
         expectations = {WHOLE_RANGE if part == WHOLE_RANGE else prefixes for part, prefixes in known}
         return UNKNOWN if UNREPORTED in known else _agreed(expectations)
 
     def update(self, shards: Collection[int], readable: Sequence[str] | None) -> bool:
-        """Store the permissions in a response for these shards; return whether the readable part has changed."""
+        """Store the readable prefixes that a server reported for these shards.
+
+        Return whether the part of the watched range that the user may read has changed.
+        """
         if readable is None:
             return False
         new = Readable(readable_part(readable, self._bounds), fingerprint(readable))
@@ -73,17 +80,23 @@ class WatchPermissions:
         return has_changed
 
     def start(self, shards: Collection[int], readable: Sequence[str] | None) -> None:
-        """Store the permissions for new positions. Unlike ``update``, reset them if the server reported none."""
+        """Store the readable prefixes for shards that the watch starts to follow.
+
+        Unlike ``update``, this discards the shards' earlier permissions if the server reported none.
+        """
         self.update(shards, readable)
         if readable is None:
             self._known.update(dict.fromkeys(shards, UNREPORTED))
 
     def restrict(self, shards: Iterable[int]) -> None:
-        """Forget all shards but these. A position from a wider watch can contain others."""
+        """Discard the permissions of all other shards. A watch that resumes from a wider watch's position has some."""
         self._known = {shard: self._known[shard] for shard in shards if shard in self._known}
 
     def were_used_for(self, fingerprints: Iterable[int]) -> bool:
-        """Return whether a page of keys with these fingerprints was read under the known permissions."""
+        """Return whether a page of keys was read under the same permissions as this watch's changes.
+
+        ``fingerprints`` identifies the permissions under which the groups read the page.
+        """
         known = {prefixes for _, prefixes in self._known.values()}
         return ANY in known or known.issuperset(fingerprints)
 

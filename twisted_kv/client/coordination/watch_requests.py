@@ -1,11 +1,11 @@
 """Combines all of a Clerk's watches on the same shards into one request, and shares the answer among them.
 
-A request lists the ranges of all its watches, and an index finds the watches that an answer affects. The others wait
-for the next request, which continues where the answer ended.
+A request lists the key ranges of all its watches. When an answer arrives, an index finds the watches that it affects.
+The unaffected watches keep waiting on the next request, which continues where the answer ended.
 
-A watch that starts waiting while a request is in flight needs a second request, unless the first covers its keys. All
-of a Clerk's requests time out at about the same time, and are then merged. They stay separate only if there are very
-many ranges, or if the watches expect different permissions (state_machine/readable_ranges).
+A watch that starts waiting while a request is in flight needs a second request, unless the first request already covers
+its keys. All of a Clerk's requests time out at about the same time, and are then merged. Requests stay separate only if
+there are very many ranges, or if their watches expect different permissions (state_machine/readable_ranges).
 """
 
 from __future__ import annotations
@@ -53,12 +53,12 @@ class WatchAnswer:
     """The answer for the watches on one range.
 
     Attributes:
-        known: the positions that all these watches had reached.
+        known: the position in each shard that all these watches had reached before this answer.
         changes: the changes in the range after those positions, in order within each shard. There may be none.
         positions: the positions after these changes, for the shards that the group serves.
         revisions: the current revisions of these shards, as in ChangesPage.
         lost, missing, readable: as in ChangesPage.
-        is_unexpected: whether the permissions differ from what these watches, or others in their request, expect.
+        is_unexpected: whether the user's permissions differ from those that any watch in the same request expects.
         converted: the changes as Change objects, cached by the first watch that converts them.
     """
 
@@ -88,7 +88,7 @@ class Waiting:
     Attributes:
         known: the positions up to which the watch has received all changes.
         receive: called with each answer.
-        expectation: as in ReadChanges.
+        expectation: the permissions that the watch expects the user to have, as in ReadChanges.
         request: the request that serves the watch, or None if it is no longer waiting.
     """
 
@@ -144,8 +144,8 @@ class WatchRequests:
         """Wait for the next changes after these positions.
 
         Args:
-            positions: the positions of shards that probably belong to one group. If all revisions are FROM_NOW_ON, the
-                answer has the current positions and no changes.
+            positions: how far the watch has read in each shard. The shards should belong to one group. If all revisions
+                are FROM_NOW_ON, the answer has the current positions and no changes.
             receive: called with each answer, including an empty one after a poll times out, or with a Failure from
                 ``next_changes``.
             expectation: the expected permissions. The server answers immediately if the caller's permissions differ.
@@ -195,12 +195,12 @@ class WatchRequests:
             self._requests.pop(request.shards, None)
 
     def on_answered(self, request: _Request) -> None:
-        """Make a request the first one that others try to join."""
+        """Mark a request as the most recently answered, so that watches and other requests try to join it first."""
         requests = self._requests[request.shards]
         requests[request] = requests.pop(request)
 
     def requests_with(self, request: _Request) -> Sequence[_Request]:
-        """Return the other requests for the same shards that can be joined."""
+        """Return the most recent other requests that have the same shards and expect the same permissions."""
         last = islice(reversed(self._requests.get(request.shards, {})), NEIGHBOURS_MAX)
         return [other for other in last if other is not request and other.expectation == request.expectation]
 
@@ -220,8 +220,8 @@ class _Request:
     """A request for the changes of some shards, which is repeated as long as watches are waiting for them.
 
     Attributes:
-        positions: the positions after which it asks for changes.
-        expectation: the expectation that all its watches share.
+        positions: the position in each shard after which changes are requested.
+        expectation: the permissions that all of the request's watches expect, as in ReadChanges.
     """
 
     def __init__(self, owner: WatchRequests, positions: Positions, expectation: int) -> None:
@@ -245,7 +245,7 @@ class _Request:
         return self._page is not None
 
     def accepts(self, waiting: Waiting) -> bool:
-        """Return whether the answer will contain what this watch waits for."""
+        """Return whether a watch can join this request. The answer must cover all changes that the watch needs."""
         if waiting.expectation != self.expectation:
             return False
         if self._page is None:
@@ -395,7 +395,10 @@ class _Request:
 
 
 def _unknown_of(answer: WatchAnswer, waiting: Waiting, asked: Positions) -> WatchAnswer:
-    """Return the part of an answer that is new to a watch. The request started at the earliest watch's position."""
+    """Return a copy of an answer without the changes that this watch has already received.
+
+    A shared request starts at the position of the watch that is furthest behind, so other watches may be ahead of it.
+    """
     known = waiting.known
     changes = [change for change in answer.changes if (change.revision, change.key) > _order(known[change.shard])]
     lost = [shard for shard in answer.lost if _order(known[shard]) <= _order(asked[shard])]

@@ -16,7 +16,10 @@ from twisted_kv.state_machine.commands import ShardChange, ShardPosition
 
 
 class _Positions(msgspec.Struct, frozen=True, array_like=True):
-    """A watch's progress. ``Change.position`` is its JSON, without the last field if that has its default value."""
+    """A watch's progress in each shard.
+
+    ``Change.position`` is this structure encoded as JSON. ``readable`` is omitted if it has its default value.
+    """
 
     cluster: str
     shards: tuple[ShardPosition, ...]
@@ -24,11 +27,11 @@ class _Positions(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Page:
-    """Changes that arrived together, and the positions before them.
+    """A batch of changes that arrived together. It computes the resume position after any of them on demand.
 
     Args:
-        known: as from ``KeyWatch._known_positions``.
-        readable: as in ``WatchPermissions.readable``.
+        known: the watch's positions before these changes, as returned by ``KeyWatch._known_positions``.
+        readable: the permissions to record in each position, as in ``WatchPermissions.readable``.
     """
 
     def __init__(
@@ -54,7 +57,10 @@ class _Page:
 
 
 class _PresentState:
-    """The page for the end of a resync. Another watch can resume only after its last change."""
+    """Takes the place of a _Page for the last change of a resync.
+
+    A resync has only one position from which another watch can resume: the one after its last change.
+    """
 
     def __init__(self, position: str) -> None:
         self._position = position
@@ -107,7 +113,10 @@ def convert(
 
 
 def convert_last(present: Iterable[Change], changes: Iterable[ShardChange], position: str) -> Sequence[Change]:
-    """Return the last changes of a resync, followed by those made during it. ``position`` comes after all of them."""
+    """Return the last changes of a resync, followed by the changes that were made while it ran.
+
+    Only the final change gets a resume position, which is ``position``.
+    """
     *found, last = (
         *present,
         *(Change(change.key, _value(change.new), change.revision, _value(change.old)) for change in changes),

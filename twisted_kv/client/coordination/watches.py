@@ -1,9 +1,11 @@
 """Watches a key range, collecting its changes from every group that serves part of it.
 
-The positions belong to the watch, not to a connection, so it survives leader changes and shard moves. It requests
-changes only while the program is waiting for one, so unread changes use little client memory. Servers keep a limited
-history. If it does not reach back far enough, the watch reads the current state (a *resync*). It also resyncs if a
-permission change hides or reveals keys in its range.
+A watch remembers how far it has read in each shard (its *positions*). Because this state is not tied to a connection,
+the watch survives leader changes and shard moves. It requests changes only while the program is waiting for one, so
+unread changes use little client memory.
+
+Servers keep a limited history of changes. If that history does not reach back far enough, the watch reads the current
+state instead (a *resync*). It also resyncs if a permission change hides or reveals keys in its range.
 """
 
 from __future__ import annotations
@@ -135,7 +137,10 @@ class KeyWatch:
             raise Unavailable(f"no server has answered within {seconds:g} s") from None
 
     async def _while_responsive(self, waiting: Deferred[None], seconds: float) -> None:
-        """Await ``waiting``. Raises Unavailable if a shard of this started watch has no leader for ``seconds``."""
+        """Await ``waiting``, but raise Unavailable if a watched shard has no responsive leader for ``seconds``.
+
+        The watch must already have started.
+        """
 
         def give_up() -> None:
             limited.errback(Unavailable(f"no server has answered within {seconds:g} s"))
@@ -229,7 +234,7 @@ class KeyWatch:
         return found
 
     def limit(self, begin: Callable[[], Deferred[Any]], wait: Seconds) -> Deferred[Any]:
-        """Call ``begin`` to start a wait for a change of this watch, and apply ``wait`` to it as ``next`` does."""
+        """Call ``begin``, which waits for a change, and limit that wait to ``wait`` seconds as ``next`` does."""
         try:
             checked_wait(wait)
         except BadRequest as error:
@@ -253,7 +258,10 @@ class KeyWatch:
         return waiting.addBoth(on_ended)
 
     async def _confirm_silence(self) -> None:
-        """Return once the servers confirm that no change is pending. A pending change is delivered in the meantime."""
+        """Return once the servers confirm that the watch has no pending changes.
+
+        If a change is pending, it is delivered to the waiting caller in the meantime, which cancels this check.
+        """
         seconds = self._router.default_timeout()
         try:
             await ensureDeferred(self._ask_until_silent()).addTimeout(seconds, self._clock)
@@ -270,9 +278,9 @@ class KeyWatch:
             await self._router.pause(CONFIRM_PAUSE_SECONDS)
 
     async def _has_no_change_after(self, known: Positions) -> bool:
-        """Return whether a group has no newer changes.
+        """Return whether a group has no changes after the ``known`` positions.
 
-        Ask for its current positions first: only that is linearizable.
+        The group is first asked for its current positions, because only that request is linearizable.
         """
         ask = partial(next_changes, self._router, self._clock, self._bounds, seconds=AT_ONCE_SECONDS)
         present = await ask([ShardPosition(shard, FROM_NOW_ON) for shard in known])
@@ -362,7 +370,10 @@ class KeyWatch:
         return not self._found
 
     def _on_interrupted(self, shards: tuple[int, ...], answer: WatchAnswer | Failure) -> None:
-        """Handle an answer that ends a request. The watch prepares again as soon as the program waits for a change."""
+        """Handle an error, or an answer after which the request cannot continue.
+
+        The watch looks up its groups and positions again as soon as the program waits for a change.
+        """
         del self._waits[shards]
         self._is_ready = False
         if isinstance(answer, Failure):
@@ -420,7 +431,10 @@ class KeyWatch:
             self._ask()
 
     async def _prepare_until_ready(self) -> None:
-        """Prepare the watch. Retry while it has not started yet, or the program is waiting for a change."""
+        """Find each shard's group and starting position.
+
+        During an outage, keep retrying if the watch has not started yet, or if the program is waiting for a change.
+        """
         while not self._is_closed:
             if self._router.is_closed:
                 raise closed_error()
@@ -483,7 +497,7 @@ class KeyWatch:
     async def _ask_groups(
         self, shards: Iterable[int], ask: Callable[[Sequence[int]], Coroutine[Any, Any, None]]
     ) -> None:
-        """Call ``ask`` with the shards of each group. Raises Unavailable if some have moved."""
+        """Call ``ask`` once for each group, with that group's shards. Raises Unavailable if some shards have moved."""
         answers = [ensureDeferred(ask(some)) for some in self._by_leader(shards)]
         try:
             await gather(answers)
@@ -535,9 +549,10 @@ class KeyWatch:
             self._present = None
 
     async def _read_meanwhile(self, present: PresentKeys, shards: Sequence[int]) -> None:
-        """Read the changes in a group's shards, at least up to the time of the last page of keys.
+        """Read the changes that were made in a group's shards during a resync, at least until the last page was read.
 
-        That page may come from a follower that has applied more than the leader, which sends the changes.
+        That page may have come from a follower that was ahead of the leader in applying the log. This method therefore
+        keeps reading until the leader's changes reach the group's current positions.
         """
         newest = (await self._present_positions(shards)).positions
         if self._missing:
@@ -606,7 +621,10 @@ class PresentKeys:
         return found
 
     def add(self, changes: Iterable[ShardChange]) -> None:
-        """Record the changes made since the page before the last one."""
+        """Record the changes that were made since the second-to-last page was read, for ``finish`` to deliver.
+
+        Changes that the last page already reflects, or that a future page will reflect, are skipped.
+        """
         next_start = None if self.scan.request is None else self.scan.request.bounds[0]
         for change in changes:
             key = change.key
@@ -619,7 +637,9 @@ class PresentKeys:
     def finish(self, position: str, partial_revisions: Collection[tuple[int, int]] = ()) -> Iterable[Change]:
         """Return the final changes of the resync. ``position`` is the position after all of them.
 
-        A deletion in a partial revision hides no earlier change, so that the state before that revision is known.
+        If a key was never returned to the program, its changes up to and including its last deletion are omitted.
+        Deletions in ``partial_revisions``, whose changes have not all arrived, do not count for this. The program needs
+        the earlier changes to know the state before such a revision.
         """
         deleted = {
             change.key: index

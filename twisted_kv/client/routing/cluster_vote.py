@@ -1,9 +1,12 @@
 """Determines which cluster the given controllers belong to, so that a client need not trust the first answer.
 
-Another store can be listening at a controller's address, such as an old ``kv-node`` that was restarted. It would
-acknowledge writes that no other client can read, so the majority of the given controllers decides. A minority is
-trusted, with a warning, if all the others are unresponsive, as they are after a replacement or a recovery. There is no
-warning if the minority lists the others as its own controllers or hosts, because they are then just slow or down.
+A different store may be listening at a controller's address, such as an old ``kv-node`` that was restarted. That store
+would acknowledge writes that no other client can read. The client therefore uses the cluster that a majority of the
+given controllers report.
+
+If only a minority responds, as happens after a controller replacement or a recovery, the client trusts that minority
+and logs a warning. The warning is omitted if the responding controllers list the silent addresses as controllers or
+hosts of their own cluster, because those servers are then just slow or down.
 """
 
 from __future__ import annotations
@@ -51,12 +54,16 @@ async def find_cluster(
 ) -> str:
     """Return the ID of the cluster to which most of these controllers belong.
 
-    Return "" if none of them names a cluster, or if there is only one controller, which must be trusted.
+    Return "" if no controller reports a cluster. Also return "" if only one controller is given, because the client
+    then has no choice but to trust it.
 
     Args:
-        on_round: called with the answers of each round by endpoint, and the cluster that most of them name.
+        on_round: called after each round of requests with the answers, keyed by endpoint, and the ID of the cluster
+            that was reported most often.
+
     Raises:
-        Unavailable: they belong to different clusters, none of which has a majority, or the deadline has passed.
+        Unavailable: the controllers belong to different clusters and no cluster has a majority, or the deadline has
+            passed.
     """
     endpoints = [*dict.fromkeys(endpoints)]
     seconds = ROUND_SECONDS
@@ -93,7 +100,10 @@ async def query_newest(
     seconds: float,
     cluster: str = "",
 ) -> ConfigurationAnswer:
-    """Return a cluster's newest configuration, or raise a KVError. By default, most controllers decide the cluster."""
+    """Return a cluster's newest configuration, or raise a KVError.
+
+    If ``cluster`` is not given, use the cluster to which most of the controllers belong.
+    """
     cluster = cluster or await find_cluster(network, clock, endpoints, clock.seconds() + 2 * ROUND_SECONDS + seconds)
     query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, cluster=cluster))
     answer = await call_leader(endpoints, CTL_QUERY, query, seconds)
@@ -104,7 +114,10 @@ async def query_newest(
 async def _ask(
     network: INetwork, clock: IReactorTime, endpoints: Sequence[str], seconds: float
 ) -> tuple[dict[str, Any], float]:
-    """Ask until a majority agrees or all calls have ended. Return the answers, and the time of the first response."""
+    """Ask the controllers for their cluster ID, until a majority agrees or all calls have ended.
+
+    Return the answers, keyed by endpoint, and the time of the first response.
+    """
     body = CONFIGURATION_QUERIES.encode(QueryConfiguration(0, cluster=NO_CLUSTER))
     majority, began, first_at = len(endpoints) // 2 + 1, clock.seconds(), inf
     answers: dict[str, Any] = {}

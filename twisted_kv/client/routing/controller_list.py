@@ -1,8 +1,9 @@
-"""Keeps a Clerk's list of controllers up to date, even if all of them are replaced.
+"""Keeps a Clerk's list of controllers up to date, even if all the controllers are replaced.
 
-The controllers list each other and the groups' servers. If no controller responds, the groups list the current ones. A
-Clerk must therefore ask periodically, even if no call fails. Otherwise, all the servers that it knows could be replaced
-one by one, leaving none to list the others.
+A Clerk learns the addresses of the controllers and of the groups' servers from any controller. If no controller
+responds, the Clerk asks the groups for the current controllers. Either way, it needs one address that still works. It
+therefore refreshes its list periodically, even if no call fails. Otherwise, all the servers that it knows could be
+replaced one by one without the Clerk noticing.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ ASK_SECONDS: Final = 1.0
 
 
 class ControllersClient(LeaderClient):
-    """A client of the controllers' leader. If its endpoints are CurrentEndpoints, it follows their changes."""
+    """A client of the controllers' leader.
+
+    If ``endpoints`` is a CurrentEndpoints object, the client switches to the new endpoints whenever they change.
+    """
 
     def __init__(
         self,
@@ -67,7 +71,8 @@ class ControllersClient(LeaderClient):
     def find_cluster(self, deadline: float) -> Deferred[str]:
         """Fire with the ID of the cluster to which most of these controllers belong (client/routing/cluster_vote).
 
-        Concurrent callers share one vote. If the vote outlasts a very short deadline, the next caller gets its result.
+        Concurrent callers share one vote. If all callers have timed out when the vote ends, its result is kept for the
+        next caller.
         """
         if self._late_vote:
             cluster, self._late_vote = self._late_vote, ""
@@ -118,7 +123,7 @@ class ControllersClient(LeaderClient):
 
 
 class ControllerList:
-    """The controllers that one Clerk knows.
+    """Maintains one Clerk's list of controllers, by querying the controllers or, if they do not respond, the groups.
 
     Args:
         endpoints: the endpoints of one or more controllers.
@@ -127,7 +132,7 @@ class ControllerList:
         apply: called with the newest configuration.
 
     Attributes:
-        controllers: the client of their leader.
+        controllers: the client that sends requests to the controllers' leader.
         queried_at: when the newest configuration was last requested.
     """
 
@@ -162,7 +167,7 @@ class ControllerList:
             self._looking.cancel()
 
     def query_regularly(self) -> None:
-        """Query the newest configuration if the last query was long ago. Call this for each of the program's calls."""
+        """Query the newest configuration if the query interval has passed. Call this on every client call."""
         now = self._clock.seconds()
         if now - self.queried_at >= self._query_seconds and not self._closed:
             self.queried_at, self._query_seconds = now, QUERY_SECONDS_MAX
@@ -174,7 +179,10 @@ class ControllerList:
         self._query_seconds = NOTIFIED_QUERY_SECONDS
 
     def on_servers_changed(self) -> None:
-        """Schedule a query after a random delay of up to a second, because all clients learn of a change together."""
+        """Make a query due within a second, because a group has reported that the cluster's servers have changed.
+
+        The delay is random, because all clients learn of the change at the same time.
+        """
         self._query_seconds = NOTIFIED_QUERY_SECONDS
         before = self._clock.seconds() - self._query_seconds
         self.queried_at = min(self.queried_at, before + self._random.random())
@@ -193,7 +201,7 @@ class ControllerList:
                 return
 
     def _look_for_controllers(self) -> None:
-        """Ask the groups for the current controllers, because no known one responds and all may have been replaced."""
+        """Ask the groups for the current controllers. This is called when none of the known controllers responds."""
         now = self._clock.seconds()
         if self._looking is None and not self._closed and now >= self._look_at:
             # A controller that is alive is probably waiting for an election.

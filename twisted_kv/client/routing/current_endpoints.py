@@ -1,4 +1,4 @@
-"""The controller list for a client inside a server, which learns of new controllers even while the client is idle."""
+"""A controller list that stays up to date even while its client is idle. Clients inside a server use it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 class CurrentEndpoints(Sequence[str]):
-    """A live view of the sequence that a function returns. A client that is given one follows its changes."""
+    """A sequence of endpoints that calls ``find`` on every access, so that it always has the current endpoints."""
 
     def __init__(self, find: Callable[[], Sequence[str]]) -> None:
         self._find = find

@@ -1,4 +1,4 @@
-"""The results of attempts that no server executed, and the errors that a caller gets after the last one."""
+"""Classifies failed attempts to send a request, and builds the error that the caller gets after the last attempt."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from twisted_kv.transport.protocol import ANSWERS, Busy, ErrorAnswer, NotLeading
 
 
 class NotReached(msgspec.Struct, frozen=True):
-    """The attempt definitely had no effect: it reached no server, or one that did nothing."""
+    """The attempt definitely had no effect, because it reached no server or the server did not execute it."""
 
     text: str
 
 
 class NoAnswer(msgspec.Struct, frozen=True):
-    """The attempt may have been executed; no answer arrived."""
+    """No answer arrived, so the attempt may or may not have been executed."""
 
     text: str
 
@@ -91,7 +91,7 @@ def busy_retry_after(answer: Any) -> float | None:
 
 
 def deadline_error(answer: Any, maybe_executed: bool) -> KVError:
-    """Return the error for a request whose last attempt had this answer."""
+    """Return the error to raise when a request runs out of time. ``answer`` is the result of its last attempt."""
     reason = failure_text(answer)
     if maybe_executed:
         return outcome_unknown(reason)
@@ -107,7 +107,7 @@ def closed_error() -> Closed:
 
 
 def outcome_unknown(reason: str) -> OutcomeUnknown:
-    """Return an OutcomeUnknown that says what to do."""
+    """Return an OutcomeUnknown error whose message includes ``reason`` and advice about retrying."""
     return OutcomeUnknown(
         f"the request may have taken effect, or may still do so ({reason}): repeat it only if that is safe"
     )

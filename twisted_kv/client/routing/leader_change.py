@@ -1,9 +1,10 @@
 """Asks a follower to report when its group loses or changes its leader, while a watch is waiting.
 
-A client cannot distinguish a hung leader from one that has no changes to report. Frequent checks would do so, but would
-cost each idle client several requests per second for each group. The followers detect a hung leader anyway, so one of
-them holds a probe until then (replica/handlers/leader_finder). Its answer only triggers a check of the route, so a
-mistaken one does no harm.
+To a waiting watch, a hung leader looks the same as a leader with no changes to report. Checking the leader frequently
+would cost each idle client several requests per second for each group. The followers detect a hung leader anyway, so
+the client sends a long-poll *probe* to one follower, which answers when the leader is lost or changes
+(replica/handlers/leader_finder). The answer only makes the client check its route to the leader, so a false report does
+no harm.
 """
 
 from __future__ import annotations
@@ -59,16 +60,19 @@ class LeaderChangeProbe:
         self._failures = 0
 
     def start(self) -> None:
-        """Keep a probe at a follower. The first one is delayed, so that a short wait needs no second connection."""
+        """Ensure that a probe is waiting at a follower.
+
+        The first probe is delayed, so that a short-lived watch does not open a second connection.
+        """
         if self._probe is not None and self._follower not in self._followers():
             self.stop()
         if self._probe is None and not self._timer.is_running and len(self._monitor.servers) > 1:
             self._timer.start(LEADER_CHANGE.delay(self._failures, self._random), self._send)
 
     def pause(self) -> None:
-        """Stop sending probes.
+        """Stop sending new probes.
 
-        A probe in flight is kept for the next watch, because the server would hold it anyway.
+        A probe in flight is kept for the next watch, because cancelling it would not release it on the server.
         """
         self._timer.stop()
 
@@ -80,7 +84,7 @@ class LeaderChangeProbe:
             probe.cancel()
 
     def _leader(self) -> int:
-        """Return the node that the route leads to, or NOBODY if that is unknown."""
+        """Return the node number of the leader that receives the client's requests, or NOBODY if it is unknown."""
         route = self._monitor.route
         return NOBODY if route is None else route.relays_to or route.server.node
 

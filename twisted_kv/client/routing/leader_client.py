@@ -1,10 +1,10 @@
-"""Sends requests to the leader of a group, on the route that its monitor has found (leader_monitor).
+"""Sends requests to the leader of a group, on the route that the LeaderMonitor has found (leader_monitor).
 
-A request waits unsent until there is a route. An attempt has no timer of its own: it ends with its answer, its caller's
-deadline, a lost connection, or a route change.
+A *route* is the server to send requests to: either the leader, or a follower that relays them. A request is not sent
+until there is a route. An attempt to send a request has no timeout of its own. It ends when the answer arrives, the
+caller's deadline passes, the connection is lost, or the route changes.
 
-The last answer shows whether a failed request was executed: definitely not after NotReached, and possibly after
-NoAnswer.
+An attempt that ends with NotReached was definitely not executed. One that ends with NoAnswer may have been executed.
 """
 
 from __future__ import annotations
@@ -113,10 +113,11 @@ class LeaderClient:
 
     Attributes:
         endpoints: the endpoints of all known servers.
-        is_retired: whether the group has other servers now, so that no request should wait for these.
-        feature_level: the group's feature level according to the latest outcomes. The actual level can be higher.
-        successor: the ID of the last other cluster to report that it was restored from a backup of the caller's
-            cluster.
+        is_retired: whether this client is closed or the group has moved to other servers. Requests then no longer wait
+            for a route.
+        feature_level: the feature level that the group reported in its latest answer. The actual level can be higher.
+        successor: the ID of another cluster that reported being restored from a backup of the caller's cluster, or "".
+            If several did, this is the most recent.
     """
 
     def __init__(
@@ -173,14 +174,17 @@ class LeaderClient:
 
     @property
     def unreached(self) -> tuple[str, ...]:
-        """The unresponsive endpoints, including the leader's, if ``server`` is relaying the requests."""
+        """The endpoints of the unresponsive servers, including the leader, while a follower is relaying the requests.
+
+        The tuple is empty if requests are not being relayed.
+        """
         route = self.monitor.route
         is_relayed = route is not None and route.relays_to != NOBODY
         return tuple([each.endpoint for each in self.monitor.servers if each.is_down and is_relayed])
 
     @property
     def foreign_cluster(self) -> str:
-        """The ID of another cluster if every server belongs to it, or "" otherwise."""
+        """The ID of the cluster to which all the servers belong, if that is not the caller's cluster. Otherwise ""."""
         clusters = {cluster_of(each.misfit) for each in self.monitor.servers}
         return clusters.pop() if len(clusters) == 1 else ""
 
@@ -280,7 +284,7 @@ class LeaderClient:
         return not self.is_retired and request_seconds(deadline, self._clock.seconds()) > self.retry_delay()
 
     def last_error(self, answer: Any, maybe_executed: bool) -> KVError:
-        """Return the error for a request that is not retried after this answer."""
+        """Return the error to raise for a request whose final attempt ended with ``answer``."""
         if self._closed and not maybe_executed:
             return closed_error()
         return deadline_error(answer, maybe_executed)
@@ -305,7 +309,7 @@ class LeaderClient:
             self.monitor.remove(endpoint)
 
     def replace_endpoints(self, endpoints: Sequence[str]) -> None:
-        """Use other servers from now on."""
+        """Replace all known servers with these endpoints."""
         if not self._closed:
             self.endpoints, self._given_count = tuple(endpoints), len(endpoints)
             self.monitor.use(self.endpoints)
@@ -327,7 +331,7 @@ class LeaderClient:
         self._tasks.cancel()
 
     def _until_closed(self, running: Deferred[Any]) -> Deferred[Any]:
-        """Let ``close`` cancel a Deferred; its result is then ""."""
+        """Register a Deferred so that ``close`` cancels it. After ``close``, the Deferred fires with ""."""
         return self._tasks.add(running).addBoth(lambda result: "" if self._closed else result)
 
     def _answer_due(self) -> float:
@@ -337,7 +341,10 @@ class LeaderClient:
         return any(attempt.verb == KV_WATCH for attempt in self._in_flight)
 
     def _bytes_in_flight(self, server: KnownServer) -> int:
-        """Return the number of unanswered bytes, minus what even a slow link transfers before the first check."""
+        """Estimate how many bytes of unanswered requests may still be in transit to a server.
+
+        The estimate excludes the bytes that even a slow link would have transferred before the route is first checked.
+        """
         own = [attempt for attempt in self._in_flight if attempt.route.server is server]
         if not own:
             return 0
@@ -407,7 +414,10 @@ class LeaderClient:
         return answer
 
     def _read_answer(self, answer: Any, route: LeaderRoute) -> Any:
-        """Record what an answer shows about its server. Replace the answer if the server is not in this group."""
+        """Update the server's state from its answer, and return the answer to pass to the caller.
+
+        If the server belongs to another group or cluster, the result is a NotReached or an ErrorAnswer instead.
+        """
         server, kind = route.server, type(answer)
         replacement = self._wrong_server(answer, server)
         is_unknown_verb = kind is NotReached and reason_in(answer.text) is Reason.UNKNOWN_NAME
@@ -440,9 +450,10 @@ class LeaderClient:
         return None
 
     def _check_controllers(self, answer: NotReached) -> Any:
-        """Reject the request if all servers belong to groups, because no retry would help.
+        """Check whether the endpoints given as controllers are really all group servers.
 
-        Otherwise, return ``answer``.
+        If they are, no retry would help, so the result is a BadRequest answer. Otherwise, the result is ``answer``. The
+        result is a Deferred if the servers have to be asked.
         """
         if any(each.misfit is None for each in self.monitor.servers):
             return answer
@@ -458,7 +469,9 @@ class LeaderClient:
 
 
 def refers_to(answer: Any, gid: int) -> bool:
-    """Return whether a server executed nothing and redirects to group ``gid``, which that group's members never do.
+    """Return whether an answer only redirects the client to group ``gid``.
+
+    A member of that group never gives such an answer, so the server must belong to another group.
 
     >>> refers_to(Outcomes(1, (WrongGroup(5, 7),)), 7), refers_to(WrongGroup(5, 8), 7)
     (True, False)
@@ -468,7 +481,7 @@ def refers_to(answer: Any, gid: int) -> bool:
 
 
 def is_unconfigured(answer: Any) -> bool:
-    """Return whether a server executed nothing because its group has no configuration."""
+    """Return whether an answer shows that the server executed nothing because its group has no configuration."""
     misrouted = _misrouted(answer)
     return len(misrouted) > 0 and all(each.num == 0 for each in misrouted)
 
@@ -483,11 +496,11 @@ def _misrouted(answer: Any) -> Sequence[WrongGroup]:
 
 
 async def find_groups(network: INetwork, endpoints: Sequence[str], timeout: float) -> str:
-    """Return an error message if all these servers belong to groups, or "" otherwise.
+    """Return an error message if all these servers are group servers rather than controllers, or "" otherwise.
 
     Args:
-        endpoints: the servers to ask, at least one of which does not recognize controller requests. That alone proves
-            nothing, because a controller does not recognize them while it is starting.
+        endpoints: the servers to ask. At least one has rejected a controller request as unknown. That alone proves
+            nothing, because a controller does the same while it is starting.
     """
     request = WHO_REQUEST.encode(Who())
     answers: Any = await DeferredList(
@@ -500,7 +513,10 @@ async def find_groups(network: INetwork, endpoints: Sequence[str], timeout: floa
 
 
 def _group_of(answer: bytes | Failure) -> str:
-    """Return a server's group according to its answer, or "" if it is not in a group or did not answer."""
+    """Describe a server's group for an error message, given the server's answer to a WHO request.
+
+    Return "" if the server is not in a group or did not answer.
+    """
     if isinstance(answer, Failure):
         # Only administrators may see the gid. A server that denies the request has finished starting.
         return "a group" if isinstance(answer.value, CallNotAuthorized) else ""

@@ -1,21 +1,23 @@
 """Finds the route to the leader of one group, and detects when that route has failed.
 
-The monitor sends only FIND_LEADER probes (replica/handlers/leader_finder), and only while requests are waiting. So its
-timers can be short without cutting off a slow request. There are two kinds of probe:
+A *route* is the server to send requests to: either the leader, or a follower that relays them.
 
-- A *check* asks the presumed leader whether it still leads, and has a short timeout.
-- A *question* asks any server for the leader. The server holds it until there is one, so no client polls during an
-  election. Servers are asked one after another, since each may cost a handshake.
+The monitor sends only FIND_LEADER probes (replica/handlers/leader_finder), and only while requests are waiting. Because
+its timeouts apply to the probes, they can be short without cutting off a slow request. There are two kinds of probe:
 
-A server that claims to lead becomes the route. Competing claims need no special handling, because a deposed leader soon
-steps down and rejects its requests. If a follower reaches a leader that fails its check, the follower relays the
-requests.
+- A *check* asks the presumed leader whether it is still the leader, and has a short timeout.
+- A *question* asks any server which node is the leader. The server delays its answer until there is a leader, so
+  clients do not poll during an election. Servers are asked one at a time, because each may need a new connection.
 
-Silence is normal during a watch, so its route is checked only if a ping is overdue, or if a follower reports a change
-of leader (leader_change).
+A server that reports being the leader becomes the route. If two servers do so, no special handling is needed, because
+the deposed leader soon steps down and rejects its requests. If the leader fails a check but a follower can still reach
+it, that follower relays the requests.
 
-Some answers prove only that a server is alive, as when it is too old to support the probe. It is then a *candidate*,
-which gets the next request if there is no other route. At first, every server is a candidate.
+A watch normally gets no answer for a long time. Its route is therefore checked only if a ping is overdue, or if a
+follower reports a change of leader (leader_change).
+
+Some answers prove only that a server is alive, for example if the server is too old to support the probe. Such a server
+is a *candidate*: it gets the next request if there is no other route. Initially, every server is a candidate.
 """
 
 from __future__ import annotations
@@ -60,14 +62,16 @@ class KnownServer:
     """What a client knows about the server at one endpoint.
 
     Attributes:
-        node: the server's number in the group, or NOBODY until it has answered, because endpoints may be proxies.
+        node: the server's node number in the group, or NOBODY until it has answered. The endpoint does not reveal the
+            number, because it may be a proxy.
         is_down: whether its last request or probe ended without a response.
-        misfit: the answer that showed that it is not a working member of this group, or None.
-        failure: why its last request or probe did not lead to a result, or None.
+        misfit: the answer that showed that the server is not a working member of this group, or None.
+        failure: the reason why the server's last request or probe failed, or None.
         failures: the number of such failures since the group last executed a request.
-        round_trip: the duration of its last check, even if that timed out, or of a faster request since then.
+        round_trip: the estimated round-trip time in seconds. Each check sets it, even a check that times out, and a
+            faster request lowers it.
         probe: the probe in flight. It is a check if ``is_check`` is true, and a question otherwise.
-        ask_at: when its backoff ends.
+        ask_at: the earliest time at which the server may be asked again.
     """
 
     def __init__(self, endpoint: str) -> None:
@@ -84,7 +88,7 @@ class KnownServer:
         self.ask_at = -inf
 
     def wait_budget(self, seconds: float) -> float:
-        """Return this time limit, or a longer one if the server is distant or slow."""
+        """Return the time limit to use for this server: ``seconds``, or two round trips if that is longer."""
         return max(seconds, 2 * self.round_trip)
 
     def cancel_probe(self) -> None:
@@ -95,7 +99,12 @@ class KnownServer:
 
 
 class LeaderRoute(NamedTuple):
-    """The server that receives the requests, and the node to which it relays them (NOBODY if it executes them)."""
+    """Where to send requests.
+
+    Attributes:
+        server: the server that receives the requests.
+        relays_to: the node to which that server relays the requests, or NOBODY if it executes them itself.
+    """
 
     server: KnownServer
     relays_to: int = NOBODY
@@ -107,15 +116,15 @@ class LeaderMonitor:
     Args:
         answer_due: returns when the first answer to a waiting request is due, or infinity if no request is waiting.
         bytes_in_flight: returns how many bytes may still be in transit to a server.
-        on_route: called with each route that was found, and with None if the route has no connection.
-        on_failing: called repeatedly, with backoff, while ``is_failing`` and requests wait.
+        on_route: called with each new route, or with None if the current route's server cannot be reached.
+        on_failing: called repeatedly, with backoff, while ``is_failing`` is true and requests are waiting.
         extra_seconds: added to each time limit, if the servers are known to be distant.
 
     Attributes:
         servers: the known servers, in the order in which they are asked.
         route: the current route, or None while requests must wait.
         is_confirmed: whether the route has executed a request or passed a check.
-        heard_at: when it last did so.
+        heard_at: when the route last executed a request or passed a check.
     """
 
     def __init__(
@@ -158,7 +167,7 @@ class LeaderMonitor:
 
     @property
     def has_long_poll(self) -> bool:
-        """Whether an apparently live server is holding a question, and so will report a new leader immediately."""
+        """Whether a question is pending at a server that seems alive. That server will report a new leader at once."""
         return any(each.probe is not None and not (each.is_check or each.is_down) for each in self.servers)
 
     @property
@@ -174,7 +183,7 @@ class LeaderMonitor:
         return failed[0].failure if failed else NotReached("no server has answered")
 
     def use(self, endpoints: Sequence[str]) -> None:
-        """Forget all servers, and start with the first of these. With no endpoints, the monitor stops."""
+        """Replace all known servers with these endpoints, and try the first one. An empty list stops the monitor."""
         self.cancel()
         self.servers = [KnownServer(endpoint) for endpoint in endpoints]
         self.route, self.is_confirmed = None, False
@@ -194,7 +203,7 @@ class LeaderMonitor:
         self._update_soon()
 
     def remove(self, endpoint: str) -> None:
-        """Forget a server that is not the route."""
+        """Remove a server, which must not be the current route."""
         for server in [each for each in self.servers if each.endpoint == endpoint]:
             self.servers.remove(server)
             server.cancel_probe()
@@ -203,7 +212,7 @@ class LeaderMonitor:
         self._update_soon()
 
     def prefer(self, endpoint: str) -> None:
-        """Use a server that has just answered, unless the route is confirmed."""
+        """Make this server the route, because it has just answered. Do nothing if the current route is confirmed."""
         for server in self.servers:
             if server.endpoint == endpoint and not self.is_confirmed:
                 self._set_route(LeaderRoute(server), is_confirmed=False)
@@ -243,7 +252,8 @@ class LeaderMonitor:
     def on_idle(self) -> None:
         """Record that no request is waiting. Probes in flight continue, so that the next request can use their results.
 
-        A busy client keeps its timer, because one wake-up costs less than a new timer for each request.
+        If the client also became idle a moment ago, the timer keeps running. For a busy client, one needless wake-up
+        costs less than starting a new timer for each request.
         """
         idle_before, self._idle_at = self._idle_at, self._clock.seconds()
         if self._idle_at - idle_before > SUSPECT_SECONDS:
@@ -262,7 +272,7 @@ class LeaderMonitor:
             self._set_route(route, is_confirmed=True)
 
     def on_failed(self, route: LeaderRoute, answer: Any, answer_due: float) -> None:
-        """Record that a request failed on this route. Of several that fail together, only the first counts."""
+        """Record that a request failed on this route. If several requests fail together, only the first counts."""
         if route is not self.route:
             return
         server, named = route.server, getattr(answer, "leader", NOBODY)
@@ -314,7 +324,7 @@ class LeaderMonitor:
             self._timer.start(next_at - self._clock.seconds(), self._update)
 
     def _ask_next(self, now: float) -> float:
-        """Ask one more server if that is due; return when to continue."""
+        """Ask the next server for the leader, if a question is due. Return the time at which to call this again."""
         ask_down_at = self._ask_down_at if self.has_long_poll else -inf
 
         def due(server: KnownServer) -> float:
@@ -334,12 +344,15 @@ class LeaderMonitor:
         return next_at
 
     def _stalled_at(self) -> float:
-        """Return the time until which handshakes explain the probes' silence. More probes would only add load."""
+        """Return the time until which unanswered probes may just be waiting for connection handshakes.
+
+        Sending more probes before then would only add load.
+        """
         steps = [self._connections.handshake_due(each.endpoint) for each in self.servers if each.probe is not None]
         return max(steps, default=-inf) + SUSPECT_SECONDS
 
     def _report_outage(self, now: float) -> float:
-        """Call ``on_failing`` if that is due; return when it is due next."""
+        """Call ``on_failing`` if a report is due. Return the time of the next report."""
         is_hopeless = not self._reports and all(each.is_down or each.misfit is not None for each in self.servers)
         if not self._reports:
             self._report_at = max(self._report_at, self._stalled_at())
@@ -412,7 +425,7 @@ class LeaderMonitor:
         self._check_at = self.heard_at + CHECK_SECONDS
 
     def _on_hint(self, server: KnownServer, answer: ReachableLeader, asked_at: float) -> None:
-        """Check the leader that a follower reports it can reach."""
+        """Handle a follower's report that it can reach the leader. If the route is in doubt, check that leader."""
         relay = LeaderRoute(server, answer.leader)
         if self.route in (relay, LeaderRoute(server)):  # a controller forwards requests, and others reject them
             self._on_alive()
@@ -433,7 +446,7 @@ class LeaderMonitor:
         return route is None or not self.is_confirmed or (route.server.probe is not None and route.server.is_check)
 
     def _servers_of(self, node: int) -> list[KnownServer]:
-        """Return the servers that may be this node."""
+        """Return the servers known to have this node number or, if there are none, those whose number is unknown."""
         known = [each for each in self.servers if each.node == node]
         return known or [each for each in self.servers if each.node == NOBODY]
 
@@ -452,7 +465,7 @@ class LeaderMonitor:
             self._set_route(LeaderRoute(candidates[0]), is_confirmed=False)
 
     def _back_off(self, server: KnownServer, failure: Any, since: float) -> None:
-        """Count a failure. A server is asked again immediately after its first one."""
+        """Record a server's failure, and set when it may be asked again. The first failure causes no delay."""
         backoff = FAILED_SERVER if server.is_down else UNREADY_SERVER
         server.ask_at = since + (backoff.delay(server.failures - 1, self._random) if server.failures else 0.0)
         server.failure, server.is_candidate = failure, False

@@ -1,4 +1,4 @@
-"""Sends requests of a server to the leaders of other groups, and remembers each leader.
+"""Sends a server's requests to the leaders of other groups, and remembers each group's leader.
 
 Use it only for queries and idempotent commands, because it does not report whether an unanswered request was executed.
 """
@@ -54,7 +54,7 @@ class LeaderPool:
         return ensureDeferred(self._call(tuple(endpoints), verb, body, timeout))
 
     def unreached(self, endpoints: Sequence[str]) -> tuple[str, ...]:
-        """Return the unresponsive servers among these, if another one is relaying requests to the leader."""
+        """Return which of these servers are unresponsive while a follower is relaying requests to their leader."""
         client = self._clients.get(tuple(endpoints))
         return () if client is None else client.unreached
 
