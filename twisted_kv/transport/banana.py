@@ -1,9 +1,11 @@
 """Encodes and decodes Banana, Perspective Broker's wire format, with limits on bytes, items and depth.
 
-Twisted's decoder limits each element but not their total, so an unauthenticated client can make it use seconds of CPU
-time and hundreds of megabytes. This decoder counts the *declared* length of lists, and fails at the first token beyond
-the limit. It is also faster, because it does not copy the rest of the buffer for every token, and the encoder does not
-hash long strings.
+Twisted's decoder limits the size of each element but not their total, so an unauthenticated client can make it use
+seconds of CPU time and hundreds of megabytes. This decoder adds up the *declared* lengths of lists, and fails at the
+first token that exceeds the limit.
+
+This implementation is also faster. The decoder does not copy the rest of the buffer for every token, and the encoder
+does not hash long strings.
 """
 
 from __future__ import annotations
@@ -182,7 +184,7 @@ class Decoder:
             self._pieces.append(data[position:])
 
     def _decode(self, data: bytes) -> int:
-        """Decode complete tokens, and return the start of the first incomplete one."""
+        """Decode all complete tokens in ``data``, and return the offset at which the undecoded remainder starts."""
         start, end = 0, len(data)
         while start < end and not self.closed:
             if not self._lists and self._recognize is not None:

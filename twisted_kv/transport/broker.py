@@ -66,15 +66,18 @@ REASON_CHARACTERS_MAX = 200
 class Limits(NamedTuple):
     """The limits on one connection to a server.
 
+    An answer is *unread* while the server has to queue it because the client is not reading from its socket.
+
     Attributes:
         calls_max: the maximum number of pending calls.
-        call_bytes_max: the maximum total size of their requests.
-        unread_bytes_max: the size of unread answers that may be exceeded only for ``unread_seconds``.
-        unread_bytes_ceiling: the size of unread answers that may never be exceeded.
-        unread_seconds: see ``unread_bytes_max``.
+        call_bytes_max: the maximum total size of the pending calls' requests.
+        unread_bytes_max: the soft limit on unread answers. The connection is closed if it stays above this limit for
+            ``unread_seconds``.
+        unread_bytes_ceiling: the hard limit on unread answers. The connection is closed as soon as it is exceeded.
+        unread_seconds: how long ``unread_bytes_max`` may be exceeded.
         unread_bytes_together: the limit on unread answers across all of the server's connections. Above it, a
-            connection is closed if it has more unread data than our own clients ever request at one time.
-        reading_stops_bytes: the size of unread answers above which no more requests are read.
+            connection is closed if it has more unread data than this package's clients ever request at one time.
+        reading_stops_bytes: the size of unread answers above which the server stops reading requests.
     """
 
     calls_max: int = 4096
@@ -108,9 +111,10 @@ class LimitedBroker(pb.Broker):
         queued_bytes: the size of the data that is queued because the transport is full.
         calls: the number of pending calls from the other side.
         end_reason: why TLS or a timeout ended the connection, or "".
-        awaits_login: whether clients must authenticate, and this one has not made a call yet.
-        on_handshake_step: called after a client's first TLS data, the TLS handshake, the negotiation, its first call,
-            and its authentication. Other input is not reported, so it cannot prolong a handshake.
+        awaits_login: whether the server requires authentication and this client has not made a call yet.
+        on_handshake_step: called at each step of a client's handshake: the first TLS data, the completed TLS handshake,
+            the negotiation, the first call, and the authentication. Other input does not count as a step, so a client
+            cannot use it to prolong a handshake.
     """
 
     transport: Any
@@ -474,9 +478,10 @@ class LimitedBroker(pb.Broker):
             self.transport.resumeProducing()
 
     def _limit_unread(self) -> None:
-        """Limit unread answers: stop reading requests, then close the connection after a while.
+        """Enforce the limits on answers that the client has not read (see ``Limits``).
 
-        One large answer may exceed the per-connection limits, but it counts toward the server-wide limit.
+        As unread data accumulates, the server first stops reading requests, and eventually closes the connection. A
+        single large answer may exceed the per-connection limits, but it counts toward the server-wide limit.
         """
         waiting = self.queued_bytes - self._large_bytes
         if waiting > self._limits.reading_stops_bytes and not self._reading_stopped:
@@ -523,7 +528,10 @@ classImplements(LimitedBroker, IHandshakeListener)
 
 
 def _notify_of_first_data(tls: Any, notify: Callable[[], None]) -> None:
-    """Call ``notify`` when a TLS transport first receives data, which the protocol above it does not see."""
+    """Call ``notify`` when a TLS transport first receives data.
+
+    The transport has to be patched for this, because the protocol above it does not see TLS handshake data.
+    """
 
     def receive(data: bytes) -> None:
         del tls.dataReceived  # restores the class's method

@@ -1,19 +1,22 @@
-"""Transfers requests and answers larger than WIRE_PART_BYTES in parts, so that small ones can overtake them.
+"""Transfers requests and answers larger than WIRE_PART_BYTES in parts, so that small messages can overtake them.
 
-A large body would delay the heartbeats behind it, so it is sent in parts of 32 to 256 KiB.
+A large body would delay the heartbeats behind it, so it is sent in parts of 32 to 256 KiB. This module is the server
+side, and transport/transfers is the client side.
 
-A large request is uploaded with ``wire_part`` calls, and is executed only when a ``wire_whole`` call names its verb and
-upload. For a large answer, the server keeps the data and answers (number, size), and the client fetches it with
-``wire_fetch`` calls. ``wire_cancel`` and ``wire_forget`` end a transfer early. This module is the server side, and
-transport/transfers is the client side.
+A client uploads a large request with ``wire_part`` calls. The server executes the request only when the client then
+calls ``wire_whole`` with the verb and the upload's number. For a large answer, the server keeps the data and returns
+(number, size), and the client fetches the parts with ``wire_fetch`` calls. ``wire_cancel`` ends an upload early, and
+``wire_forget`` discards an answer.
 
-A server limits the number of unfinished transfers per connection, and their total size across connections. Transfers
-expire, and end with their connection. Only a few large requests have a *slot* to be uploaded and executed at a time,
-because many would share the server and all finish late. The server rejects the first part of any other, whose caller
-then waits for a slot with ``wire_turn``. A request that locks keys for another group skips this wait with
-``wire_urgent``, because its vote has a deadline.
+A server limits the number of unfinished transfers per connection, and their total size across connections. A transfer
+is discarded if it stalls or its connection ends.
 
-A caller that has received nothing for a while checks its connection with ``wire_ping``.
+Only a few large requests may be uploaded and executed at a time, because many at once would share the server and all
+finish late. Each of those requests holds a *slot*. If no slot is free, the server rejects the first part of an upload,
+and the client waits for a slot by calling ``wire_turn``. A request that locks keys for another group's transaction
+skips this wait by calling ``wire_urgent``, because the group must vote on that transaction before a deadline.
+
+A client that has received nothing for a while checks its connection with ``wire_ping``.
 """
 
 from __future__ import annotations
@@ -89,7 +92,10 @@ class MemoryBudget:
             released.callback(None)
 
     def wait_for_release(self, size: int) -> Deferred[None]:
-        """Fire when about ``size`` bytes have been freed beyond what earlier waiters need, or when all are free."""
+        """Fire once about ``size`` bytes have been freed for this caller, or when no memory is in use.
+
+        Callers are served in order, so freed bytes count for earlier callers first. No memory is reserved.
+        """
         released: Deferred[None] = Deferred()
         self._waiting.append((size, released))
         self.release(0)
@@ -99,8 +105,10 @@ class MemoryBudget:
 class _Upload:
     """An unfinished upload.
 
-    ``expected`` is its approximate size, ``slot`` fires when it may start, and ``is_awaited`` is whether its caller is
-    waiting for that.
+    Attributes:
+        expected: the approximate total size in bytes.
+        slot: a Deferred that fires when the upload may start.
+        is_awaited: whether the client is waiting for ``slot`` to fire.
     """
 
     def __init__(self, expected: int, now: float) -> None:
@@ -113,7 +121,7 @@ class _Upload:
 
 
 class UploadSlots:
-    """Admits the large uploads of all of a server's connections in arrival order."""
+    """Limits how many large uploads run at once across a server's connections, and admits them in arrival order."""
 
     def __init__(self, reserve: MemoryBudget, clock: IReactorTime) -> None:
         self._reserve = reserve
@@ -122,7 +130,7 @@ class UploadSlots:
         self._waiting: dict[_Upload, None] = {}
 
     def add(self, upload: _Upload) -> None:
-        """Give an upload a slot, now or later."""
+        """Queue an upload. Its ``slot`` Deferred fires when it may start, which may be immediately."""
         self._waiting[upload] = None
         self.advance()
 
@@ -151,8 +159,8 @@ class Uploads:
     """The unfinished large requests of one connection.
 
     Attributes:
-        is_consensus: whether the connection carries consensus messages. Its uploads then need no slot, and may exceed
-            the memory limit if clients have used it up.
+        is_consensus: whether the connection carries consensus messages. If so, its uploads start without waiting for a
+            slot, and may exceed the memory limit that they share with clients.
     """
 
     def __init__(self, reserve: MemoryBudget, clock: IReactorTime, slots: UploadSlots) -> None:
@@ -188,7 +196,7 @@ class Uploads:
         return unfinished
 
     def part(self, upload: int, index: int, count: int, piece: bytes) -> None:
-        """Add the next part.
+        """Add the next part of an upload. ``index`` is the part's position, from 0, among ``count`` parts.
 
         Raises:
             BadRequest: the part is out of order, or exceeds a limit. The upload is discarded.
@@ -216,7 +224,9 @@ class Uploads:
         unfinished.touched_at = self._clock.seconds()
 
     def take(self, upload: int) -> tuple[bytes, Callable[[], None]]:
-        """Return the complete request, and a function that frees its bytes and its slot after it is executed.
+        """Remove a finished upload, and return its request body and a release function.
+
+        The caller must call that function after executing the request, to free the upload's memory and slot.
 
         Raises:
             BadRequest: the upload is unknown, expired or incomplete.
@@ -280,10 +290,10 @@ class Answers:
         return self._last, len(answer)
 
     def refuse_later(self, size: int, error: OutcomeUnknown) -> Deferred[Any]:
-        """Fail with the error from ``keep``, but only once other transfers have freed the memory.
+        """Return a Deferred that fails with ``error``, but only after other transfers have freed ``size`` bytes.
 
-        The caller then retries its request. If hundreds did so immediately, the server would have no time to send the
-        answers that it has kept.
+        This is used when ``keep`` has no room for an answer. The client retries its request when it gets the error. If
+        hundreds of clients did so immediately, the server would have no time to send the answers that it has kept.
         """
         return self._reserve.wait_for_release(size).addCallback(lambda _: fail(error))
 
@@ -307,7 +317,7 @@ class Answers:
         self._reserve.release(len(answer))
 
     def expire(self) -> None:
-        """Discard the answers that have not been fetched from for TRANSFER_IDLE_SECONDS."""
+        """Discard each answer of which no part has been fetched for TRANSFER_IDLE_SECONDS."""
         before = self._clock.seconds() - TRANSFER_IDLE_SECONDS
         for number in [key for key, (_, touched_at) in self._kept.items() if touched_at < before]:
             self.forget(number)

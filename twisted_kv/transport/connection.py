@@ -1,16 +1,20 @@
 """Maintains one outgoing connection, which is opened on demand, reopened after failures, and closed when idle.
 
-After a failure, the next attempt follows with backoff. A call waits for it within its timeout; a one-way message is
-dropped unless an attempt is in progress. A handshake continues when its calls time out, so that later ones can use it.
-If it stalls while calls are waiting, a second one starts in parallel, and the first to finish wins. The client cannot
-distinguish a slow server, which needs more time, from a load balancer's frozen backend, which needs another connection.
+After a failure, the next connection attempt is delayed with backoff. A call waits for that attempt, up to its timeout.
+A one-way message is dropped unless an attempt is already in progress.
 
-A connection in use that receives nothing is tested with a ping, and closed if the ping is not answered. TCP alone would
-notice a broken path only after minutes. The ping is sent early if a call times out without any data having arrived.
+A handshake continues even if the calls waiting for it time out, so that later calls can use the connection. If a
+handshake stalls while calls are waiting, a second handshake starts in parallel, and the first to finish is used. Both
+are needed because the client cannot distinguish a slow server, which needs more time, from a frozen server behind a
+load balancer, which needs a new connection.
 
-Each handshake step and each received part counts as progress for all of the connection's calls. For a large request,
-the answer to a ping also counts, for up to TRANSFER_IDLE_SECONDS, because the server may be busy with other requests,
-and resending would only add load.
+If a connection is in use but receives nothing, the client sends a ping, and closes the connection if the ping is not
+answered. TCP alone would notice a broken path only after minutes. The ping is sent early if a call times out without
+any data having arrived.
+
+A call's timeout restarts whenever the connection makes progress: at each handshake step, and for each transferred part
+of a large message. For a large request, the answer to a ping also counts as progress, for up to TRANSFER_IDLE_SECONDS.
+The server may just be busy with other requests, and resending the request would only add load.
 
 A call whose request was not sent completely fails with ``NotSent``. A call that is unanswered when the connection is
 lost fails with ``LostAnswer``.
@@ -155,7 +159,7 @@ class Connection:
 
     @property
     def handshake_due(self) -> float:
-        """The time until which a slow handshake could explain a lack of response. Timeouts start no earlier."""
+        """The time until which a slow handshake could explain a lack of response. Call timeouts count from then."""
         return self._attempts[0].next_step_due if self._attempts else self._last_handshake_due
 
     @property
@@ -215,7 +219,10 @@ class Connection:
         return answer.addBoth(self._on_result, exchange)
 
     def ask(self, name: str, arguments: tuple[Any, ...], timeout: float) -> Deferred[Any]:
-        """Call a plain remote name. Fails like ``call``, or with the server's KVError."""
+        """Call a plain remote name, whose arguments and result are plain values (transport/dispatcher).
+
+        The Deferred fails in the same ways as for ``call``, or with the server's KVError.
+        """
         exchange = CallOutcome(self._name, self._connection_error)
 
         async def asked() -> Any:
@@ -264,7 +271,11 @@ class Connection:
         return await root.callRemote(verb, body, late=self._on_late_answer)
 
     async def _upload(self, verb: str, body: bytes, latest: float = inf) -> int:
-        """Upload a body in parts, and return its number. If it gets a slot after ``latest``, it times out unsent."""
+        """Upload a request body in parts, and return the upload's number.
+
+        If the server has no room for the upload until after the time ``latest``, the body is not sent, and the call is
+        left to time out.
+        """
         self._uploads = upload = self._uploads + 1
         window, is_late = self._upload_window, lambda: self._clock.seconds() > latest
         if not await upload_parts(window, upload, body, window.part_bytes(), is_late, is_urgent=verb == SHARD_LOCK):
@@ -286,12 +297,15 @@ class Connection:
             exchange.answer.cancel()
 
     def _on_late_answer(self, answer: Any) -> None:
-        """Handle a canceled call's answer. If it announces a large answer, ask the server to discard that."""
+        """Handle the answer to a canceled call. If the server is keeping a large answer, ask it to discard that."""
         if self._root is not None and _is_announced(answer):
             self._root.callRemote(FORGET, answer[0], pbanswer=False)
 
     def _on_result(self, answer: Any, exchange: CallOutcome) -> Any:
-        """Handle a call's result. It is usually bytes, but a large answer is announced by its number and size."""
+        """Handle a call's result, which is usually the answer as bytes.
+
+        For a large answer, the result is a (number, size) pair instead, and the answer is then fetched in parts.
+        """
         if type(answer) is not bytes and not isinstance(answer, Failure):
             exchange.progressed_at = self._clock.seconds()
             return Deferred.fromCoroutine(self._fetch_answer(answer)).addBoth(self._on_result, exchange)
@@ -351,7 +365,10 @@ class Connection:
         return waiting
 
     def _take_waiting(self) -> Iterator[Deferred[pb.RemoteReference]]:
-        """Yield the calls that are waiting for the connection, skipping any that an earlier one's callback cancels."""
+        """Remove and yield the Deferreds of the calls that are waiting for the connection.
+
+        A Deferred is skipped if the callback of an earlier one has canceled it in the meantime.
+        """
         taken, self._waiting = self._waiting, []
         for waiting in taken:
             if not waiting.called:
@@ -380,7 +397,10 @@ class Connection:
         self._connect()
 
     def _on_stalled(self) -> None:
-        """Keep the attempt that has come furthest, and start another one."""
+        """Start another handshake if all current ones are stalled and calls are waiting.
+
+        Of the stalled handshakes, only the one that has completed the most steps is kept.
+        """
         is_stalled = all(each.is_stalled for each in self._attempts)
         if self._waiting and is_stalled and self._further_attempts < FURTHER_ATTEMPTS_MAX:
             self._further_attempts += 1
@@ -388,11 +408,14 @@ class Connection:
             self._start_attempt()
 
     def _on_resumed(self, attempt: Handshake) -> None:
-        """Abort the second handshake unless it has come further, because the server was only slow."""
+        """Handle progress in a stalled handshake, which shows that the server was only slow.
+
+        The parallel handshake is aborted, unless it has completed more steps.
+        """
         self._keep_attempts([each for each in self._attempts if each is attempt or each.steps > attempt.steps])
 
     def _keep_attempts(self, kept: list[Handshake]) -> None:
-        """Abort all other attempts."""
+        """Abort all connection attempts except those in ``kept``."""
         attempts, self._attempts = self._attempts, kept
         for attempt in attempts:
             if attempt not in kept:
@@ -499,7 +522,10 @@ class Connection:
             )
 
     def _check(self) -> None:
-        """Check that the server responds and the connection is in use, and sleep until that may have changed."""
+        """Check the connection's health, and schedule the next check.
+
+        This pings a silent server, aborts the connection if a ping went unanswered, and closes it if it is idle.
+        """
         broker, timeouts = self._broker, self._timeouts
         assert broker is not None
         now = self._clock.seconds() + ROUNDING_SECONDS
@@ -584,7 +610,10 @@ class CallOutcome:
         self.timed_out_after: float | None = None
 
     def on_failed(self, failure: Failure) -> Failure:
-        """Convert a call's failure. A definite error from the server means that the call was not executed."""
+        """Convert a call's failure into one that tells the caller whether the request may have been executed.
+
+        A ``definite`` error from the server means that the request was not executed, so it becomes NotSent.
+        """
         error = failure.value
         if isinstance(error, CancelledError) and not self.request_sent:
             return Failure(CancelledUnsent())
@@ -596,7 +625,10 @@ class CallOutcome:
         return Failure(NotSent(text, is_connected=True) if error.definite else LostAnswer(text))
 
     def on_timeout(self, result: Any, seconds: float) -> Any:
-        """Convert a timeout to an error. If there is no connection, the error gives the cause instead of the time."""
+        """Convert a call's timeout into LostAnswer if the request was sent, or NotSent if it was not.
+
+        If there is no connection, the error message explains why, instead of reporting the timeout.
+        """
         if not isinstance(result, Failure) or not result.check(CancelledError):
             return result
         within = f"within {max(0.01, round(seconds, 2)):g} s"

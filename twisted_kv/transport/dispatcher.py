@@ -1,8 +1,10 @@
-"""Finds the handler for a remote name, checks the arguments, and calls it.
+"""Finds the handler for a remote name, checks the arguments, and calls the handler.
 
-A *verb* (transport/protocol) has one argument and one result, both encoded as bytes. A *plain name* has plain values,
-for scripts without this package. Only names in these two tables can be called, never attributes of an object. Each
-connection has its own root object, which holds its unfinished transfers and its permissions.
+There are two kinds of remote name, each with its own table. A *verb* (transport/protocol) has one argument and one
+result, both encoded as bytes. A *plain name* takes and returns plain Python values, so that scripts can call it without
+this package. Only names in these two tables can be called, never attributes of an object.
+
+Each connection has its own root object, which holds the connection's unfinished transfers and its permissions.
 """
 
 from __future__ import annotations
@@ -238,7 +240,11 @@ def _call_plain(name: str, function: PlainFunction, args: Jelly, kw: Jelly) -> A
 
 
 def _encode_result(result: PlainValue) -> Jelly:
-    """Convert a result to jelly. A result that is not a plain value is a bug, and the call was already executed."""
+    """Convert a result to jelly.
+
+    A result that is not a plain value is a bug. It raises AssertionError instead of WrongType, which would wrongly tell
+    the client that the call was not executed.
+    """
     try:
         return to_jelly(result)
     except WrongType as error:

@@ -61,7 +61,10 @@ Endpoints = str | Sequence[str]
 
 @implementer(IReactorPluggableNameResolver)
 class _UnusedReactor:
-    """Stands in for the reactor of an endpoint that is only checked. Twisted warns about one without a resolver."""
+    """A placeholder reactor for parsing an endpoint without connecting to it.
+
+    It has a ``nameResolver`` attribute, because Twisted warns about a reactor without one.
+    """
 
     nameResolver: Any = None
 

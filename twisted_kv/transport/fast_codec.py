@@ -58,8 +58,9 @@ def decode_frequent(data: bytes, start: int, budget: Budget) -> tuple[int, list[
     """Decode a verb call or answer that starts at ``start``.
 
     Returns:
-        the message's end offset and its expression, or the end offset of its body and None if it is incomplete. The
-        result is None for any other message, an incomplete header, or a budget that is too small.
+        (end offset, expression) for a complete message, or (end offset of the body, None) if the body has not fully
+        arrived. The result is None if the general decoder must be used instead: the message is of another kind, its
+        header is incomplete, or the budget is too small.
     """
     if budget.items_max < ITEMS or budget.depth_max < DEPTH:
         return None

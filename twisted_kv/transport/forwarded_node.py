@@ -1,7 +1,8 @@
-"""Reaches a kv-node's group at the same address as its controller, which may be a forwarded port.
+"""Lets a client reach a kv-node through a forwarded port.
 
-The configuration contains the address that the node advertises. Behind ``docker -p`` or ``ssh -L``, that address leads
-nowhere on the client's machine, or even to another store.
+A kv-node serves its controller and its group on one port. The configuration contains the address that the node
+advertises for its group. Behind ``docker -p`` or ``ssh -L``, that address leads nowhere on the client's machine, or
+even to another store. The client therefore replaces it with the address at which it reached the controller.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from twisted_kv.transport.protocol import ANSWERS
 
 
 class ForwardedNode:
-    """The addresses of the kv-node that answered a network's last configuration query, if any."""
+    """Maps a kv-node's advertised address to the address at which it answered the last configuration query."""
 
     def __init__(self) -> None:
         self._advertised = self._reached_at = ""
 
     def learn(self, encoded: bytes, endpoint: str) -> bytes:
-        """Read an answer to CTL_QUERY from this endpoint, and return it unchanged."""
+        """Record the node's addresses from its answer to CTL_QUERY at this endpoint. Return the answer unchanged."""
         with suppress(Malformed):
             answer = ANSWERS.decode(encoded)
             if isinstance(answer, ConfigurationAnswer):

@@ -29,12 +29,12 @@ class Timeouts(NamedTuple):
 
     Attributes:
         connect: the time allowed to establish the TCP connection.
-        handshake: the time without progress after which a handshake is stalled, and a second one starts.
+        handshake: the time without progress after which a handshake counts as stalled, and a second handshake starts.
         handshake_max: the time without progress after which a handshake fails.
-        stable: a connection that lasted this long is reconnected immediately when it is lost.
+        stable: if a lost connection had lasted at least this long, it is reopened without backoff.
         idle: the time after which an unused connection is closed.
         ping_after: the time without data after which a connection in use sends a ping.
-        ping: the time without data after a ping, after which the connection is closed.
+        ping: how long to wait for any data after a ping before closing the connection.
         close: the time allowed for the other side to close its end.
     """
 
@@ -87,7 +87,7 @@ class Handshake(pb.PBClientFactory):
     Attributes:
         broker: the protocol, or None until the TCP connection exists.
         steps: the number of completed steps.
-        next_step_due: the time until which a slow link or a busy machine can account for silence.
+        next_step_due: the time by which the next step is expected, allowing for a slow link or a busy machine.
         is_stalled: whether the next step is overdue.
     """
 
@@ -181,9 +181,9 @@ class Handshake(pb.PBClientFactory):
             self.abort()
 
     def _on_step(self, result: Any = None) -> Any:
-        """Record a completed step. The next may take as long as all earlier ones, because the link may be slow.
+        """Record a completed handshake step, and set the time limit for the next one.
 
-        The same allowance covers a busy machine.
+        The next step may take as long as all earlier steps together, because the link may be slow or the machine busy.
         """
         if not self._is_over:
             now, timeouts = self._clock.seconds(), self._target.timeouts

@@ -4,8 +4,8 @@ The allowed types are None, bool, int, float, bytes, str, list, tuple and dict. 
 supports is rejected in both directions, because instances and functions from the network would be dangerous. Twisted's
 global class registries are not used.
 
-Twisted sends an object that occurs twice as a reference. That is accepted unless it contains itself or would multiply
-the size of the message.
+If an object occurs twice in a message, Twisted sends the second occurrence as a reference. References are accepted,
+unless an object contains itself or the references would expand to too many values.
 """
 
 from __future__ import annotations

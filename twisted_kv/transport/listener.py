@@ -1,10 +1,16 @@
 """Accepts connections, limits their number, and closes those that are idle, stuck or not authenticated in time.
 
-At the limit, a new connection replaces an unauthenticated one if possible, then the longest idle one, and then one that
-is only waiting in a long poll, such as a watch. None of these can therefore lock out other servers, which are never
-silent for long. Handshakes that make progress have a higher limit than idle ones, so that clients that start together
-do not evict each other. Only a few connections are accepted per reactor iteration, so that a burst of them does not
-delay a leader's heartbeats.
+When the limit is reached, a new connection evicts an existing one, chosen in this order:
+
+1. an unauthenticated connection;
+2. the connection that has been idle longest;
+3. a connection that is only waiting in a long poll, such as a watch.
+
+Such connections therefore cannot lock out the cluster's other servers, whose connections are never silent for long.
+
+Unauthenticated connections have two limits: a low one for idle connections, and a higher one that includes handshakes
+in progress. Clients that start together therefore do not evict each other. Only a few connections are accepted per
+reactor iteration, so that a burst of connections does not delay a leader's heartbeats.
 """
 
 from __future__ import annotations
@@ -47,14 +53,16 @@ class ConnectionLimits(NamedTuple):
 
     Attributes:
         connections_max: the maximum number of connections.
-        unauthenticated_max: the maximum number of idle unauthenticated connections, which are before the TLS handshake,
-            or between it and a login.
+        unauthenticated_max: the maximum number of idle unauthenticated connections. These have either not started the
+            TLS handshake, or have completed it but not started a login.
         handshakes_max: the maximum number of unauthenticated connections, including handshakes in progress.
         authentication_seconds: how long an unauthenticated connection may be idle.
-        handshake_seconds: the time allowed for each step of the TLS handshake or the login. A client whose machine is
-            starting hundreds of processes needs seconds for one, and would need more CPU time if it had to start again.
+        handshake_seconds: the time allowed for each step of the TLS handshake or the login. It is generous because a
+            step can take seconds on a machine that is starting hundreds of processes, and restarting the handshake
+            would only add to that machine's load.
         idle_seconds: how long a connection without pending calls may be silent before it is closed.
-        stuck_seconds: the same limit for a connection with unread answers or an incomplete request.
+        stuck_seconds: how long a connection with unread answers or an incomplete request may be silent before it is
+            closed.
         closing_seconds: the time allowed for clients to read pending answers when the server stops.
         limits: the limits on each connection.
     """
@@ -74,7 +82,7 @@ CONNECTION_LIMITS: Final = ConnectionLimits()
 
 
 def log_connections_exceeded(logger: RateLimitedLogger, option: str, limit: int) -> None:
-    """Log that a connection is closed because this option's port has too many."""
+    """Log that a connection is being closed because the port set by ``option`` has reached its connection limit."""
     text = "Closing a connection: {option} has reached its limit of {limit}; raise --connections-max or ulimit -n"
     logger.warn(text, event="connections_exceeded", option=option, limit=limit)
 
@@ -115,7 +123,7 @@ class _Handshakes:
         return self.progressed_at.get(broker, made_at) + seconds
 
     def excess(self) -> LimitedBroker | None:
-        """Return the connection that a new one must replace, or None if the limits allow one more."""
+        """Return the connection to evict to make room for a new one, or None if the limits allow one more."""
         if len(self._idle) >= self._limits.unauthenticated_max:
             return next(iter(self._idle))
         return self.idle_longest() if len(self.progressed_at) >= self._limits.handshakes_max else None
@@ -313,11 +321,14 @@ class ListeningPort:
 
 
 def _defer_accepts(port: Any) -> None:
-    """Have Linux keep new TLS connections until their first data arrives (TCP_DEFER_ACCEPT in tcp(7)).
+    """Make Linux delay accepting a new TLS connection until its first data arrives (TCP_DEFER_ACCEPT in tcp(7)).
 
-    When hundreds of processes start on one machine, seconds pass between their connecting and their first message, and
-    they would be closed as idle. In the kernel's queue they cost this process nothing. Without SYN cookies, idle
-    sockets could fill that queue and lock others out. Without TLS, the server speaks first.
+    When hundreds of client processes start on one machine, seconds can pass between connecting and sending the first
+    message, and the server would close those connections as idle. While they wait in the kernel's queue, they cost this
+    process nothing.
+
+    The option is set only if SYN cookies are enabled, because idle sockets could otherwise fill that queue and lock out
+    other clients. It is not set without TLS, because the server then sends the first message.
     """
     if isinstance(getattr(port, "factory", None), WrappingFactory):
         with suppress(AttributeError, OSError):
@@ -326,7 +337,10 @@ def _defer_accepts(port: Any) -> None:
 
 
 def _limit_accepts(port: Any) -> None:
-    """Limit the connections accepted per reactor iteration. Twisted would raise ``numberAccepts`` after each one."""
+    """Limit the number of connections accepted per reactor iteration.
+
+    The limit is set again before each iteration, because Twisted keeps raising ``numberAccepts``.
+    """
     if not hasattr(port, "numberAccepts"):
         return
     take_in = port.doRead

@@ -1,4 +1,4 @@
-"""A network on which a server calls its own handlers directly, and all other servers as usual."""
+"""A network wrapper that lets a server call its own handlers directly. Calls to other servers are sent as usual."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """Sends requests to endpoints and listens on them, over Perspective Broker.
 
 All requests to an endpoint share one connection, except for consensus messages, which have their own. The calls that a
-server makes for its clients therefore cannot exhaust the limits of the connection that its group depends on. For the
-same reason, thousands of long polls overflow into additional connections (pending_polls).
+server makes for its clients therefore cannot exhaust the limits of the connection that consensus depends on. Similarly,
+if there are thousands of long polls, they use additional connections, so that they leave room for other calls
+(pending_polls).
 """
 
 from __future__ import annotations
@@ -92,28 +93,28 @@ class PBNetwork:
         return self
 
     def keep_open(self, endpoint: str) -> None:
-        """As in ``IConnections``."""
+        """Open a connection to the endpoint, or postpone closing an idle one (see ``IConnections``)."""
         with suppress(NotSent):
             self._connection(endpoint, "").keep_open()
 
     def busy_until(self) -> float:
-        """As in ``IConnections``."""
+        """Return the latest ``handshake_due`` of all connections (see ``IConnections``)."""
         latest = max([link.handshake_due for link in self._connections.values()], default=-inf)
         # A due time is never that far ahead, unless the system's clock has been set back.
         return latest if latest <= self._reactor.seconds() + self._timeouts.connect else -inf
 
     def handshake_due(self, endpoint: str) -> float:
-        """As in ``IConnections``."""
+        """Return the time until which a slow handshake could explain the endpoint's silence (see ``IConnections``)."""
         link = self._connections.get((self._node.resolve(endpoint), _MAIN))
         return -inf if link is None else link.handshake_due
 
     def ping_due(self, endpoint: str) -> float:
-        """As in ``IConnections``."""
+        """Return when the endpoint will be pinged unless it sends data first (see ``IConnections``)."""
         link = self._connections.get((self._node.resolve(endpoint), _MAIN))
         return inf if link is None else link.ping_due
 
     def transferred_at(self, endpoint: str) -> float:
-        """As in ``IConnections``."""
+        """Return when a part of a large message was last transferred to or from the endpoint (see ``IConnections``)."""
         link = self._connections.get((self._node.resolve(endpoint), _MAIN))
         return -inf if link is None else link.transferred_at
 

@@ -1,11 +1,14 @@
 """Logs a client's connections in with SCRAM (transport/scram), and follows password changes.
 
 The password file is read again before each login. The password that last worked remains a fallback, because the file
-may be half-written, or a server may not know the new password yet. A rejected password is retried with backoff, because
-all programs of a user on one machine share a server's limit on failed logins. Asking for a challenge does not count
-against that limit, and the challenge ends the backoff if it shows that the password may have changed. It then has a
-different salt or, because generated passwords keep the salt, a different tag at the end of its nonce. All users share
-that tag.
+may be half-written, or a server may not know the new password yet.
+
+A rejected password is retried with backoff, because all of a user's programs on one machine share a server's limit on
+failed logins. Requesting a login challenge does not count against that limit, so the client still does so during the
+backoff. The backoff ends early if the challenge shows that the user's password may have changed on the server.
+
+Two parts of the challenge can show such a change: the salt, and a tag at the end of the nonce. The tag is needed
+because generated passwords keep the previous salt. All users share the same tag.
 """
 
 from __future__ import annotations
@@ -37,7 +40,8 @@ class _Rejection(NamedTuple):
     """A server's last rejection of a password.
 
     Attributes:
-        version: identifies the password that the server expects. It starts with the salt.
+        version: the value of ``PasswordLogin._version`` at the time, which changes if the server may expect a different
+            password. It starts with the salt.
         retries: the number of earlier rejections with this salt.
         retry_at: the end of the backoff, on the login's clock.
     """
@@ -52,7 +56,7 @@ class PasswordLogin:
     """The logins of one client.
 
     Args:
-        bound: as in ``Credentials``.
+        bound: whether each login is bound to its TLS connection, as in ``Credentials``.
         reread: returns the current password from its file, or None if there is no usable file.
         now: returns the time of a monotonic clock.
         random_bytes: returns this many bytes from a cryptographic source.
@@ -130,11 +134,17 @@ class PasswordLogin:
         return Unavailable("the server has rejected one password, and the next login tries another one")
 
     def _is_replaced(self, password: Password, challenge: scram.Challenge) -> bool:
-        """Return whether a password last worked with a different salt. The server then treats it as a guess."""
+        """Return whether this password last worked with a different salt, which means that it has been replaced.
+
+        The server would count another login with it as a password guess.
+        """
         return password == self._accepted and self._accepted_salt not in (b"", challenge.salt)
 
     def _version(self, password: Password, challenge: scram.Challenge) -> bytes:
-        """Return the part of a challenge whose change ends a backoff. Servers before version 0.5 send no tag."""
+        """Return the challenge's salt and tag. If either changes, the server may expect a different password.
+
+        The tag is omitted for a password that is known to be replaced. Servers before version 0.5 send no tag.
+        """
         tag = b"" if self._is_replaced(password, challenge) else challenge.nonce[scram.NONCE_BYTES :]
         return challenge.salt + tag
 

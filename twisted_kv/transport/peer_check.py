@@ -1,6 +1,7 @@
-"""Closes a TCP connection whose peer has vanished with data outstanding, which keepalive does not detect. Linux only.
+"""Closes a TCP connection whose peer has vanished while sent data is still unacknowledged. This works only on Linux.
 
-TCP_USER_TIMEOUT is no substitute: it also closes a live peer whose receive buffer stays full.
+TCP keepalive does not detect this case. TCP_USER_TIMEOUT does, but it also disconnects a live peer whose receive buffer
+stays full.
 """
 
 from __future__ import annotations
@@ -36,10 +37,11 @@ def read_silence(handle: socket.socket) -> tuple[float, int]:
 
 
 class PeerCheck:
-    """Aborts a TCP transport whose peer has ignored probes or retransmissions and been silent for ``seconds``.
+    """Aborts a TCP transport whose peer has been silent for ``seconds`` and has ignored probes or retransmissions.
 
-    Silence alone proves nothing, because the kernel probes a zero window as rarely as every two minutes. The check runs
-    when the limit could first be reached, and every ``retry_seconds`` beyond it. It ends with the connection.
+    Silence alone proves nothing, because the kernel may probe a peer with a full receive buffer only every two minutes.
+    The check runs at the earliest time at which the silence could have lasted ``seconds``. If the silence has lasted
+    longer, the check repeats every ``retry_seconds``. Checking stops when the connection ends.
     """
 
     __slots__ = ("_connection_lost", "_retry_seconds", "_seconds", "_timer", "_transport")

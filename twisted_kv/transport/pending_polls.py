@@ -1,7 +1,8 @@
-"""Counts the long polls that a server holds for one connection's watches and its waits for a lock or a turn.
+"""Counts the long polls that are pending on one connection: watches, and waits for locked or reserved keys.
 
-A server rejects all calls of a connection that has too many pending ones, and it keeps a canceled poll until it times
-out. Polls may therefore use only part of that limit, and additional ones go to another connection.
+A server rejects all calls on a connection that has too many pending calls. A canceled poll still counts, because the
+server keeps it until it times out. Polls may therefore use only part of that limit, and additional polls are sent on
+another connection.
 """
 
 from __future__ import annotations

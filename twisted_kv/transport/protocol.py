@@ -244,11 +244,14 @@ OPENED_LEVEL: Final = 5
 
 
 class Outcomes(msgspec.Struct, frozen=True, array_like=True, tag="oc"):
-    """One Outcome per operation, key or shard, in request order. ``node`` is the leader.
+    """The results of a request: one Outcome per operation, key or shard, in request order.
 
-    ``level`` is OPENED_LEVEL in answers to KV_OPEN, or 0 from servers that cannot close sessions. ``servers_num``
-    increases when the group learns of a new configuration or new controllers, and is 0 if this answer omits it.
-    ``feature_level`` is the group's feature level, or 0 from servers that do not send it.
+    Attributes:
+        node: the leader's node number.
+        level: OPENED_LEVEL in answers to KV_OPEN, or 0 from servers that cannot close sessions.
+        servers_num: a number that increases when the group learns of a new configuration or new controllers, or 0 if
+            this answer omits it.
+        feature_level: the group's feature level, or 0 from servers that do not send it.
     """
 
     node: int
@@ -259,7 +262,7 @@ class Outcomes(msgspec.Struct, frozen=True, array_like=True, tag="oc"):
 
 
 class PresentControllers(msgspec.Struct, frozen=True, array_like=True, tag="pc"):
-    """The controllers' endpoints, as known to the group of ``node``. They are empty if they have never changed."""
+    """The controllers' endpoints, as known to the answering group. The tuple is empty if they have never changed."""
 
     node: int
     endpoints: tuple[str, ...]
@@ -279,9 +282,13 @@ class FindLeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReachableLeader(msgspec.Struct, frozen=True, array_like=True, tag="rl"):
-    """The leader that has just answered ``node``, or ``node`` itself if it is the leader, or 0 if there is none.
+    """The answer to FindLeader.
 
-    ``endpoint`` is where the members reach the leader. Version 0.3 does not send it.
+    Attributes:
+        node: the answering server's node number.
+        leader: the node number of a leader that has just responded to that server, or 0 if there is none. It equals
+            ``node`` if the answering server is the leader.
+        endpoint: the address at which the group's members reach the leader. Version 0.3 does not send it.
     """
 
     node: int
@@ -290,7 +297,7 @@ class ReachableLeader(msgspec.Struct, frozen=True, array_like=True, tag="rl"):
 
 
 class Relay(msgspec.Struct, frozen=True, array_like=True):
-    """A request for a member to relay to its leader. The member answers NotLeading if it did not relay it.
+    """Asks a member to forward a request to its leader. The member answers NotLeading if it did not forward it.
 
     Attributes:
         seconds: how long the caller waits for the answer.
@@ -361,11 +368,11 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
         node: its number, from 1.
         incarnation: the random ID of its directory.
         consensus: "raft" or "paxos".
-        phase: its directory's phase.
-        membership: its membership record, or None if it has none or withholds it.
-        founds_with: the numbers of the servers with which it would bootstrap a group, in ascending order. It is empty
-            if the server would not bootstrap one.
-        endpoint: its endpoint according to its options, or "" if they do not give it.
+        phase: whether the server's data directory is waiting to join a group, is a member, or was removed.
+        membership: the server's record of its group's members, or None if it has no record or withholds it.
+        founds_with: the node numbers of the servers with which this server would bootstrap a new group, in ascending
+            order. It is empty if the server would not bootstrap a group.
+        endpoint: the server's endpoint according to its options, or "" if the options do not specify it.
         fetched_bytes: the number of bytes received so far, while it is replacing its data with another server's.
         is_spare: whether it was started to become a spare.
         reported: the (index, term) of the last committed entry that it knows (replica/membership/committed_report), or
@@ -391,7 +398,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
 class PeerStep(msgspec.Struct, frozen=True, array_like=True):
     """Messages between consensus cores, encoded in ``body``. ``sender`` is negative for a learner.
 
-    The receiver drops them unless the gid, receiver, incarnation and epoch all match.
+    The receiver drops the messages unless ``gid``, ``to``, ``incarnation`` and ``epoch`` all match its own values.
 
     Attributes:
         epoch: the epoch of the sender's core (state_machine/members).
@@ -420,13 +427,13 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
     """An administrator's request to change a group's members. The answer is Done(MembersReport as JSON).
 
     Attributes:
-        action: "add" adds a server as a learner, and "replace" replaces the server with its number by such a learner.
-            "check" checks whether it has caught up, and "promote" makes it a voter. "remove" removes a server, "lead"
-            makes it the leader, and "set" sets the number of replicas. "show", and "lost" from older versions, change
-            nothing.
+        action: "add" adds a server as a learner. "replace" does the same, but the learner replaces the server that has
+            the same node number. "check" checks whether a learner has caught up, and "promote" makes it a voter.
+            "remove" removes a server, "lead" makes a server the leader, and "set" sets the number of replicas. "show"
+            changes nothing, and neither does "lost", which older versions send.
         endpoint: the endpoint of the server to add.
-        identity: the identity of the group that owns the gid's claim. Servers of other groups do not answer as its
-            leader.
+        identity: the identity of the group that is registered as the gid's owner. A server with a different identity
+            does not answer as the leader, even if it has the same gid.
         is_spare: whether the server is added as a spare, even if it was not started as one.
         num: the membership number that the change is based on. The change is rejected if the membership has changed
             since. None skips this check.
@@ -444,13 +451,14 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RowsRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A request for part of the newest checkpoint. If ``snapshot`` is 0, a new snapshot is opened.
+    """A request for the next part of a snapshot of the newest checkpoint, from a group member or a backup.
 
     Attributes:
-        after: the key after which a backup's next rows start.
+        snapshot: the number of an open snapshot, or 0 to open a new one.
+        after: for a backup, the row key after which to continue.
         identity: the group's identity, as in Iam.
-        first_run: the number of the first run that a member wants.
-        node: that member's number, or 0 from older versions.
+        first_run: for a member, the number of the first run (a block of rows, see storage/run_table) to send.
+        node: the requesting member's node number, or 0 from older versions.
     """
 
     gid: int
@@ -463,9 +471,10 @@ class RowsRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RowsAnswer(msgspec.Struct, frozen=True, array_like=True):
-    """The next runs of a snapshot at (index, term). If ``snapshot`` is 0, it has expired and the fetch must restart.
+    """The next runs (blocks of rows) of a snapshot that was taken at the log position (index, term).
 
-    ``sender_term`` is the sender's term when it opened the snapshot, or 0 with Paxos.
+    If ``snapshot`` is 0, the snapshot has expired and the fetch must restart. ``sender_term`` is the sender's term when
+    it opened the snapshot, or 0 with Paxos.
     """
 
     snapshot: int
@@ -485,7 +494,11 @@ class DigestsRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CopyDigest(msgspec.Struct, frozen=True, array_like=True):
-    """A shard's key count and content hash. ``owned`` is whether this group is responsible for the shard."""
+    """The key count and content hash of one shard's data on a member.
+
+    ``num`` is the configuration number that identifies this copy of the shard. ``owned`` is whether this group serves
+    the shard, or keeps its data while it has no owner.
+    """
 
     shard: int
     num: int
@@ -495,13 +508,14 @@ class CopyDigest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Digests(msgspec.Struct, frozen=True, array_like=True, tag="dg"):
-    """The hashes of a member.
+    """One member's answer to a DigestsRequest, with the hashes of its shards.
 
     Attributes:
         applied: the index of the last applied entry.
-        state: "told" if ``copies`` are the hashes as of the entry at ``at``, "counting" if not all keys are hashed yet,
-            "behind" if that entry was not applied in time, or "passed" if it was applied before the request arrived.
-        copies: the hashes, sorted by shard.
+        state: "told" if ``copies`` contains the hashes as of the entry at index ``at``. Otherwise, the reason why it
+            does not: "counting" if not all keys are hashed yet, "behind" if that entry was not applied in time, or
+            "passed" if it was applied before the request arrived.
+        copies: the hash of each stored shard, sorted by shard.
         voter: whether the member is a voter, not a learner.
     """
 
@@ -514,7 +528,9 @@ class Digests(msgspec.Struct, frozen=True, array_like=True, tag="dg"):
 
 
 class MajorityHashes(msgspec.Struct, frozen=True, array_like=True):
-    """The hashes of a majority of the voters as of the entry at ``at`` (replica/tasks/consistency_check).
+    """The shard hashes on which a majority of the voters agree, as of the log entry at index ``at``.
+
+    See replica/tasks/consistency_check.
 
     Attributes:
         sender: the leader, which has compared them.
@@ -546,8 +562,8 @@ class IndexRequest(msgspec.Struct, frozen=True, array_like=True):
 class PauseRequest(msgspec.Struct, frozen=True, array_like=True):
     """A backup's request that the leader stop taking locks and copying shards, or resume if ``ends`` is true.
 
-    The answer is Done((term, locks taken, shards received)). A request to start the pause gets Done(False) if a lock
-    remains. ``number`` is random, and is the same in both requests.
+    The answer is Done((term, locks taken, shards received)). A request to start the pause gets Done(False) if a lock is
+    still held. ``number`` is a random ID for the pause, which the request that ends the pause repeats.
     """
 
     gid: int
@@ -573,10 +589,11 @@ class Cut(msgspec.Struct, frozen=True, array_like=True, tag="ct"):
 
 
 class CutRows(msgspec.Struct, frozen=True, array_like=True, tag="cr"):
-    """The next rows of a snapshot for a backup. Keys have only their values, and other fields are as in RowsAnswer.
+    """The next rows of a snapshot, for a backup. The rows of keys contain only the values, without metadata.
 
-    ``created`` has the creation revision of each key that determines the order of a queue's jobs. ``sender_term`` and
-    ``runs`` are unused. They keep the field positions that versions with data format 2 send and expect.
+    ``created`` maps each key that determines the order of a queue's jobs to its creation revision. ``sender_term`` and
+    ``runs`` are unused, and only keep the field positions that versions with data format 2 expect. The other fields are
+    as in RowsAnswer.
     """
 
     snapshot: int
@@ -656,7 +673,7 @@ class Iam(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Waits(msgspec.Struct, frozen=True, array_like=True):
-    """Announces a server whose group is in no configuration, and its endpoint."""
+    """Tells the controllers the endpoint of a server whose group has not been added to any configuration yet."""
 
     gid: int
     node: int

@@ -1,7 +1,8 @@
 """Rate limits per key (token buckets) with bounded memory.
 
-A full bucket is deleted. If there are too many buckets, the least recently used one is deleted too. If clients can
-invent keys, the keys are hashed into a fixed number of buckets (``HashedKeys``).
+A full bucket is not stored, because a missing bucket counts as full. If there are too many buckets, the least recently
+used one is deleted. Keys that clients can choose freely should first be hashed into a fixed number of buckets
+(``HashedKeys``).
 """
 
 from __future__ import annotations
@@ -68,9 +69,10 @@ class TokenBuckets:
 
 
 class HashedKeys:
-    """Maps any number of names to at most KEPT keys, using a keyed hash.
+    """Maps any number of names to at most KEPT bucket keys, using a keyed hash.
 
-    Invented names therefore cannot evict a real name's bucket. Some names share a bucket, but nobody can predict which.
+    An attacker therefore cannot evict a real name's bucket by inventing many names. Some names share a bucket, but
+    nobody can predict which.
 
     Args:
         key: SLOTS_KEY_BYTES secret bytes.

@@ -17,7 +17,9 @@ _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
 
 
 class RateLimitedLogger:
-    """Logs a burst of ``burst`` lines, and then ``per_second``. A line's ``suppressed`` field counts the skipped ones.
+    """Logs up to ``burst`` messages at once, and after that ``per_second`` messages per second.
+
+    Each logged message has a ``suppressed`` field with the number of messages that were skipped before it.
 
     Attributes:
         suppressed: the number of messages skipped since the last line.

@@ -1,8 +1,8 @@
 """Looks up host names with the system's resolver, in separate threads.
 
 ``getaddrinfo`` blocks, cannot be cancelled, and takes up to a minute if the name servers do not answer. There is
-therefore at most one lookup per name at a time, and the last known addresses are used while it is late or after it has
-failed. Every new connection starts a lookup, so that new addresses are found.
+therefore at most one lookup per name at a time. If a lookup is slow or fails, the name's last known addresses are used.
+Every new connection starts a lookup, so that changed addresses are found.
 """
 
 from __future__ import annotations
@@ -248,10 +248,10 @@ class NameEndpoint:
 
 
 class _AddressRace:
-    """Staggered connection attempts, of which the first to succeed cancels the others ("Happy Eyeballs").
+    """Connects to several addresses with staggered starts, and keeps the first connection ("Happy Eyeballs").
 
-    Twisted's HostnameEndpoint does this for ``tls:``. It waits out its delay even after a refusal, which would slow
-    down the detection of a dead server.
+    Twisted's HostnameEndpoint does the same for ``tls:`` endpoints. However, it waits for its full delay even after a
+    connection is refused, which would slow down the detection of a dead server.
 
     Attributes:
         result: fires with the connected protocol, or fails with the error of the first address.
@@ -311,9 +311,10 @@ _shared: WeakValueDictionary[int, Resolver] = WeakValueDictionary()
 
 
 def shared_resolver(reactor: Any) -> Resolver | None:
-    """Return this reactor's shared resolver, which the caller must close, or None to use the reactor's own.
+    """Return this reactor's shared Resolver, which the caller must close.
 
-    A reactor keeps its own resolver if the program installed that itself, or if the reactor has no threads.
+    Return None if the reactor's own resolver should be used instead. That is the case if the program has installed a
+    custom resolver, or if the reactor does not support threads.
     """
     resolver = getattr(reactor, "nameResolver", None)
     if not isinstance(resolver, Resolver):

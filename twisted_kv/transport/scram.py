@@ -1,6 +1,8 @@
 """The computations for a SCRAM login (RFC 5802), using scrypt (RFC 7914) instead of PBKDF2.
 
-The password is never sent. The server stores a Verifier, which is not sufficient to log in, and proves that it has it.
+The password is never sent. The server stores a Verifier, which is not sufficient to log in. The client proves that it
+knows the password, and the server proves that it has the Verifier.
+
 The proofs include both sides' nonces and the TLS channel binding (RFC 9266), so a recorded or relayed login is useless.
 The client computes the expensive hash. The values are sent as plain arguments, not as SCRAM's text messages.
 """

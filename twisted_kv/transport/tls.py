@@ -127,9 +127,9 @@ def identity_of(certificate: x509.Certificate) -> Identity | None:
 
 
 def owner_of(certificate: x509.Certificate) -> str:
-    """Return the name by which a certificate is revoked, which is its host's ID.
+    """Return the name under which a certificate can be revoked, which is normally the ID of its host.
 
-    Certificates signed before version 0.2.0 may name no host. For such a server certificate, the result is KIND/NAME.
+    Certificates signed before version 0.2.0 may not name a host. For such a server certificate, return KIND/NAME.
     """
     if named := certificate.subject.get_attributes_for_oid(HOST_ATTRIBUTE):
         return str(named[0].value).removeprefix(HOST_PREFIX)
@@ -165,11 +165,11 @@ class TlsContext:
     """Creates TLS endpoints from a process's certificates.
 
     Args:
-        read: returns the current Files. As long as nothing has changed, it cheaply returns the same object.
+        read: returns the current Files. It must be cheap, and return the same object while the files are unchanged.
         label: the label of the cluster whose servers are accepted. If it is None, our own certificate's label is used,
             and without a certificate any label is accepted.
-        trouble: returns why the newest files cannot be used, so that the previous ones still are, or "" if they are in
-            use.
+        trouble: returns the reason why the newest files cannot be used, or "" if they can. While they cannot, the
+            previous files stay in use.
     Raises:
         ValueError: a method needs a file that is not usable. The message is a single line.
     """

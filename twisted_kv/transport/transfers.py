@@ -37,7 +37,7 @@ Call = Callable[..., "Deferred[Any]"]
 
 
 class Window:
-    """The parts in transit in one direction of one connection. Its transfers send parts in rotation.
+    """Limits the bytes in transit in one direction of one connection. Concurrent transfers take turns sending parts.
 
     Attributes:
         call: the function that calls the server.
@@ -141,8 +141,8 @@ async def upload_parts(
     Args:
         upload: a number that was not used on this connection before.
         part_bytes: the preferred size of the parts.
-        is_late: returns whether the answer might no longer arrive in time. A request that has waited that long gives up
-            its slot.
+        is_late: returns whether it is too late for the answer to arrive in time. If so, an upload that had to wait for
+            room on the server is cancelled.
         is_urgent: whether the upload skips the queue.
     Raises:
         NotSent: a part did not arrive.
@@ -173,7 +173,10 @@ async def upload_parts(
 
 
 def _wait_for_slot(window: Window, upload: int, size: int, is_urgent: bool) -> Deferred[Any]:
-    """Wait for an upload slot. An older server does not support URGENT, so an urgent request waits there too."""
+    """Wait until the server has room for an upload.
+
+    An urgent upload skips the queue, except on an older server, which does not support URGENT.
+    """
 
     def wait(failure: Failure) -> Deferred[Any]:
         failure.trap(BadRequest)
@@ -183,7 +186,10 @@ def _wait_for_slot(window: Window, upload: int, size: int, is_urgent: bool) -> D
 
 
 def _keep_refusal(failure: Failure, refusal: Overloaded) -> None:
-    """Raise the part's original error instead of the error from SLOT, which an older server does not support."""
+    """Raise ``refusal``, the error that the upload first got, if waiting for a slot fails with a KVError.
+
+    An older server does not support SLOT, and its error for that request would hide the real cause.
+    """
     failure.trap(KVError)
     raise refusal
 

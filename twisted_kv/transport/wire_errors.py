@@ -1,9 +1,10 @@
 """Converts errors to and from the form in which Perspective Broker sends them.
 
 A client that has only Twisted gets ``pb.RemoteError`` with remoteType ``b"twisted_kv.errors.<Name>"`` and the message
-from ``KVError.described()``. Errors are always sent as Twisted's CopyableFailure, because a client that lacks the class
-would never get an answer. An unexpected exception is sent as "internal error" without its text, which could contain
-keys or values.
+from ``KVError.described()``. Errors are always sent as Twisted's CopyableFailure. If they were sent as this package's
+own classes, a client without those classes would never get an answer.
+
+An unexpected exception is sent as "internal error" without its text, which could contain keys or values.
 """
 
 from __future__ import annotations
