@@ -1,10 +1,11 @@
 """Authenticates Perspective Broker clients, either by a cluster certificate or as a user with SCRAM.
 
-A connection can log in once, and is closed after too many rejected calls. Its first use of each administration call is
-logged.
+A connection can log in only once, and is closed after too many rejected calls. The first time that a connection makes
+each administration call, the call is logged.
 
-A request that a member relays to its leader (replica/handlers/relay) is checked twice: the member authenticates the
-caller and adds its name, and the leader treats the request as a direct call from that caller.
+A request that a member relays to its leader (replica/handlers/relay) is checked twice. The member authenticates the
+caller and adds the caller's name to the request. The leader then checks the request as if that caller had sent it
+directly.
 """
 
 from __future__ import annotations
@@ -95,9 +96,9 @@ class Authenticator:
         return RolePermissions(role, identity, name, self.handlers, self._plain_functions, self.access.users)
 
     def execute_relayed(self, body: bytes) -> Deferred[bytes]:
-        """Handle PEER_RELAY.
+        """Execute a request that another member has relayed (PEER_RELAY), with the original caller's permissions.
 
-        Rejections do not count against the member's connection, which would otherwise be closed.
+        Rejections do not count against the relaying member's connection, which would otherwise be closed.
         """
         request = _decode_relay(body)
         identity = Identity(self.own.label, *request.sender or ("", ""))
@@ -109,7 +110,10 @@ class Authenticator:
         return self.limit(permissions, handler)(request.body)
 
     def limit(self, permissions: RolePermissions, handler: Handler) -> Handler:
-        """Count a request. Return the handler, or one that answers Busy if the caller has made too many."""
+        """Count a request against its caller's rate limit, and return the handler to use.
+
+        If the caller is over the limit, the returned handler only answers Busy.
+        """
         # Servers are not limited, because heartbeats are requests, too.
         if permissions.caller is not None and (wait := self.access.retry_after(permissions.caller)):
             return lambda body: succeed(ANSWERS.encode(Busy(NOBODY, wait, leads=True)))
@@ -184,9 +188,10 @@ class ConnectionPermissions:
         return self._guarded(name, plain)
 
     def _guarded(self, name: str, call: Callable[..., Deferred[Any]]) -> Callable[..., Deferred[Any]]:
-        """Make a waiting call close the connection when the password becomes invalid.
+        """Wrap a long-poll call, so that it closes the connection if the client's password becomes invalid.
 
-        Other calls complete, so that a user who changes their own password gets the response.
+        Other calls are not wrapped and always complete, so that a user who changes their own password gets the
+        response.
         """
         if name not in WAITING_CALLS or (login := self._accepted_login) is None:
             return call
@@ -208,7 +213,7 @@ class ConnectionPermissions:
         return NotAuthorized(LOGIN_FAILED)
 
     def _relay(self, permissions: RolePermissions, relay: Handler, body: bytes) -> Deferred[bytes]:
-        """Handle RELAY. Check the inner request like a direct one, and add its sender's name."""
+        """Handle a RELAY request. Check the inner request as if it were sent directly, and add the caller's name."""
         request = _decode_relay(body)
         self._find_permitted(permissions, permissions.handler, request.verb)
         return self._guarded(request.verb, relay)(RELAYS.encode(replace(request, sender=permissions.sender)))
@@ -281,10 +286,10 @@ class ConnectionPermissions:
         return self._authenticator.handlers[HOST_ENROLL](body).addCallback(count)
 
     def _channel_binding(self, flag: str) -> bytes:
-        """Return a login's channel binding.
+        """Return the TLS channel binding for a login, or raise NotAuthorized if ``flag`` does not fit the connection.
 
-        If a client supports binding and believes that this server does not, a man in the middle has changed what the
-        server offered (RFC 5802 §6).
+        For example, the flag may say that the client supports binding but believes that this server does not. If this
+        server does support it, a man in the middle has changed what the server offered (RFC 5802 §6).
         """
         if flag == scram.UNBOUND:
             return b""
@@ -295,10 +300,11 @@ class ConnectionPermissions:
         return binding or b""
 
     def _must_reconnect(self, login: Login) -> bool:
-        """Return whether the password is invalid, or so close to expiry that this connection is due to close.
+        """Return whether to close this connection because its password has expired or is about to expire.
 
-        If all clients reconnected at the end of the grace period, their handshakes would delay lease renewals. At least
-        half of the remaining period passes first, so that the new password can reach the client.
+        If all clients reconnected at the end of a password's grace period, their handshakes would delay lease renewals.
+        Each connection therefore closes at a random time shortly before then. That time is in the second half of the
+        remaining period, so that the new password can reach the client first.
         """
         now, expiry = self._access.wall_time(), self._access.expiry_of(login)
         if now < expiry and expiry != self._expiry:
@@ -318,9 +324,10 @@ class ConnectionPermissions:
         return found
 
     def _log_administration(self, permissions: RolePermissions, name: str) -> None:
-        """Log an administration call. Each is logged only once per connection, because a backup makes thousands.
+        """Log an administration call, unless this connection has already made a call with the same name.
 
-        Changes are also recorded in the controllers' audit log.
+        Repeated calls are not logged because a backup makes thousands. Changes are also recorded in the controllers'
+        audit log.
         """
         if name in self._logged_verbs:
             return

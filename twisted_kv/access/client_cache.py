@@ -1,4 +1,4 @@
-"""A cache of the clients through which a server executes calls for others, with one client per caller."""
+"""Caches the clients that a server uses to execute calls on behalf of its callers. Each caller has its own client."""
 
 from __future__ import annotations
 
@@ -64,7 +64,10 @@ class ClientCache(Generic[Client]):
         return self._clients[caller]
 
     def close_excess(self) -> None:
-        """Close idle clients beyond the limit, except for the newest, whose first call is about to start."""
+        """Close idle clients while the cache is over its limit.
+
+        The most recently requested client is never closed, because its call is about to start.
+        """
         count, kept = len(self._clients), min(CALLERS_KEPT, CALLERS_MAX)
         if count <= kept:
             return

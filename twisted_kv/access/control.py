@@ -136,10 +136,11 @@ class AccessControl:
     # ── secrets ────────────────────────────────────────────────────────────────────────────────────
 
     def verifier_for(self, name: str) -> Verifier:
-        """Return a user's verifier. For an unknown name, return a fake one that accepts no proof.
+        """Return a user's verifier. For an unknown name, return a fake verifier that accepts no proof.
 
-        Neither the salt nor the duration of a check may reveal which users exist. A fake salt is therefore the same on
-        all servers, once the cluster has its first user and with it a pepper.
+        Neither the salt nor the duration of a check may reveal which users exist. A fake salt is therefore derived from
+        the name and a secret value, the *pepper*. Once the cluster has its first user, all servers share the pepper,
+        and so return the same fake salt.
         """
         users = self.users()
         user = users.by_name.get(name)
@@ -149,10 +150,11 @@ class AccessControl:
         return Verifier(salt, UNKNOWN_USER_COST, bytes(32), bytes(32))
 
     def password_tag(self) -> bytes:
-        """Return the end of a challenge's nonce, which changes with any user's password (transport/password_login).
+        """Return a tag that changes whenever any user's password changes.
 
-        It is keyed, so it cannot be used to test guesses. A per-name tag would reveal which users exist, because only
-        theirs would change.
+        The tag is appended to each login challenge's nonce, so that clients can tell when to retry a rejected password
+        (transport/password_login). It is a keyed hash, so it cannot be used to test password guesses. A separate tag
+        for each name would reveal which users exist, because only their tags would ever change.
         """
         users = self.users()
         keys = b"".join([user.verifier.stored_key for user in users.users if user.verifier is not None])
@@ -176,7 +178,10 @@ class AccessControl:
         return None
 
     def remember(self, login: Login, digest: bytes = b"") -> None:
-        """Remember a valid login, so that its password does not count as a guess after it is revoked."""
+        """Remember a valid login, so that using its password after a revocation does not count as a guess.
+
+        ``digest`` is a fast keyed hash of the name and password, if the client sent the password itself.
+        """
         known = self._accepted.setdefault(login.name, {})
         if digest or login not in known:
             known.pop(login, None)
@@ -233,7 +238,10 @@ class AccessControl:
             self.logger.warn(text % "--redis", event="redis_refused", peer=peer, name=name, why=why)
 
     async def _find_login(self, name: str, secret: str, digest: bytes) -> Login | None:
-        """Return the login for a password, even a revoked or expired one, or None if the password is unknown."""
+        """Return the Login for a name and password, or None if the password is unknown.
+
+        The result can be a login whose password was revoked or has expired, so the caller must check ``is_valid``.
+        """
         known = [login for login, each in self._accepted.get(name, {}).items() if each == digest]
         if known and self.is_valid(known[-1]):
             return known[-1]
@@ -255,7 +263,11 @@ class AccessControl:
         return self.wall_time() < self.expiry_of(login)
 
     def expiry_of(self, login: Login) -> float:
-        """Return the Unix time at which a login expires: infinity, the end of a grace period, or minus infinity."""
+        """Return the Unix time at which a login expires.
+
+        This is infinity if its password is current or it needs none, the end of the grace period if its password was
+        replaced, and minus infinity otherwise.
+        """
         if login.verifier is None:
             return inf
         users = self.users()
@@ -266,7 +278,7 @@ class AccessControl:
         return max(ends, default=-inf)
 
     def retry_after(self, caller: str) -> float:
-        """Count a request. If the caller has made too many, return the seconds until the next one; otherwise 0.0."""
+        """Count a request against the caller's rate limit. Return 0.0 if it is allowed, or else the seconds to wait."""
         wait = 0.0 if self._request_limits is None else self._request_limits.take(caller)
         if wait:
             self.refusal_counters.count(

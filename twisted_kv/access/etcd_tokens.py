@@ -1,11 +1,12 @@
 """The tokens that etcd clients receive in exchange for a user name and password.
 
-A token is valid at every server, because clients send it to all of them. It contains the login time, the name, and a
-proof over both that the client knew the password (transport/scram). The user table is enough to check a token, but not
-to create one.
+A token is valid at every server, because clients send it to all of them. It contains the login time, the user name, and
+a SCRAM proof over those two values, which shows that the client knew the password (transport/scram). The user table is
+enough to check a token, but not to create one.
 
-The salt is public, so a token can be a password guess. Wrong tokens are therefore limited like failed logins, but
-separately, so that a program with a wrong password does not block the tokens of others.
+The salt is public, so an attacker can build a token from a guessed password. Wrong tokens are therefore throttled like
+failed logins. The two are counted separately, so that a program with a wrong password does not block other programs'
+valid tokens.
 """
 
 from __future__ import annotations

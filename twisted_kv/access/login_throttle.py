@@ -1,13 +1,16 @@
-"""Throttles password logins, so that guessing is slow and a flood from one address does not lock others out.
+"""Throttles password logins, so that guessing is slow and a flood from one address does not lock out other clients.
 
-Failed logins drain a token bucket for their name and address. A Perspective Broker client hashes its password itself.
-For other clients, hashing takes time and memory in a server thread, so only a few logins are checked at a time, in
-arrival order. The number in progress is limited per address, and per name and address, and a failed login counts for
-another REFUSED_SECONDS. Additional logins from an address wait instead of failing, because many users on one machine
+Each combination of user name and client address has a token bucket, which failed logins drain. In this module,
+``place`` is the client's address.
+
+A Perspective Broker client hashes its password itself. For other clients, the server computes the hash in a thread,
+which takes time and memory. Only a few of those logins are therefore checked at a time, in arrival order. The number of
+logins in progress is limited for each address, and for each name at an address. A failed login counts as in progress
+for another REFUSED_SECONDS. Logins beyond an address's limit wait instead of failing, because many users on one machine
 may start together.
 
-A password that a server recognizes as a user's previous one is rejected, but not counted. It is not a guess, and
-programs that still have it would otherwise lock out the programs that have the new one.
+If the server recognizes a user's previous password, it rejects the login but does not count it as a failure. Such a
+login is not a guess, and programs that still use the old password would otherwise lock out those that use the new one.
 
 Accounts are never locked, because an attacker could then lock out their owner. Clients behind a proxy share one
 address.
@@ -54,13 +57,16 @@ class LoginThrottle:
         self._address_slots: dict[str, DeferredSemaphore] = {}
 
     def begin(self, place: str, name: str) -> None:
-        """Count a login as failed until it is forgiven. Raises Overloaded if too many have failed."""
+        """Count a login as failed in advance. The caller undoes this with ``forgive`` if the login succeeds.
+
+        Raises Overloaded if too many logins with this name have failed from the address ``place``.
+        """
         if wait := self._logins.take(self._slots.of(place, name)):
             text = "too many failed logins by this name from this address; try again later, or use a certificate"
             raise Overloaded(text, wait)
 
     def forgive(self, place: str, name: str) -> None:
-        """Do not count a login that succeeded, could not be checked, or used a previous password."""
+        """Undo ``begin`` for a login that succeeded, could not be checked, or used a previous password."""
         self._logins.give_back(self._slots.of(place, name))
 
     async def run(self, place: str, name: str, check: Callable[[], Coroutine[Deferred[Any], Any, T]]) -> T:

@@ -1,8 +1,8 @@
 """Ends the waiting calls, streams and subscriptions of clients that have lost their access.
 
-A listener checks a login when a call starts. Anything that can then wait indefinitely registers here as a *holder*. It
-is ended when its password becomes invalid, or when its user loses a permission that it needs. Connections with a
-revoked certificate are closed by transport/tls.
+A listener checks a client's login only when a call starts. Any call or connection that can then wait indefinitely
+registers here, and is called a *holder*. A holder is ended when its client's password becomes invalid, or when its user
+loses a permission that it needs. Connections with a revoked certificate are closed by transport/tls.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class IAccess(Protocol):
 
 
 class IHolder(Protocol):
-    """A call or connection that uses its access for an unlimited time."""
+    """A long-running call or connection that must be ended if its client loses access."""
 
     @property
     def login(self) -> Login | None:
@@ -54,7 +54,7 @@ class IHolder(Protocol):
 
 
 class Revocations:
-    """The holders of all listeners of one server."""
+    """Tracks a server's long-running calls and connections (*holders*), and ends those that lose their access."""
 
     def __init__(self, access: IAccess) -> None:
         self._access = access
@@ -76,10 +76,11 @@ class Revocations:
     def guard(
         self, login: Login, call: Deferred[T], is_permitted: Callable[[Users], bool] = lambda users: True
     ) -> Deferred[T]:
-        """Cancel a waiting call when its client loses access. Returns ``call``.
+        """Arrange for a waiting call to be cancelled if its client loses access, and return ``call``.
 
-        The call then fails with InvalidLogin, or with NotAuthorized if ``is_permitted`` has become false. It also fails
-        if it completes with an invalid login, so that no data is delivered between two checks.
+        The call then fails with InvalidLogin, or with NotAuthorized if ``is_permitted`` has become false. The login is
+        also checked when the call completes, so that no data reaches a client whose login became invalid since the last
+        periodic check.
         """
         holder = _WaitingCall(login, call, is_permitted)
         self.add(holder)
@@ -95,7 +96,10 @@ class Revocations:
         return call.addBoth(on_completed)
 
     def check(self) -> None:
-        """End the holders that have lost their access. Holders are examined only after a change or an expiry."""
+        """End the calls and connections that have lost their access.
+
+        They are re-examined only if the user table has changed or a password's grace period has ended.
+        """
         self._find_revoked()
         for holder in [*islice(self._revoked, ENDED_PER_CHECK)]:
             if holder in self._revoked:
@@ -119,7 +123,7 @@ class Revocations:
 
 
 class _WaitingCall:
-    """The IHolder of a Deferred."""
+    """Adapts a Deferred to IHolder, so that losing access cancels the Deferred."""
 
     def __init__(self, login: Login, call: Deferred[Any], is_permitted: Callable[[Users], bool]) -> None:
         self.login = login

@@ -1,8 +1,9 @@
 """Decides which Perspective Broker client may make which call, using one table of calls and roles.
 
-A call that is not in the table (``ALLOWED_ROLES``) is rejected. In commands from users and administrators, the caller
-is overwritten with the authenticated one. A user's permissions for keys are checked when the command is applied
-(state_machine/users). A message between servers must name the server whose certificate was used.
+A call that is not in the table (``ALLOWED_ROLES``) is rejected. In commands from users and administrators, the
+``caller`` field is overwritten with the authenticated name. A user's permissions for keys are checked later, when the
+command is applied (state_machine/users). In a message between servers, the sender that the message names must match the
+certificate of the connection.
 """
 
 from __future__ import annotations
@@ -178,7 +179,10 @@ def role_of(identity: Identity, own: Identity) -> CallerRole | None:
 
 
 def caller_of(role: CallerRole, name: str) -> str | None:
-    """Return the caller whose permissions apply to this client, or None for a server, which names its own."""
+    """Return the ``caller`` value whose permissions apply to this client.
+
+    Return None for a server, which is trusted to set that field in its own requests.
+    """
     if role is CallerRole.ADMIN:
         return f"{ADMIN_PREFIX}{name}"
     return f"{USER_PREFIX}{name}" if role is CallerRole.USER else None
@@ -253,7 +257,10 @@ class RolePermissions:
         return self._plain_functions(self.caller or ANONYMOUS).get(name)
 
     def _with_caller(self, handler: Handler, codec: Codec[Any], caller: str) -> Handler:
-        """Return a handler that replaces the caller in a command, and adds a random pepper for the first user."""
+        """Wrap a handler so that it overwrites a command's ``caller`` field with the authenticated caller.
+
+        A SetUser command also gets a random pepper, which becomes the cluster's pepper if this is its first user.
+        """
 
         def stamped(body: bytes) -> Deferred[bytes]:
             try:

@@ -12,8 +12,8 @@ V = TypeVar("V")
 class UserCache(Generic[V]):
     """Stores values by user and key.
 
-    When the cache exceeds a limit, the user who has the largest part of it loses their least recently used entry. So a
-    user can fill an otherwise empty cache, but cannot evict the entries of a user who has less.
+    When the cache exceeds a limit, it evicts the least recently used entry of the user with the largest share. A user
+    can therefore fill an otherwise empty cache, but cannot evict the entries of a user with a smaller share.
 
     Args:
         count_max: the maximum number of entries.
