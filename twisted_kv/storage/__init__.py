@@ -1,4 +1,5 @@
-"""A member's files: its log and its applied state, both in SQLite. All calls block, so an IDisk runs them.
+"""Stores a member's log and its applied state, each in an SQLite file.
 
-Start with ``directory``, which opens a ``log_store`` and a ``data_store``. ``schema`` describes the format.
+All calls block, so callers run them through an IDisk. Start with ``directory``, which opens a ``log_store`` and a
+``data_store``. ``schema`` describes the format.
 """

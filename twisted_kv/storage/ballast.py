@@ -13,7 +13,7 @@ from twisted_kv.storage.errors import is_disk_full
 
 
 class Ballast:
-    """A file with allocated blocks.
+    """A file that only occupies disk space, so that deleting it frees space when the disk is full.
 
     Args:
         path: the file's path, in an existing directory.
@@ -29,9 +29,10 @@ class Ballast:
 
     @property
     def is_reserved(self) -> bool:
-        """Whether the space is reserved.
+        """Whether the file exists and reserves the full size.
 
-        Zeros, which older versions wrote, do not count, because disks may compress.
+        A file of zeros, as older versions wrote it, does not count, because a compressing file system would not
+        allocate space for it.
         """
         try:
             with open(self._path, "rb") as file:

@@ -1,12 +1,13 @@
-"""Converts the files of older versions: data of format 1 or 2, logs of format 1 (docs/internals/storage.md).
+"""Converts the files of older versions: data files of format 1 or 2, and logs of format 1.
 
-Each file is converted into a new file, and the new files replace the old ones once both are complete. A full disk
-therefore changes nothing, and after a crash, the next start converts whatever is left.
+See docs/internals/storage.md. Each file is converted into a new file, and the new files replace the old ones once both
+are complete. A full disk therefore changes nothing, and after a crash, the next start converts whatever is left.
 
-A data file in the current format that cannot shrink is replaced in the same way, but only if there is room.
+A data file that has the current format but cannot shrink, because it lacks SQLite's incremental vacuum, is replaced in
+the same way if the disk has room.
 
-Members and groups with the old formats cannot work with converted ones, because that would need two versions of every
-code path.
+Servers that use the old formats cannot work together with converted servers, because supporting both would need two
+versions of every code path.
 """
 
 from __future__ import annotations
@@ -72,9 +73,9 @@ def _is_old(path: str, kind: Kind) -> bool:
 
 
 def _read_header(path: str) -> tuple[int, int, bool]:
-    """Return a file's application ID and format, and whether it has incremental vacuum.
+    """Return a file's application ID, its format version, and whether it has incremental vacuum.
 
-    This process must not have opened it with SQLite, because closing a file releases all locks on it.
+    The file must not be open in SQLite in this process, because closing it here would release SQLite's locks on it.
     """
     with open(path, "rb") as file:
         header = file.read(72)  # SQLite file format, section 1.3
@@ -143,7 +144,7 @@ def enable_shrinking(path: str, sync: Callable[[str], None]) -> None:
 
 
 def _write_shrinking_file(file: str) -> bool:
-    """Write the copy next to the old file. Return whether it can replace the old file."""
+    """Write a copy of a data file with incremental vacuum enabled. Return whether it can replace the old file."""
     with _create(file + UNFINISHED) as target:
         with reading(file), closing(connect(file, "rw")) as old:
             _empty_wal(old)
@@ -220,7 +221,10 @@ def _copy(old: sqlite3.Connection, new: sqlite3.Connection, kind: Kind, path: st
 
 
 def _copy_log(old: sqlite3.Connection, new: sqlite3.Connection, path: str) -> None:
-    """Copy a log, marking each command as old, because it is not known here whether it is committed."""
+    """Copy a log, and mark each command as written in the old format.
+
+    The commands cannot be converted now, because it is not known here which of them are committed.
+    """
     log = LogReader(old, path)
     facts, entries = log.identity(), log.restore().entries
     new.executemany("INSERT INTO identity VALUES (?, ?, ?)", [(*fact, checksum(*fact)) for fact in facts.items()])
@@ -252,7 +256,10 @@ def _copy_data(old: sqlite3.Connection, new: sqlite3.Connection, path: str, vers
 
 
 def _converted(batches: Iterable[Batch]) -> Iterator[tuple[Batch, int]]:
-    """Convert rows that are given in key order. Yields them with their generation."""
+    """Convert batches of old rows, which must be in key order.
+
+    Yield each converted batch with the generation to store it in. If a row occurs twice, the higher generation wins.
+    """
     facts: dict[str, int] = {}
     first = FIRST_REVISION
     for batch in batches:
@@ -275,7 +282,10 @@ def _converted(batches: Iterable[Batch]) -> Iterator[tuple[Batch, int]]:
 
 
 def _converted_copy(stored: dict[str, Any], rows_num: int) -> tuple[CopyRow, int]:
-    """Return a copy's converted row, and the revision for its keys that have none."""
+    """Convert the row that describes a stored shard.
+
+    Return the new row, and the revision to give to those keys of the shard that have no revision yet.
+    """
     state: State = Serving() if "state" not in stored else msgspec.convert(stored["state"], State)
     if isinstance(state, Pulling):
         cursor = msgspec.convert(stored["state"]["cursor"], OldCursor).converted()
@@ -294,7 +304,7 @@ def _read_format_1_state(old: sqlite3.Connection, path: str) -> DataState:
 
 
 def _read_format_1_rows(old: sqlite3.Connection, path: str, totals: Totals) -> Iterator[Batch]:
-    """Yield the rows of a format 1 file, which has one SQL row for each, in key order."""
+    """Yield the rows of a format 1 file in key order. That format stores each row as a separate SQL row."""
     row_count = crc_sum = 0
     with reading(path):
         found = old.execute("SELECT shard, num, space, name, value, crc FROM rows ORDER BY 1, 2, 3, 4")

@@ -1,8 +1,11 @@
 """Creates, locks and opens the directory of one replica, and checks that its log and its data belong together.
 
-No crash can remove one of the files, make the log start after the data, or give it an older term, so such a directory
-is rejected. If the log is missing the entry at the data's position, the process crashed while installing a snapshot,
-after writing the data but before resetting the log. The installation is then completed. See docs/internals/storage.md.
+A directory is rejected if it is in a state that no crash can cause: one of the files is missing, the log starts after
+the data's position, or the log has an older term than the data.
+
+A crash can leave a log that lacks the entry at the data's position. This happens while installing a snapshot, after
+writing the data but before resetting the log. Opening the directory then completes the installation. See
+docs/internals/storage.md.
 """
 
 from __future__ import annotations
@@ -65,7 +68,8 @@ class ReplicaDirectory:
         path: the absolute path.
         log: its LogStore.
         data: its DataStore.
-        durable: whether acknowledged writes survive a power failure. It is False only on request.
+        durable: whether acknowledged writes survive a power failure. It is True unless the caller chose a weaker
+            ``synchronous`` setting.
     """
 
     def __init__(
@@ -80,7 +84,7 @@ class ReplicaDirectory:
         self._opened_ids = _file_ids(path)
 
     def check(self, identity: Mapping[str, str]) -> None:
-        """Check that the directory belongs to this member, or to none yet.
+        """Check that the directory belongs to the member with this identity, or does not belong to any member yet.
 
         Raises:
             StartRefused: it belongs to another member.
@@ -94,7 +98,7 @@ class ReplicaDirectory:
                 )
 
     def bind(self, identity: Mapping[str, str]) -> None:
-        """Bind the directory to this member.
+        """Store this member's identity in the directory, so that no other member can use the directory.
 
         Raises:
             StartRefused: it belongs to another member.
@@ -109,7 +113,7 @@ class ReplicaDirectory:
         self.log.truncate_wal()
 
     def reserve_ballast(self, spare: int = 0) -> bool:
-        """Reserve the space again. Return False if the disk has too little.
+        """Reserve the emergency disk space again (storage/ballast). Return False if too little space is free.
 
         Args:
             spare: the number of bytes that must remain free afterwards.
@@ -266,10 +270,10 @@ def refuse_world_writable(path: str) -> None:
 
 
 def _make_directories(path: str, durable: bool) -> None:
-    """Create a directory and its parents, and sync each parent.
+    """Create a directory and any missing parents, and sync each parent.
 
-    An existing directory's entry is synced too, because the process that created it may have crashed before it could do
-    so.
+    If a directory already exists, its parent is still synced, because the process that created the directory may have
+    crashed before syncing.
     """
     parent = os.path.dirname(path)
     if not os.path.isdir(path) and parent != path:
@@ -304,10 +308,11 @@ def lock_directory(path: str) -> int:
 
 
 def _create_files(path: str, durable: bool) -> None:
-    """Create both files if neither exists, and check that both exist.
+    """Create the log and data files if neither exists, and check that both exist afterwards.
 
-    Both are written and synced under temporary names, then renamed. After a power failure, a missing file therefore has
-    a temporary one next to it, which is renamed now. A missing file without one was deleted.
+    Both files are written and synced under temporary names, and then renamed. If a power failure interrupted this, each
+    missing file still exists under its temporary name, and is renamed now. If a file is missing and has no temporary
+    file, it was deleted, and the start is refused.
     """
     log, data = (os.path.join(path, kind.file) for kind in (LOG, DATA))
     if not os.path.lexists(log) and not os.path.lexists(data):
@@ -355,7 +360,10 @@ def _refuse_read_only(path: str) -> None:
 
 
 def _check_consistency(path: str, log: LogStore, data: DataStore) -> None:
-    """Check that the log continues the data. If the log ends before the data, reset it to start after the data."""
+    """Check that the log and the data belong together.
+
+    If the log lacks the entry at the data's position, reset the log so that it starts after that position.
+    """
     index, term = data.position()
     complaint = disagreement(index, term, log.boundary(), log.hard_state().term)
     if complaint:

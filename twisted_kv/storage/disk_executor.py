@@ -1,9 +1,11 @@
-"""Runs blocking disk operations, directly or in a thread.
+"""Runs blocking disk operations, either in the reactor's thread or in a separate thread.
 
-On a fast disk, a commit takes less time than switching to a thread, but on a slow disk it would block the reactor. The
-speed of fsync is therefore measured at startup. Even a fast disk is sometimes slow, so a thread takes over while a
-checkpoint or snapshot is written, and after any operation that took long. Time spent waiting for a CPU does not count,
-because another thread would have to wait too.
+On a fast disk, a commit takes less time than switching to another thread. On a slow disk, it would block the reactor.
+The speed of fsync is therefore measured at startup.
+
+Even a fast disk is sometimes slow, so a separate thread takes over while a checkpoint or snapshot is written, and after
+any slow operation. Time spent waiting for a CPU does not make an operation count as slow, because another thread would
+have to wait too.
 """
 
 from __future__ import annotations
@@ -75,7 +77,8 @@ class ThreadDisk:
 
     Args:
         reactor: the reactor whose thread receives the results.
-        beside: the disks on the same device, whose syncs this work delays.
+        beside: the other IDisk objects that use the same device. They are told to expect delays whenever this one runs
+            work.
     """
 
     def __init__(self, reactor: IReactorFromThreads, beside: Sequence[AdaptiveDisk] = ()) -> None:
@@ -153,7 +156,9 @@ class AdaptiveDisk:
 
 
 def choose_disks(path: str, reactor: Any, count: int) -> tuple[AdaptiveDisk | ThreadDisk, ...]:
-    """Return ``count`` disks for a directory. They always use threads if its fsync is slow or cannot be measured.
+    """Return ``count`` IDisk executors for a directory.
+
+    If fsync is slow in that directory, or cannot be measured, the executors always use threads.
 
     Args:
         path: an existing directory.
@@ -174,7 +179,7 @@ def choose_disks(path: str, reactor: Any, count: int) -> tuple[AdaptiveDisk | Th
 
 
 def disk_for_long_work(reactor: Any, *beside: AdaptiveDisk | ThreadDisk) -> DirectDisk | ThreadDisk:
-    """Return a threaded disk, for operations that may take long on any file system.
+    """Return an IDisk that uses a thread, for operations that can be slow on any file system.
 
     Args:
         reactor: the reactor. If it does not support threads, like a test's clock, the work runs directly.

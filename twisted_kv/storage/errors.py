@@ -23,9 +23,9 @@ class Damaged(StartRefused):
 
 
 def is_disk_full(error: BaseException) -> bool:
-    """Return whether an error means that the disk is full, which a replica survives.
+    """Return whether an error means that the disk is full. A replica keeps running after such an error.
 
-    SQLite reports an exhausted quota like any other failed write, so it is recognised only outside SQLite.
+    An exhausted disk quota is recognised only in an OSError, because SQLite reports it like any other failed write.
 
     >>> is_disk_full(OSError(errno.ENOSPC, "No space left on device")), is_disk_full(OSError(errno.EIO, "I/O error"))
     (True, False)

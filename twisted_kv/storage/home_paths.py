@@ -8,9 +8,10 @@ import os
 def expand_home(path: str) -> str:
     """Return a path with a leading ``~`` or ``~user`` replaced by that home directory.
 
-    Earlier releases created a directory named ``~`` instead, whose store must not be replaced by an empty one.
+    Earlier releases did not expand ``~``, and created a directory with that literal name. If the path exists only
+    there, this function raises an error, so that an existing store is not silently replaced by an empty one.
 
-    A name that the locale cannot encode is passed to the system as UTF-8, the encoding of configuration files.
+    A path that the locale cannot encode is passed to the system as UTF-8, the encoding of configuration files.
 
     Raises:
         ValueError: there is no such user, or the path exists only under a directory named ``~``. The one-line message

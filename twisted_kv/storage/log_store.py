@@ -1,9 +1,10 @@
-"""Stores a replica's log: its term, vote and entries, and the member that the directory belongs to.
+"""Stores a replica's log: its term, vote and entries, and the identity of the member that owns the directory.
 
-A save is one transaction. If only entries changed, it is a single statement, because in a thread, each statement may
-have to wait for the GIL. Every entry has a checksum over its index, term and commands. A damaged entry prevents
-startup, and is never treated as an unfinished write at the end of the log. Entries need not be contiguous, because
-Paxos stores slots in any order.
+Each save is one transaction. A save that only adds entries uses a single statement where possible, because in a thread,
+each statement may have to wait for the GIL.
+
+Every entry has a checksum over its index, term and commands. A damaged entry prevents startup, and is never treated as
+an unfinished write at the end of the log. Entries need not be contiguous, because Paxos stores slots in any order.
 """
 
 from __future__ import annotations
@@ -60,15 +61,15 @@ class LogReader:
         return HardState(*self._one_row("SELECT term, vote, crc FROM hard_state", "the hard state"))
 
     def boundary(self) -> Position:
-        """Return the last position before the log. Any stored entries up to it are ignored."""
+        """Return the position after which the log begins. Any stored entries up to that position are ignored."""
         return Position(*self._one_row("SELECT idx, term, crc FROM boundary", "the boundary"))
 
     def holds(self, position: Position) -> bool:
         """Return whether the log contains this position, or begins right after it.
 
-        In Raft, an entry with this index and term implies all entries before it. In Paxos, the saved number of chosen
-        slots (``HardState.vote``) must also reach it, because an earlier slot may be missing or hold a value that was
-        not chosen.
+        With Raft, finding an entry with this index and term is enough, because all entries before it then match too.
+        With Paxos, an earlier slot may be missing, or hold a value that was not chosen. The saved number of chosen
+        slots (``HardState.vote``) must therefore also be at least this index.
         """
         if position == self.boundary():
             return True
@@ -150,11 +151,10 @@ class LogStore(LogReader):
             self.file.write(statements, size)
 
     def trim(self, index: int, term: int, rows_max: int) -> bool:
-        """Move the boundary to ``index``, and delete at most ``rows_max`` entries up to it.
+        """Make the log begin after ``index``, and delete at most ``rows_max`` of the entries up to that index.
 
-        Return whether all are gone.
-
-        Entries below the boundary that remain after a crash are ignored, and deleted by the next call.
+        Return whether all those entries are now deleted. Any that remain, for example after a crash, are ignored by
+        readers and deleted by a later call.
         """
         statements: list[Statement] = []
         if index > self.boundary().index:

@@ -1,7 +1,7 @@
 """Builds the membership record from the member data that releases up to format 2 stored.
 
-Those releases kept the founders and the last epoch in the log file's identity table, and the last applied change in the
-data file.
+Those releases kept the group's founding members and its last epoch in the log file's identity table. They kept the last
+applied membership change in the data file.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def convert_members(log: ILogStore, applied: str | None, position: tuple[int, in
 
     Args:
         applied: the members row from the data file, or None if the members have never changed.
-        position: the index and term up to which the data file contains the log.
+        position: the index and term of the last log entry that is applied in the data file.
     """
     facts = log.identity()
     node, incarnation = int(facts["node"]), facts["incarnation"]

@@ -11,7 +11,7 @@ from twisted_kv.storage.sqlite_file import damaged, reading
 
 
 class Totals(NamedTuple):
-    """The number of rows, and the sum of the checksums of their runs."""
+    """Totals that detect missing or extra data: the number of rows, and the sum of the checksums of their runs."""
 
     row_count: int = 0
     crc_sum: int = 0
@@ -26,7 +26,10 @@ class Totals(NamedTuple):
 
 
 class DataState(NamedTuple):
-    """A summary of a data file's contents. ``last_run`` is the ID of the last valid run."""
+    """A summary of a data file's contents.
+
+    ``last_run`` is the ID of the last valid run (a block of rows). Later runs belong to an unfinished checkpoint.
+    """
 
     position: Position
     totals: Totals

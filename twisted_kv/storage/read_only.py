@@ -1,7 +1,9 @@
 """Reads a replica's files without changing them, even while the replica is running.
 
-The reading time is limited, because the write-ahead log cannot be reused while a reader is open. SQLite's read-only
-mode creates ``-wal`` and ``-shm`` files, so a file that has neither and is not being written is opened as immutable.
+The reading time is limited, because the write-ahead log cannot be reused while a reader is open.
+
+Even in read-only mode, SQLite creates ``-wal`` and ``-shm`` files. To avoid that, a file is opened as immutable if no
+server is writing to it and its write-ahead log is missing or empty.
 """
 
 from __future__ import annotations

@@ -2,13 +2,21 @@
 
 A new file is a copy of an in-memory database, so it exists completely or not at all. An existing file with an older
 format is migrated in place, unless storage/conversion has to replace it. A file with a newer format is rejected. The
-views for people (storage/sql_views) are not part of the format, and are replaced at every start.
+views for manual inspection (storage/sql_views) are not part of the format, and are updated at every start.
 
-In the log file, an entry is the array ``[index, term, commands]`` encoded with ``codec``, in which version 0 marks a
-command from before a conversion. Entries up to ``boundary`` are ignored. With Paxos, ``hard_state`` has the promised
-ballot, and a slot up to which all are chosen. In the data file, ``rows`` is a JSON object in which null deletes a row,
-or a single large value; ``kind`` says whether values are text or base64. Runs after ``last_run`` belong to an
-unfinished checkpoint.
+In the log file:
+
+- An entry is the array ``[index, term, commands]``, encoded with ``codec``. A command with version 0 was written before
+  the file was converted.
+- Entries up to ``boundary`` are ignored.
+- With Paxos, ``hard_state`` contains the promised ballot, and the slot up to which all slots are chosen.
+
+In the data file:
+
+- The ``rows`` column of a run is either a JSON object that maps row names to values, or a single large value. A null in
+  the object deletes a row.
+- The ``kind`` column says whether the values are text or bytes. Bytes in JSON are encoded as base64.
+- Runs after ``last_run`` belong to an unfinished checkpoint.
 """
 
 from __future__ import annotations

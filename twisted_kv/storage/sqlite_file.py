@@ -1,11 +1,11 @@
 """Opens an SQLite file, runs its transactions and copies its write-ahead log into the database.
 
-SQLite's automatic checkpoints are disabled, because they ignore a failed fsync and try again, and the second attempt
-may succeed although the kernel has dropped the pages. Here a checkpoint is an explicit statement, whose error stops the
-replica.
+SQLite's automatic checkpoints are disabled, because they ignore a failed fsync and try again. The second attempt may
+succeed although the kernel has dropped the pages. This module runs each checkpoint as an explicit statement instead, so
+that an error stops the replica.
 
-Only one connection per file writes and checkpoints. With several, SQLite before 3.51.3 can lose a write-ahead log that
-two of them reset. Source: https://sqlite.org/wal.html.
+Only one connection per file writes and checkpoints. SQLite before 3.51.3 can lose a write-ahead log if two connections
+reset it. Source: https://sqlite.org/wal.html.
 """
 
 from __future__ import annotations
@@ -112,12 +112,14 @@ class SqliteFile:
 
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
-        """Yield the connection. Roll back after an error, and raise SaveRefused if the disk is full.
+        """Yield the connection. If the block fails, roll back, and raise SaveRefused if the disk is full.
 
-        After SQLITE_FULL, nothing is committed, because SQLite returns it before writing the commit frame, when a page
-        cannot be allocated or write() returns ENOSPC. A failed fsync is SQLITE_IOERR. If there is no space for the
-        write-ahead log's index, the commit may have been written, so SaveRefused is raised only if that log could be
-        truncated.
+        SaveRefused promises that nothing was committed. That is true after SQLITE_FULL, which SQLite returns before
+        writing the commit frame, when a page cannot be allocated or write() returns ENOSPC. A failed fsync is reported
+        as SQLITE_IOERR instead.
+
+        If the disk has no space for the write-ahead log's index, the commit may already have been written. In that
+        case, SaveRefused is raised only if the write-ahead log could be truncated.
         """
         try:
             yield self.connection
@@ -172,9 +174,10 @@ class SqliteFile:
                 self.connection.execute(f"PRAGMA busy_timeout = {int(1000 * _LOCK_SECONDS)}")
 
     def shrink(self) -> bool:
-        """Release some free pages to the file system, and return whether to repeat this. Raises like ``write``.
+        """Release some free pages to the file system, and return whether to call this again.
 
-        A file without incremental vacuum can only be rewritten as a whole, so it must be nearly empty.
+        A file without incremental vacuum can only be rewritten as a whole, so it is shrunk only if it is nearly empty.
+        This raises the same errors as ``write``.
         """
         used, free = page_bytes_of(self.connection)
         (is_incremental,) = self.connection.execute("PRAGMA auto_vacuum").fetchone()
@@ -196,10 +199,10 @@ class SqliteFile:
         return page_bytes_of(self.connection)[1] + disk_bytes(self.path)[0]
 
     def check_room(self, size: int, copied: int) -> None:
-        """Check that there is room for ``size`` more bytes, leaving space for the log and for other programs.
+        """Check that a full copy of the data can grow by ``size`` bytes and leave room for the log and other programs.
 
-        The file shrinks only after deletions, so a large copy that fills the disk would leave it full. A small copy
-        needs to leave less space, because it may be what a server needs to compact its log.
+        The file shrinks only after deletions, so a large copy that filled the disk would leave it full. A small copy is
+        allowed to leave less free space, because the server may need that copy before it can compact its log.
 
         Args:
             copied: the size of the whole copy so far, including these bytes.
@@ -271,10 +274,11 @@ def check_sqlite() -> None:
 
 
 def insertions(start: str, rows: Sequence[Sequence[Any]], rows_max: int) -> list[Statement]:
-    """Return multi-row INSERT statements, because in a thread, every statement may have to wait for the GIL.
+    """Return INSERT statements that each insert several rows.
 
-    SQLite keeps a prepared statement for each number of rows, with a copy of its last parameters, so large rows are
-    inserted one at a time.
+    Fewer statements are faster, because in a thread, every statement may have to wait for the GIL. Large rows are still
+    inserted one at a time, because SQLite caches a prepared statement for each number of rows, with a copy of its last
+    parameters.
 
     Args:
         start: the SQL up to VALUES.

@@ -1,8 +1,8 @@
-"""Decodes text files as people save them: with or without a byte-order mark, in UTF-8 or UTF-16, with any line ends.
+"""Decodes text files as editors save them: in UTF-8 or UTF-16, with or without a byte-order mark.
 
-Every file that a person writes for this program is read through this module: configurations, descriptions, passwords,
-and keys to load. Legacy code pages cannot be distinguished from each other, so such a file is rejected instead of
-guessed at.
+Any line endings are accepted. Every file that a person writes for this program is read through this module:
+configurations, descriptions, passwords, and keys to load. Legacy code pages cannot be distinguished from each other, so
+a file that uses one is rejected.
 """
 
 from __future__ import annotations
@@ -129,8 +129,8 @@ _SHOWN_MAX: Final = 80
 def open_lines(file: BinaryIO) -> io.TextIOWrapper:
     """Return a reader that decodes the lines of a file or pipe as they arrive, keeping their line endings.
 
-    A byte that is not UTF-8 is returned as a lone surrogate, which ``first_invalid_byte`` finds, so that the lines
-    before it can be used. In UTF-16, reading fails with UnicodeDecodeError.
+    In UTF-8, an invalid byte does not raise an error, so that the lines before it can still be used. It is returned as
+    a lone surrogate, which ``first_invalid_byte`` finds. In UTF-16, invalid data raises UnicodeDecodeError.
 
     Raises:
         NotText: it is binary.
@@ -179,7 +179,7 @@ def _encoding_of(head: bytes) -> str:
 
 
 class _WithHead(io.RawIOBase):
-    """A file whose first bytes have been read already."""
+    """Wraps a file whose first bytes were already read, and returns those bytes again before the rest."""
 
     def __init__(self, head: bytes, file: Any) -> None:
         super().__init__()

@@ -1,12 +1,15 @@
 """Detects damage in an SQLite write-ahead log that would silently remove commits.
 
-SQLite reads a -wal file up to the first frame with a wrong checksum and ignores the rest as an unfinished write. After
-a power failure that is right for the last transaction. After earlier damage, it drops commits that were on disk, and
-integrity_check still reports "ok". With synchronous=FULL a transaction is written only after the one before is synced,
-so a valid frame after a commit proves that the commit was complete.
+SQLite reads a -wal file up to the first frame with a wrong checksum, and ignores the rest as an unfinished write. That
+is correct if a power failure interrupted the last transaction. If an earlier frame is damaged, however, SQLite drops
+commits that were on disk, and integrity_check still reports "ok".
 
-Damage in the very last transaction, which looks like an unfinished write, cannot be detected, nor can a file truncated
-between two frames. Frames that SQLite has accepted are not checked again, because checksums are slow in Python.
+The two cases can be told apart. With synchronous=FULL, a transaction is written only after the previous one is synced.
+A valid frame after a commit therefore proves that the commit was complete.
+
+Two kinds of damage cannot be detected: damage in the very last transaction, which looks like an unfinished write, and a
+file that is truncated between two frames. Frames that SQLite has accepted are not checked again, because checksums are
+slow in Python.
 
 Source: https://sqlite.org/fileformat2.html section 4, https://sqlite.org/walformat.html section 2.
 """
@@ -95,7 +98,10 @@ class _Frames:
         return first, second
 
     def computed(self, number: int, before: Sum) -> Sum | None:
-        """Return the checksum that the frame should have after ``before``, or None if it belongs to another log."""
+        """Compute a frame's checksum, given the previous frame's checksum ``before``.
+
+        Return None if the frame's salts show that it is left over from an earlier use of the file.
+        """
         at = self._at(number)
         if struct.unpack_from(">2I", self._wal, at + 8) != self._salts:
             return None
@@ -103,17 +109,18 @@ class _Frames:
         return _checksum(self._page.unpack_from(self._wal, at + _FRAME_HEADER_BYTES), head)
 
     def may_have_commit_after(self, first: int) -> bool:
-        """Return whether a frame from ``first`` on ends a transaction and is followed by one of the same log."""
+        """Return whether any frame from ``first`` on is a commit that is followed by a frame with this log's salts."""
         return any(
             self._commits(number) and struct.unpack_from(">2I", self._wal, self._at(follower) + 8) == self._salts
             for number, follower in pairwise(range(first, len(self)))
         )
 
     def has_commit_after(self, bad: int, computed: Sum | None) -> bool:
-        """Return whether a frame from ``bad`` on ends a transaction and is followed by a valid one.
+        """Return whether any frame from ``bad`` on is a commit that is followed by a valid frame.
 
-        The next frame's checksum must continue the commit's, because after the end of the log there may be frames of a
-        rolled-back transaction whose checksums are consistent among themselves.
+        The following frame counts as valid only if its checksum continues the commit frame's checksum. That excludes
+        frames of a rolled-back transaction, which can remain after the end of the log and are consistent with each
+        other.
         """
         for number, follower in pairwise(range(bad, len(self))):
             if self._commits(number) and any(
