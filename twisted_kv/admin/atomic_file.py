@@ -19,7 +19,7 @@ def replacing(path: Path, mode: int, encoding: str | None = None, unfinished: Pa
     """Yield a new file, which replaces ``path`` when the block has ended without an error.
 
     Args:
-        mode: the file's mode, less the umask.
+        mode: the file's permission bits, to which the umask is applied.
         encoding: the text encoding, or None for a binary file.
         unfinished: the temporary path. The default is random, since another command may write the same file.
     """
@@ -43,7 +43,10 @@ def sync_file(file: IO[Any]) -> None:
 
 
 def sync_directory(directory: Path) -> None:
-    """Make new names in a directory survive a power failure, if the user may read it and its file system can do so."""
+    """Sync a directory, so that new file names in it survive a power failure.
+
+    Nothing happens if the user may not read the directory, or if its file system does not support this.
+    """
     try:
         descriptor = os.open(directory, os.O_RDONLY)
         try:
@@ -56,7 +59,10 @@ def sync_directory(directory: Path) -> None:
 
 
 def write_durably(path: Path, content: bytes, mode: int = 0o600) -> None:
-    """Replace a file that no other process writes, with exactly this mode. Crashes leave at most one temporary file."""
+    """Atomically replace a file, and give it exactly this mode. No other process may write the same file.
+
+    The temporary file has a fixed name, so repeated crashes leave at most one behind.
+    """
     unfinished = path.with_name(f".{path.name}{TEMPORARY_SUFFIX}")
     unfinished.unlink(missing_ok=True)
     with replacing(path, mode, unfinished=unfinished) as file:

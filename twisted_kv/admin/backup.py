@@ -1,9 +1,11 @@
 """``twisted-kv backup``: writes every shard of a running cluster to a directory.
 
-Each group returns a snapshot: its rows as of one log index. No transaction is in some snapshots and missing in others
-(``backup_snapshots``). Of each shard, the copy is kept that contains every write acknowledged before the backup began
-(``backup_sources``). If a shard is complete in no snapshot, all groups are read again. Each group also has a copy
-of the table of users, of which the newest is kept.
+Each group returns a snapshot of its state as of one log index. The snapshots are taken so that each transaction is
+either in all of them or in none (``backup_snapshots``).
+
+A moving shard can appear in several snapshots. The backup keeps the copy that contains every write acknowledged before
+the backup began (``backup_sources``). If no snapshot has a complete copy of some shard, all groups are read again. Each
+group also stores the user table, and the backup keeps the newest version.
 """
 
 from __future__ import annotations
@@ -65,8 +67,8 @@ class _GroupSnapshot:
     """The snapshot of one group.
 
     Attributes:
-        number: the snapshot's number in this round.
-        files: the file of each complete copy of a wanted shard, by (shard, num).
+        number: the snapshot's position among the snapshots that were taken together.
+        files: the file written for each complete copy of a wanted shard, keyed by (shard, configuration number).
     """
 
     number: int
@@ -85,7 +87,8 @@ class Backup:
         archive: an empty archive.
         seconds: the timeout of each call, and how long to retry after a failure.
         on_progress: called with the number of keys read from the servers.
-        is_scheduled: refuse a store with an unfinished restore, since this backup would be chosen as the newest one.
+        is_scheduled: whether this is a scheduled backup. It then fails if the store has an unfinished restore, because
+            it would otherwise be chosen as the newest backup.
 
     Attributes:
         has_old_servers: whether a group runs a version that restores only backups of format 1.
@@ -170,10 +173,10 @@ class Backup:
             await deferLater(self._clock, 0)
 
     async def _read_until_complete(self, wanted: Collection[int], answer: ConfigurationAnswer) -> None:
-        """Read the groups until one round has every wanted shard.
+        """Read all groups, and repeat until one set of snapshots contains every wanted shard.
 
         Raises:
-            Unavailable: no round had all of them in time.
+            Unavailable: some shards were still missing when the time ran out.
         """
         deadline = None
         while complaints := await self._read_groups(wanted, answer.configuration, again=deadline is not None):
@@ -191,7 +194,11 @@ class Backup:
         )
 
     async def _read_groups(self, wanted: Collection[int], configuration: Configuration, again: bool) -> list[str]:
-        """Read each group that may have data, and keep all wanted shards or none. Return the reasons if none."""
+        """Take and read a snapshot of each group that may have data.
+
+        If the snapshots contain all wanted shards, keep their files and return an empty list. Otherwise, discard all
+        files and return messages that explain what is missing.
+        """
         snapshotter = GroupSnapshots(self._network, self._clock, self._random, self._cluster, self._seconds)
         cuts = await snapshotter.take(groups_with_data(configuration, include_sources=again))
         snapshots: list[_GroupSnapshot] = []
@@ -252,7 +259,11 @@ class Backup:
                 part.discard()
 
     async def _apply_ends(self, part: ShardFile, shard: int) -> ShardFile:
-        """Rewrite a file without leased keys and with the other keys' TTLs, which older servers send last."""
+        """Return a shard file with its expiry records applied, rewriting the file if necessary.
+
+        Leased keys are removed, and the other keys get their TTLs. This needs a second pass, because older servers send
+        the expiry records after the keys.
+        """
         if not part.ends:
             return part
         final = self._archive.create_file(shard, "final")
@@ -287,7 +298,10 @@ class Backup:
     def _write_rows(
         self, snapshot: _GroupSnapshot, part: ShardFile | None, answer: CutRows, wanted: Collection[int]
     ) -> ShardFile | None:
-        """Write a batch of rows. ``part`` is the file being written before it; return the one being written after."""
+        """Write a batch of rows to the shard files.
+
+        ``part`` is the file that the previous batch left open, if any. Return the file that this batch leaves open.
+        """
         for (shard, _, space), rows in groupby(answer.rows, _PLACE):
             values: dict[str, Any] = {row.name: row.value for row in rows}
             if space == _KEY and part is not None:
@@ -348,10 +362,10 @@ def _tables_of_users(answer: CutRows) -> list[Users]:
 
 
 async def read_users(network: INetwork, clock: Any, member: GroupEntry, version: int, seconds: float) -> Users:
-    """Return the users with the hashes of their passwords, which only the snapshot of a group reveals.
+    """Return the user table with its password hashes, which can be read only from a group's snapshot.
 
     Raises:
-        Unavailable: the group has no table of this version or a later one within the time.
+        Unavailable: the group did not return ``version`` or a later version of the table in time.
     """
     if not version:
         return Users()  # version 0 has no users, and groups store only tables of later versions
@@ -368,10 +382,11 @@ async def read_users(network: INetwork, clock: Any, member: GroupEntry, version:
 
 
 def groups_with_data(configuration: Configuration, include_sources: bool) -> list[GroupEntry]:
-    """Return the groups that may have data: the configuration's, and former groups that last owned a shard.
+    """Return the groups that may have data: all current groups, and former groups that were a shard's last owner.
 
     Args:
-        include_sources: include former groups from which others may still copy a shard. Usually they are shut down.
+        include_sources: whether to include all former groups, because a current group may still be copying a shard from
+            one of them. Usually they are shut down.
     """
     named = {(holder.gid, holder.joined) for holder in configuration.holders if holder is not None}
     former = [each for each in configuration.former if include_sources or (each.gid, each.joined) in named]

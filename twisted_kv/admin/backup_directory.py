@@ -1,8 +1,10 @@
 """Writes and reads the directory of a backup: one file for each shard that has keys, the users, and a manifest.
 
-A file contains the JSON lines of ``dump`` and ``load``, compressed with gzip. Files are written under temporary names,
-synced and renamed, the manifest last: without a manifest, also after a power failure, the backup is incomplete. The
-manifest contains the SHA-256 of each file and of itself. Keys with a lease are left out, as in a dump.
+A shard file contains gzip-compressed JSON lines, in the format of ``dump`` and ``load``. Keys with a lease are left
+out, as in a dump.
+
+Each file is written under a temporary name, synced and renamed. The manifest is written last, so a backup is complete
+exactly if it has a manifest, even after a power failure. The manifest contains the SHA-256 of each file and of itself.
 
 To load the keys of an incomplete backup without any checks: ``gzip -dc DIR/*.gz | twisted-kv load -``.
 """
@@ -47,16 +49,17 @@ _FILE_NAME: Final = re.compile(r"shard-[0-9]{4}\.jsonl\.gz")
 
 
 class ShardEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One shard in the manifest.
+    """The manifest's record of one shard.
 
     Attributes:
-        gid, num: the group that the copy was read from, and the configuration that names the copy.
-        index, term: the group's log position at which the copy was read.
-        bytes: size of keys and values, text as UTF-8.
-        content: hash of keys and values (``state_machine.key_value_hash``), 16 hexadecimal digits.
+        gid: the group from which the shard was read.
+        num: the configuration number that identifies that group's copy of the shard.
+        index, term: the group's log position at which the shard was read.
+        bytes: the total size of the keys and values, with text counted as UTF-8.
+        content: the hash of the keys and values (``state_machine.key_value_hash``), as 16 hexadecimal digits.
         file: the file name, or "" if the shard has no keys.
         sha256: the file's SHA-256.
-        leased: number of keys that were left out because they have a lease.
+        leased: the number of keys that were left out because they have a lease.
         revision: the shard's last revision, or 0 if it had none.
     """
 
@@ -81,10 +84,10 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         begun, ended: UTC, ISO 8601. Every write acknowledged before ``begun`` is in the backup.
         cluster: id of the cluster.
-        configuration: the num, shards and groups of the newest configuration when the backup began. If there are users,
-            ``users`` is the SHA-256 of their file. ``unordered_jobs`` is set if servers could not report the order of
-            waiting jobs, and ``unfinished_restore`` if a restore was in progress. These are stored here because earlier
-            versions refuse a manifest with additional fields.
+        configuration: the ``num``, ``shards`` and ``groups`` of the newest configuration when the backup began. It can
+            also have three unrelated entries, which are stored here because earlier versions reject a manifest with
+            additional fields. ``users`` is the SHA-256 of the users file. ``unordered_jobs`` is set if the servers
+            could not report the order of waiting jobs. ``unfinished_restore`` is set if a restore was in progress.
         content: hash of all shards together.
         digest: SHA-256 of all other fields.
         leased: the total of ``ShardEntry.leased`` over all shards.
@@ -107,7 +110,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def has_order_of_jobs(self) -> bool:
-        """Whether its files have the waiting jobs in their order, which versions before 0.3 do not provide."""
+        """Whether the backup preserves the order of waiting jobs. Backups from versions before 0.3 do not."""
         return not (self.program.startswith(("0.1.", "0.2.")) or "unordered_jobs" in self.configuration)
 
     def with_digest(self) -> Manifest:
@@ -115,11 +118,11 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.structs.replace(self, digest=_digest_of(self.stored_fields()))
 
     def in_format_1(self) -> Manifest:
-        """Return the manifest that older versions read. No key of the backup may have a time to live."""
+        """Return this manifest in format 1, which older versions can read. The backup must have no keys with a TTL."""
         return msgspec.structs.replace(self, format=1).with_digest()
 
     def stored_fields(self) -> dict[str, Any]:
-        """Return the fields that its format has."""
+        """Return the manifest's fields as a dict, without those that its format version lacks."""
         fields: dict[str, Any] = msgspec.to_builtins(self)
         for each in (fields, *fields["shards"]) if self.format == 1 else ():
             for name in _NOT_IN_FORMAT_1:
@@ -188,7 +191,7 @@ class ArchiveWriter:
         return ShardFile(path)
 
     def commit_file(self, part: ShardFile, shard: int) -> str:
-        """Give a finished part its final name, and return it; "" if it has no keys."""
+        """Rename a finished shard file, and return its final name. If it has no keys, delete it and return ""."""
         name = f"shard-{shard:04}.jsonl.gz"
         if not part.keys:
             part.discard()
@@ -225,11 +228,11 @@ class ArchiveWriter:
 
 
 class ShardFile:
-    """File of one copy of a shard while it is written. Keys are added in any order, each once.
+    """Writes the backup file for one shard. Keys can be added in any order, but each only once.
 
     Attributes:
         keys, bytes, content, leased: as in ``ShardEntry``, for the keys added so far.
-        has_ttl: whether one of them has a time to live.
+        has_ttl: whether any of those keys has a time to live.
         ends: the keys' expiry records, which ``copy_to`` applies.
     """
 
@@ -253,7 +256,7 @@ class ShardFile:
         return self._sha256.hexdigest() if self.keys else ""
 
     def add(self, values: dict[str, Value], created: Mapping[str, int] = {}) -> None:
-        """Add keys. ``created`` has their creation revisions, for ``JobOrder.hold``."""
+        """Add keys and their values. ``created`` has creation revisions, which determine the order of queued jobs."""
         page = KeyPage(values)
         self._jobs.hold(page, created)
         self._add_page(page)
@@ -367,7 +370,8 @@ class Archive:
         """Yield the keys of one shard. The digests are checked after the last one.
 
         Args:
-            is_verified: whether the file was read before, so that its SHA-256 is proof enough.
+            is_verified: whether the file's contents were verified earlier. Its SHA-256 is then still checked, but its
+                keys and values are not hashed again.
         Raises:
             DamagedBackup: the file does not match the manifest.
         """
@@ -396,7 +400,7 @@ class _NamedUser(User, frozen=True, array_like=False):
 
 
 def _decode_format_1(lines: bytes) -> KeyPage:
-    """Decode lines of format 1, which also contains lock keys. They are recognized by their names."""
+    """Decode lines of format 1. That format includes the leased keys of locks, which are recognized by name."""
     return KeyPage.of([parse_line(line) for line in lines.split(b"\n") if line.strip()])
 
 

@@ -1,12 +1,14 @@
-"""Folders of scheduled backups: which backup is the newest, and which ones may be deleted.
+"""Manages folders of scheduled backups: finds the newest backup, and decides which backups may be deleted.
 
-A folder has a subdirectory for each backup. The time in its name is only for people, since clocks can be wrong. Backups
-are ordered by the revisions of their shards, which never go back in a cluster.
+A folder has a subdirectory for each backup. The time in a subdirectory's name is only informational, since clocks can
+be wrong. Backups are ordered by the revisions of their shards, which never decrease in a cluster.
 
-A missing file is never a reason to delete anything. A complete backup is deleted once enough later ones have been read
-and found whole. One without a manifest may still be in progress on another host, so it is first marked with the file
-GIVEN_UP, and is deleted only if a listing then shows that file and no manifest. A marked backup never counts as one of
-those to keep.
+A missing file is never a reason to delete anything. A complete backup is deleted once enough later backups are
+confirmed to have all their files.
+
+A backup without a manifest may still be in progress on another host. It is therefore first marked by writing the file
+GIVEN_UP, and is deleted only if a later listing shows that file and still no manifest. A marked backup never counts
+toward the number of backups to keep.
 
 All functions block, and raise one of STORAGE_ERRORS.
 """
@@ -39,9 +41,9 @@ class StoredBackup(NamedTuple):
 
     Attributes:
         revisions: the last revision of each shard that has ever changed.
-        progress: the configuration number and the sum of the log indexes, which a move can lower. It orders backups
-            that have the same keys.
-        is_whole: whether all files of the manifest are listed, with their sizes.
+        progress: the configuration number and the sum of the shards' log indexes, which order backups with equal
+            revisions. The configuration number comes first because a shard move can lower the sum.
+        is_whole: whether every file that the manifest names exists, and each shard file has the expected size.
     """
 
     target: Target
@@ -77,12 +79,14 @@ def is_scheduled(target: Target) -> bool:
 
 
 def find_backups(folder: Target) -> list[StoredBackup]:
-    """Return the backups in a folder of scheduled backups, newest first, or none if it is not such a folder.
+    """Return the backups in a folder of scheduled backups, newest first, or an empty list for any other folder.
 
-    A backup that was taken into the folder itself is one of them. Users name that one by its manifest.
+    The result also includes a backup that was written directly into the folder. Users refer to that backup by the path
+    of its manifest.
 
     Raises:
-        CommandRefused: the newest backup is uncertain or not whole, or all backups are manual.
+        CommandRefused: it is unclear which backup is the newest, the newest one lacks files, or the folder contains
+            only manual backups.
     """
     listing = folder.listing() or {}
     if not _scheduled_backups(folder, listing):
@@ -137,8 +141,8 @@ class ScheduledBackup:
     """Adds one backup of a cluster to a folder. Other clusters' backups are never deleted.
 
     Attributes:
-        target: where the backup is to be written. No other one has this name, whatever the clocks say.
-        problems: what could not be read or deleted. These errors do not stop the remaining work.
+        target: where to write the backup. The name has a random suffix, so it is unique even if clocks are wrong.
+        problems: messages about files that could not be read or deleted. These errors do not stop the remaining work.
     """
 
     def __init__(self, folder: Target, cluster: str, now: datetime) -> None:
@@ -148,7 +152,7 @@ class ScheduledBackup:
         self.problems: list[str] = []
 
     def prepare(self) -> None:
-        """Delete what interrupted backups have left, which must not fill the storage."""
+        """Delete the remains of interrupted backups, so that they do not fill the storage."""
         _require_directory(self._folder)
         self._folder.abort_uploads(lambda path: self._is_ours(path.partition("/")[0]))
         for target in self._others():
@@ -156,7 +160,7 @@ class ScheduledBackup:
                 self._delete_if_unfinished(target)
 
     def confirm(self) -> StoredBackup:
-        """Return the backup that was written. Raises CommandRefused unless it is good."""
+        """Return the backup that was written. Raises CommandRefused if it lacks files or was marked as given up."""
         new = _examine(self.target)
         if new is None or new.is_given_up or not new.is_whole:
             raise CommandRefused(f"{self.target.location} lacks files, or another host has given it up")
@@ -200,7 +204,11 @@ class ScheduledBackup:
                 self._delete(target, files)
 
     def _delete(self, target: Target, files: Listing) -> None:
-        """Delete a backup: the manifest first, so that the rest is not taken for a backup, and GIVEN_UP last."""
+        """Delete a backup's files.
+
+        The manifest is deleted first, so that the remaining files are not mistaken for a backup. The GIVEN_UP marker is
+        deleted last.
+        """
         failures = len(self.problems)
         if MANIFEST in files:
             target.delete(MANIFEST)
@@ -239,7 +247,10 @@ def _listing_of(target: Target) -> Listing:
 
 
 def _examine(target: Target) -> StoredBackup | None:
-    """Return a backup, or None if it has no manifest. Raises CommandRefused if that is uncertain."""
+    """Read the backup at a target, or return None if it has no manifest.
+
+    Raises CommandRefused if the listing and a direct read disagree on whether the manifest exists.
+    """
     files, text, path = _listing_of(target), target.read(MANIFEST), f"{target.location}/{MANIFEST}"
     if (text is None) == (MANIFEST in files):
         raise CommandRefused(f"{path} is found by only one of two requests")

@@ -1,7 +1,7 @@
-"""Has the leaders of all groups take snapshots that contain each transaction completely or not at all.
+"""Takes snapshots of all groups, such that each transaction is either in all of them or in none.
 
-The leaders pause new locks and the copying of shards until all snapshots exist, or until a group stops answering
-(replica/handlers/backup_pauses).
+To achieve this, the leaders stop granting new locks and copying shards (replica/handlers/backup_pauses). This pause
+lasts until all snapshots exist, or until a group stops answering.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class GroupUnreadable(Exception):
 
 
 class _Relaying(str):
-    """The endpoint of a member that is to pass the requests on to its leader (replica/handlers/relay)."""
+    """Marks an endpoint as that of a follower that must relay requests to its leader (replica/handlers/relay)."""
 
 
 class GroupSnapshots:
@@ -82,10 +82,10 @@ class GroupSnapshots:
         self.failures: dict[GroupEntry, str] = {}
 
     async def take(self, members: Sequence[GroupEntry]) -> dict[GroupEntry, tuple[str, Cut]]:
-        """Return the endpoint of each group's leader, and the snapshot that it has taken.
+        """Take a snapshot of each group. Return, by group, the leader's endpoint and the snapshot's description.
 
-        Groups without a leader are omitted, since they may have no data. If the others cannot be paused together, the
-        result is empty.
+        Groups without a leader are omitted, since they may have no data. If the remaining groups cannot all be paused
+        at the same time, the result is empty.
         """
         self.failures = {}
         deadline, attempts = self._clock.seconds() + self._seconds, 0
@@ -107,7 +107,11 @@ class GroupSnapshots:
             await deferLater(self._clock, RETRY_SECONDS)
 
     async def _find_leader(self, member: GroupEntry) -> _PausedGroup | None:
-        """Ask a group's servers until one leads or may be too old for pauses. Return None after the timeout."""
+        """Find a group's leader, or return None after the timeout.
+
+        If no server answers as the leader, fall back to the servers that may be too old to support pauses, and then to
+        a follower that can relay requests.
+        """
         deadline = self._clock.seconds() + self._seconds
         # Each has its own number: a group that has left and joined again is listed twice.
         number = 1 + self._random.getrandbits(62)
@@ -155,11 +159,11 @@ class GroupSnapshots:
         return {group.member: (group.endpoints[0], cut) for group, cut in zip(groups, cuts, strict=True)}
 
     async def _watch(self, groups: Sequence[_PausedGroup], seconds: float, silent: list[_Interrupted]) -> None:
-        """End the pauses when a group fails a probe, and add that failure to ``silent``.
+        """Probe the paused groups periodically. If one fails, add the failure to ``silent`` and end all pauses.
 
-        The other groups' transactions would otherwise wait until a request times out. A probe is a request to end pause
-        number 0, which never exists. Snapshots in progress remain valid if the counters of locks taken and shards
-        received do not change.
+        Otherwise, transactions in the other groups would wait until a request to the failed group times out. A probe
+        asks to end pause number 0, which never exists, so it has no effect. Snapshots that are in progress remain valid
+        as long as no group has taken a lock or received a shard in the meantime.
         """
         try:
             while True:
@@ -174,10 +178,10 @@ class GroupSnapshots:
         return await wait_for_all([ensureDeferred(self._pause(group, ends=True)) for group in groups])
 
     async def _pause(self, group: _PausedGroup, ends: bool, seconds: float = REQUEST_SECONDS) -> Any:
-        """Return the response to a PauseRequest, or None if the server does not know that request.
+        """Start or end a group's pause. Return the response, or None if the server does not recognize the request.
 
-        Such a server is too old for locks, or it is starting. It counts as old only if it then takes the snapshot, and
-        still does not know the request.
+        Such a server is either too old to support locks, or still starting. It is treated as old only if it then takes
+        the snapshot and still does not recognize the request.
         """
         body = PAUSE_REQUESTS.encode(PauseRequest(group.member.gid, group.number, ends, self._cluster))
         try:
@@ -188,7 +192,7 @@ class GroupSnapshots:
             raise _Interrupted(group.member, str(failed)) from None
 
     async def _cut(self, group: _PausedGroup) -> Cut:
-        """Take a group's snapshot. Afterwards, the first of its endpoints is the server that has it."""
+        """Take a group's snapshot. Afterwards, ``group.endpoints[0]`` is the server that has the snapshot."""
         body = CUT_REQUEST.encode(CutRequest(group.member.gid, self._cluster))
         while True:
             began, seconds = self._clock.seconds(), min(self._snapshot_seconds, SNAPSHOT_SECONDS)
@@ -203,11 +207,11 @@ class GroupSnapshots:
 
 
 class _PausedGroup(NamedTuple):
-    """A group in one attempt.
+    """A group that is paused during one attempt to take the snapshots.
 
     Attributes:
-        number: the number of its pause.
-        endpoints: its leader's endpoint, or those of all its servers that do not support pauses.
+        number: the random ID of the group's pause.
+        endpoints: the leader's endpoint, or the endpoints of all the group's servers that do not support pauses.
     """
 
     member: GroupEntry

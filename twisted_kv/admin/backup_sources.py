@@ -1,12 +1,14 @@
-"""Selects for a backup the copy of each shard that contains every write acknowledged before the backup began.
+"""Selects, for each shard, the copy that contains every write acknowledged before the backup began.
 
-Each group's snapshot is from a different moment and shards may be moving, so a shard may be found twice or not at all.
-The newest complete copy is selected, unless a later copy may have accepted writes before the snapshots:
+A *copy* is one group's data for a shard. Each group's snapshot is from a different moment, and shards may be moving, so
+the snapshots may contain two copies of a shard, or none. The newest complete copy is selected, but only if no later
+copy can have accepted writes:
 
-- a copy that is served or parked is safe: no other group had taken the shard over;
-- a frozen copy is safe if its destination was found still pulling.
+- A copy that its group is serving, or is keeping while the shard has no owner, is safe. No other group had taken over
+  the shard.
+- A copy that is frozen for a move is safe if the destination's snapshot shows that it was still fetching the shard.
 
-Any other frozen copy is rejected: its destination may already serve the shard and have newer writes.
+Any other frozen copy is rejected, because its destination may already serve the shard and have newer writes.
 """
 
 from __future__ import annotations
@@ -23,11 +25,11 @@ COMPLETE_STATES: Final = (Serving, Handing, Leaving, Parked)
 
 
 class FoundCopy(NamedTuple):
-    """A copy of a shard in the snapshot of a group.
+    """One group's data for a shard, as found in that group's snapshot.
 
     Attributes:
-        shard, num: identify the copy.
-        snapshot: the snapshot, numbered by the caller.
+        num: the configuration number that distinguishes this copy from other copies of the shard.
+        snapshot: the number that the caller gave the snapshot.
         revision: the copy's last revision, or 0 if it has none.
     """
 
@@ -49,7 +51,10 @@ def parse_copy(shard: int, row_value: str | bytes, snapshot: int) -> FoundCopy:
 
 
 def is_of_old_server(row_value: str | bytes) -> bool:
-    """Return whether a copy's row is from a version that restores only format 1, which omits a field."""
+    """Return whether the row that describes a shard comes from a server that can restore only format 1 backups.
+
+    Such servers omit the row's ``state`` or ``revision`` field.
+    """
     return not msgspec.json.decode(row_value).keys() >= {"state", "revision"}
 
 

@@ -1,10 +1,10 @@
-"""Where backups are kept: in a directory, or in object storage under a URL of fsspec, such as ``s3://bucket/kv``.
+"""The locations of backups: a local directory, or object storage with an fsspec URL such as ``s3://bucket/kv``.
 
-A backup is always written and read in a local directory. For object storage that is a temporary one, whose files are
-uploaded afterwards or downloaded before. The manifest is uploaded last and deleted first.
+A backup is always written and read in a local directory. For object storage, a temporary directory is used, and its
+files are uploaded after writing or downloaded before reading. The manifest is uploaded last and deleted first.
 
-All functions block, and raise one of STORAGE_ERRORS if the storage fails. The libraries take their secrets from the
-environment; these are removed from the text of errors.
+All functions block, and raise one of STORAGE_ERRORS if the storage fails. The storage libraries read their credentials
+from the environment, and those values are removed from error messages.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def parse_target(text: str) -> Target:
 
 
 def own_files(names: Iterable[str]) -> list[str]:
-    """Return the names that ``backup_directory`` writes, the manifest first. No other files are ever deleted."""
+    """Return those of the names that belong to a backup, with the manifest first. Only these are ever deleted."""
     return sorted(filter(_OWN_FILE.fullmatch, names), key=lambda name: (name != MANIFEST, name))
 
 
@@ -98,7 +98,10 @@ class Target:
         return type(self)(os.path.join(self.location, name))
 
     def listing(self) -> Listing | None:
-        """Return the files and subdirectories, or None if the directory is not found, which proves nothing."""
+        """Return the files and subdirectories, or None if the directory is not found.
+
+        None does not prove that the directory is gone, so it must not be a reason to delete anything.
+        """
         found: Listing = {}
         with suppress(FileNotFoundError):
             for entry in [*os.scandir(self.location)]:
@@ -127,11 +130,14 @@ class Target:
             os.rmdir(self.location)
 
     def abort_uploads(self, is_ours: Callable[[str], object]) -> None:
-        """Delete the parts of unfinished files, which no listing shows. ``is_ours`` gets a path below this target."""
+        """Delete the data of unfinished uploads, which listings do not show. A local directory has none.
+
+        ``is_ours`` takes a path relative to this target, and returns whether that upload may be deleted.
+        """
 
     @contextmanager
     def writing(self, interruptibly: Interruptibly = call) -> Iterator[Path]:
-        """Yield a directory for a new backup, which is at this target when the block has ended without an error."""
+        """Yield a directory in which to write a backup. If the block succeeds, the backup is stored at this target."""
         yield Path(self.location)
 
     @contextmanager
@@ -140,7 +146,7 @@ class Target:
         yield Path(self.location)
 
     def require_mount(self) -> None:
-        """Refuse a directory on a mount point that is not mounted, as far as the system lists it."""
+        """Raise CommandRefused if the directory is under a mount point that is in /etc/fstab but is not mounted."""
         try:
             wanted, mounted = map(_mount_points, MOUNT_TABLES)
         except OSError:
@@ -265,7 +271,7 @@ class ObjectTarget(Target):
 
     @contextmanager
     def _temporary_directory(self) -> Iterator[Path]:
-        """Yield a temporary directory. Errors in the block name this target instead, which the user knows."""
+        """Yield a temporary directory. In errors from the block, its path is replaced by this target's location."""
         with TemporaryDirectory(prefix="twisted-kv-backup-") as directory:
             try:
                 yield Path(directory)

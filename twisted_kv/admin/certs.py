@@ -83,10 +83,10 @@ class Authority:
         written_files: files written so far.
 
     Args:
-        directory: created with mode 0700.
-        days: validity of new certificates.
-        replace: create a new authority. Older ones that are still valid remain trusted: they follow the new one in
-            ``ca.pem``.
+        directory: the authority's directory, which is created with mode 0700 if necessary.
+        days: the number of days for which new certificates are valid.
+        replace: whether to create a new authority. Older authorities that are still valid remain trusted, and are
+            listed after the new one in ``ca.pem``.
         now: returns the time in UTC.
     Raises:
         CommandRefused: the files cannot be read or written, or are not a valid authority.
@@ -133,7 +133,7 @@ class Authority:
         self._issuer = issuer
 
     def warning(self) -> str:
-        """Return a warning if the authority ends soon, or before the new certificates should; otherwise ""."""
+        """Return a warning if the authority expires soon or limits the validity of new certificates, or else ""."""
         assert self._issuer is not None
         ends, advice = _end_date(self._issuer), "create a new one with --new-authority"
         if self._is_shortened:
@@ -145,8 +145,8 @@ class Authority:
         """Write a certificate and its key.
 
         Args:
-            hosts: names and addresses of the server; not used for people.
-            renew: replace an existing certificate. The new one is valid for the hosts of the old one too.
+            hosts: the server's host names and addresses. They are ignored for an administrator or client.
+            renew: whether to replace an existing certificate. The new certificate also covers the old one's hosts.
         Returns:
             False if there is a certificate and ``renew`` is not set: nothing was written.
         Raises:
@@ -163,7 +163,10 @@ class Authority:
     def sign(
         self, identity: Identity, hosts: Iterable[str], key: ec.EllipticCurvePublicKey, host_id: str = ""
     ) -> x509.Certificate:
-        """Return a certificate for a public key, optionally owned by the host ``host_id``. Otherwise like ``issue``."""
+        """Sign and return a certificate for a public key, without writing any file.
+
+        ``hosts`` works as for ``issue``. If ``host_id`` is given, the certificate names that kv-host as its owner.
+        """
         assert self._issuer is not None
         serves = identity.kind in SERVERS
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if serves else [])]
@@ -182,7 +185,10 @@ class Authority:
         return builder.sign(self._key, None if has_own_hash else hashes.SHA256())
 
     def check_certificate(self, identity: Identity, hosts: Iterable[str] = ()) -> tuple[bool, str]:
-        """Return whether an existing certificate is unusable, and why it should be renewed, or "" if it need not be."""
+        """Check an existing certificate.
+
+        Return whether it is unusable, and the reason to renew it, which is "" if it needs no renewal.
+        """
         existing = _load_certificate(_path(self._directory, identity))
         if existing is None:
             return True, "cannot be read"
@@ -282,9 +288,10 @@ class Authority:
         self._write_files([(f"{name}.key", private_pem(key), 0o600), (f"{name}.pem", _pem(certificates), 0o644)])
 
     def _write_files(self, files: Sequence[tuple[str, bytes, int]]) -> None:
-        """Write files, given by name, contents and mode; replaced ones keep their owner, group and mode.
+        """Write files, each given as (name, contents, mode).
 
-        Nothing is replaced if one of them cannot be written.
+        A file that is replaced keeps its owner and group, and its mode is not made more permissive. If any file cannot
+        be written, none is replaced.
         """
         with ExitStack() as stack:
             for name, contents, mode in reversed(files):  # the stack replaces the last one first
@@ -313,7 +320,11 @@ def names_exactly(certificate: x509.Certificate, hosts: Iterable[str]) -> bool:
 
 
 def _key_identifier_of(issuer: Any) -> x509.AuthorityKeyIdentifier:
-    """Return the issuer's own key identifier if it has one. OpenSSL requires a match, and programs differ in it."""
+    """Return the authority key identifier for certificates that ``issuer`` signs.
+
+    The issuer's own subject key identifier is used if it has one. OpenSSL requires the two to match, and programs
+    compute the identifier in different ways.
+    """
     with suppress(x509.ExtensionNotFound):
         own = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
         return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
@@ -376,7 +387,7 @@ def _all_numbers(texts: Sequence[str]) -> bool:
 
 
 def _parse_host(text: str) -> x509.GeneralName:
-    """Return an IP address, also one in brackets as in a URL, or a DNS name.
+    """Parse a host as an IP address or a DNS name. An address may be in brackets, as in a URL.
 
     >>> _parse_host("[::1]"), _parse_host("kv1.example.org")
     (<IPAddress(value=::1)>, <DNSName(value='kv1.example.org')>)

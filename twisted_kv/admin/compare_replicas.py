@@ -1,7 +1,8 @@
 """``twisted-kv hash``: compares the data of the members of each group, shard by shard, at the same applied index.
 
-Members apply the same entries at different times. In an idle group all have the same index. Otherwise each member is
-asked for its hashes at an index that none has reached yet. Hashes of different indexes are never compared.
+Members apply the same entries at different times, and hashes from different log indexes cannot be compared. In an idle
+group, all members are at the same index. In a busy group, each member is asked for its hashes at a future index, which
+no member has reached yet.
 """
 
 from __future__ import annotations
@@ -53,9 +54,10 @@ class ReplicaComparison:
         self._cluster = ""
 
     async def run(self) -> dict[str, Any]:
-        """Return ``groups``: gid → report, and ``keys`` and ``content`` of the whole store.
+        """Compare all groups, and return a dict with the results.
 
-        ``keys`` and ``content`` are None unless each shard was found in exactly one group.
+        ``groups`` maps each gid to its ``compare_members`` report. ``keys`` and ``content`` are the key count and the
+        hash of the whole store. Both are None unless each shard was found in exactly one group.
         """
         answer = await query_newest(self._network, self._clock, self._call_leader, self._controllers, self._seconds)
         self._cluster = answer.cluster
@@ -107,7 +109,7 @@ class ReplicaComparison:
 
 
 def is_comparable(answers: Mapping[str, Digests | str]) -> bool:
-    """Return whether there are hashes, and all of them are of the same index.
+    """Return whether at least one member answered, and all members that did sent hashes for the same log index.
 
     >>> is_comparable({"a": Digests(1, 7, "told", 7), "b": Digests(2, 8, "told", 7), "c": "no answer"})
     True
@@ -119,13 +121,16 @@ def is_comparable(answers: Mapping[str, Digests | str]) -> bool:
 
 
 def compare_members(answers: Mapping[str, Digests | str]) -> dict[str, Any]:
-    """Compare the members of one group.
+    """Compare the hashes from the members of one group.
 
-    Returns:
-        A dictionary. ``verdict`` is "same", "differ", or "unknown" if no difference was found but some members could
-        not be compared. ``index`` is the compared index, or None. ``members`` lists the compared nodes, and ``missing``
-        says why each other endpoint was not compared. ``shards`` has each copy's shard, num, keys and content, as most
-        members have it. ``differ`` lists the unequal copies, with each node's content.
+    Return a dict with these keys:
+
+    - ``verdict``: "same", "differ", or "unknown" if no difference was found but some members could not be compared.
+    - ``index``: the log index at which the members were compared, or None.
+    - ``members``: the node numbers of the compared members.
+    - ``missing``: the reason why each other endpoint was not compared.
+    - ``shards``: the key count and hash of each stored shard, as most members report them.
+    - ``differ``: the shards on which the members disagree, with each member's hash.
     """
     missing = {at: answer for at, answer in answers.items() if isinstance(answer, str)}
     hashes = [answer for answer in answers.values() if isinstance(answer, Digests)]
@@ -164,7 +169,10 @@ def compare_members(answers: Mapping[str, Digests | str]) -> dict[str, Any]:
 
 
 def total_content(configuration: Configuration, reports: Collection[Mapping[str, Any]]) -> dict[str, Any]:
-    """Return keys and content of the store; None unless exactly one group has each shard that has an owner."""
+    """Return the key count and the hash of the whole store.
+
+    Both are None unless every shard that has an owner was found in exactly one group.
+    """
     owned = [shard for report in reports for shard in report["shards"] if shard["owned"]]
     expected = [shard for shard, holder in enumerate(configuration.holders) if holder is not None]
     if sorted(shard["shard"] for shard in owned) != expected:

@@ -1,8 +1,8 @@
-"""Writes the credentials file of a new password, without ever losing that password.
+"""Writes the credentials file for a new password, without ever losing that password.
 
-The file is written under a temporary name before the password changes, so that a full disk changes nothing. It replaces
-the old file afterwards. If the password may have changed but the file was not replaced, it is kept under the temporary
-name.
+The file is written under a temporary name before the password changes, so a full disk stops the command before anything
+has changed. After the change, the new file replaces the old one. If the password may have changed but the old file was
+not replaced, the new file is kept under its temporary name.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PRIVATE_MODE: Final = 0o600
 
 
 def read_replaced_file(path: Path) -> tuple[Sequence[str], Credentials | None]:
-    """Return the controllers and credentials in the file to be replaced; none if it is missing or empty.
+    """Return the controllers and credentials in the file to be replaced, or ((), None) if it is missing or empty.
 
     Raises:
         CommandRefused: the file cannot be written, or is not a credentials file.
@@ -44,7 +44,7 @@ def read_replaced_file(path: Path) -> tuple[Sequence[str], Credentials | None]:
 def make_file(
     own: Credentials | None, endpoints: Sequence[str], user: str, secret: str, verifier: Verifier
 ) -> CredentialsFile:
-    """Return the credentials file of a user, for the cluster to which the administrator's credentials belong."""
+    """Build a user's credentials file, for the same cluster as the administrator's credentials ``own``."""
     if own is None:
         return CredentialsFile(tuple(endpoints))
     security: Any = load_security(own)
@@ -53,7 +53,7 @@ def make_file(
 
 
 def password_credentials(own: Credentials, user: str, secret: str) -> Credentials:
-    """Return the credentials of a user, for the cluster to which the administrator's credentials belong."""
+    """Build a user's Credentials, for the same cluster as the administrator's credentials ``own``."""
     return Credentials(own.authority, user=user, secret=secret, label=_label_of(own) or None, bound=own.bound)
 
 
@@ -64,12 +64,14 @@ def _label_of(own: Credentials) -> str:
 
 @contextmanager
 def replacing_file(path: Path, file: CredentialsFile, keeps_mode: bool, warn: Callable[[str], None]) -> Iterator[None]:
-    """Replace ``path`` after the block, which changes the password. A definite KVError must mean no change.
+    """A context manager around a password change, which replaces the file at ``path`` if the change succeeds.
 
-    Running programs must be able to read the new file, so it gets the owner of the old one, and links are followed.
+    If the block raises a ``definite`` KVError, the password is assumed to be unchanged, and the new file is deleted.
+    Running programs must still be able to read the file, so it keeps its owner, and symbolic links are followed.
 
     Args:
-        keeps_mode: whether it also gets the old file's mode, instead of PRIVATE_MODE.
+        keeps_mode: whether the file also keeps its mode, instead of getting PRIVATE_MODE.
+
     Raises:
         CommandRefused: the file cannot be written or renamed.
     """

@@ -1,9 +1,11 @@
-"""Parses the CSV and TSV files for ``load``, with the quoting of RFC 4180, or with the backslash escapes of databases.
+"""Parses the CSV and TSV files for ``load``, with either RFC 4180 quoting or the backslash escapes of databases.
 
-Nothing is guessed from the values: a possible escape is stored unchanged, with a note. The header determines the
-delimiter, and whether the columns are padded. It is the first line that has a ``key`` column and a value column.
-Spreadsheets may put a title or a ``sep=;`` line above it. Concatenated files each have a header, which applies to the
-rows below it.
+The parser never guesses the format from the values. Unless escapes are enabled, text that looks like an escape is
+stored unchanged, and the user gets a note.
+
+The header is the first line that has a ``key`` column and a value column. It determines the delimiter, and whether the
+cells are padded with spaces. Spreadsheets may put a title or a ``sep=;`` line above it. If several files were
+concatenated, each header applies to the rows below it.
 """
 
 from __future__ import annotations
@@ -54,8 +56,8 @@ class Header(NamedTuple):
     """The header of a table.
 
     Attributes:
-        spelled: its names in their original case.
-        is_padded: whether it has spaces around its names. If so, spaces around values are not part of them either.
+        spelled: the column names with their original capitalization.
+        is_padded: whether the names have spaces around them. If so, spaces around values are removed too.
     """
 
     names: list[str]
@@ -66,7 +68,7 @@ class Header(NamedTuple):
 
     @property
     def may_lack_quoting(self) -> bool:
-        """Whether it may be from a program that escapes with backslashes, and for which quotes are plain text."""
+        """Whether the table may come from a program that uses backslash escapes and treats quotes as ordinary text."""
         return self.delimiter in "\t|" and not self.is_quoted
 
     @property
@@ -75,7 +77,10 @@ class Header(NamedTuple):
         return [name for name in self.names if name and (name not in COLUMNS or self.names.count(name) > 1)]
 
     def plain_rows(self) -> re.Pattern[str] | None:
-        """Return a pattern for plain key-value rows that need only their quotes removed, if the header allows any."""
+        """Return a pattern that matches simple rows of a key and a value, for a fast path in the parser.
+
+        Return None unless the header consists of exactly the columns ``key`` and ``value``, without padding.
+        """
         never = r'"\\\r\n\0\ufeff\ud800-\udfff'
         quote = "(?!)" if self.may_lack_quoting else '"'
         cell = rf'(?:{quote}([^{never}]++)"|((?!\s)[^{self.delimiter}{never}]++(?<!\s)))'
@@ -84,16 +89,17 @@ class Header(NamedTuple):
 
 
 class CsvTable:
-    """The rows of a file.
+    """Reads the rows of a CSV or TSV file.
 
     Args:
         lines: the lines, each with its line ending.
         number: the first line's number.
-        note: called with the number of an ambiguous line, and how it was interpreted.
-        has_escapes: whether a backslash starts an escape. None is like False, but notes likely escapes.
+        note: called with the number of an ambiguous line, and a message that says how it was interpreted.
+        has_escapes: whether a backslash starts an escape. None means that it does not, but that ``note`` is called for
+            text that looks like an escape.
 
     Attributes:
-        number: the number of the line at which the last row started, or at which the error is.
+        number: the number of the line on which the last row started, or on which an error occurred.
     """
 
     def __init__(
@@ -107,10 +113,10 @@ class CsvTable:
         self.number = self._next_number = number
 
     def find_header(self) -> Header | None:
-        """Read the lines up to the header; return None if there is none.
+        """Read lines up to and including the header, and return it, or None if there is no header.
 
         Raises:
-            ValueError: the header has a column that cannot be stored, or is that of a printed table.
+            ValueError: the header has a column that cannot be stored, or the table was formatted for display.
         """
         skipped: list[int] = []
         for line in islice(self._lines, LINES_ABOVE_HEADER_MAX + 1):
@@ -214,7 +220,11 @@ class CsvTable:
         return cells
 
     def _escaped_cells(self, header: Header, text: str, following: Iterator[str]) -> list[str]:
-        """Return the cells of a row with escapes. A null is an empty cell, except in the place of a key or a value."""
+        """Return the cells of a row that uses backslash escapes.
+
+        A null becomes an empty cell. A null key or value raises ValueError, unless the table has a ``value_base64``
+        column.
+        """
         end = re.escape(header.delimiter)
         quote = "(?!)" if header.may_lack_quoting else '"'
         cell = re.compile(

@@ -1,8 +1,10 @@
 """Creates the archive of ``debug bundle``: status, events, configurations and versions, without any stored data.
 
-Status and events are copied field by field: numbers, and texts and lists that are known to contain no key, value or
-secret. Other fields, such as those of newer servers, are left out and listed in the manifest. File names, order and
-times are fixed, so that equal contents give equal archives.
+Status and events are filtered field by field. Numbers are always copied. Strings and lists are copied only from fields
+that are known to contain no key, value or secret. Other fields, such as those of newer servers, are left out and listed
+in the manifest.
+
+The files' names, order and timestamps are fixed, so that equal contents give equal archives.
 """
 
 from __future__ import annotations
@@ -99,14 +101,14 @@ def make_bundle(
     taken_at: str,
     hosts: Mapping[str, Any] | None = None,
 ) -> dict[str, bytes]:
-    """Return file name → contents, the manifest first.
+    """Return the bundle's files as a dict of names and contents, with the manifest first.
 
     Args:
-        report: a ``ClusterReport`` as plain values, since fields that the structs lack must be filtered too.
-        configurations: the last ones, ascending; None if no quorum of the controllers answered.
-        events: each server's last events as JSON objects, or None if it did not respond, by endpoint.
+        report: a ``ClusterReport`` as plain values, so that fields unknown to this version can be filtered too.
+        configurations: the latest configurations, oldest first, or None if no quorum of the controllers answered.
+        events: maps each endpoint to that server's latest events as JSON objects, or to None if it did not respond.
         options: the command's options, which must contain no secret.
-        hosts: the overview of the hosts as plain values, which contains no token and no secret; None if there is none.
+        hosts: the overview of the hosts as plain values, or None if there is none. It contains no token or secret.
     """
     left_out = dict(ALWAYS_LEFT_OUT)
     unknown: set[str] = set()
@@ -148,7 +150,7 @@ def make_bundle(
 
 
 def configuration_fields(configuration: Configuration) -> dict[str, Any]:
-    """Return a configuration with its internal fields: who has the data of each shard, and from whom it came."""
+    """Return a configuration as a dict, including which group has each shard's data and where the data came from."""
     return {
         "num": configuration.num,
         "shards": list(configuration.shards),
@@ -161,7 +163,7 @@ def configuration_fields(configuration: Configuration) -> dict[str, Any]:
 
 
 def versions() -> dict[str, Any]:
-    """Return the versions of all software on this machine that matters, and of the system."""
+    """Return the versions of twisted-kv, its libraries, Python, SQLite and the operating system."""
     with closing(sqlite3.connect(":memory:")) as memory:
         options = sorted(row[0] for row in memory.execute("PRAGMA compile_options"))
     return {

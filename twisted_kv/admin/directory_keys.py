@@ -1,6 +1,6 @@
-"""Reads the keys in the directory of a stopped server, for ``dump --from``: its checkpoint, and the log after it.
+"""Reads the keys in a stopped server's directory, for ``dump --from``.
 
-As in a recovery, every entry of the log counts as committed.
+The checkpoint is loaded, and the log entries after it are applied. As in a recovery, every entry counts as committed.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ PAGE_KEYS: Final = 100
 
 
 def read_keys(path: str, report: Report = refuse, prefix: str = "") -> Iterator[KeyPage]:
-    """Yield the keys with a prefix in the newest whole copy of each shard, also in one that was being handed over.
+    """Yield pages of the keys with a prefix, from the newest complete copy of each shard in the directory.
 
-    ``report`` is called if the group was receiving shards of which it has no whole copy.
+    This includes shards that were being handed over to another group. ``report`` is called if the group was still
+    receiving some shards, and has no complete copy of them.
 
     Raises:
         CommandRefused: the directory is in use, damaged, or not that of a member of a group.

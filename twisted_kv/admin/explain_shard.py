@@ -1,8 +1,8 @@
 """Explains one shard for ``shard explain``: its current and earlier groups, and what is still pending.
 
-Owners are read from the configurations of the controllers, with a quorum. Phases are read from the status of one member
-of each group, its leader if that answers. A status does not list shards that are simply served: these follow from the
-configuration that the group has applied.
+The shard's owners are read from the controllers' configurations, which needs a quorum. The progress of a move is read
+from the status of one member of each group, preferably the leader. A status omits shards that are served normally, so
+those are inferred from the configuration that the group has applied.
 """
 
 from __future__ import annotations
@@ -52,10 +52,10 @@ class Ownership:
 
 
 async def find_owners(query: Query, newest: Configuration, shard: int) -> list[Ownership]:
-    """Return up to OWNERS_MAX owners of a shard, the latest first, or none if it never had one.
+    """Return up to OWNERS_MAX owners of a shard, the latest first. The list is empty if it never had an owner.
 
-    A configuration contains the last owner and the one before it, so each step back costs one query. A few more find
-    out when the shard lost its owner without getting another.
+    A configuration records the shard's last owner and the owner before it, so each earlier owner costs one query. If
+    the shard had no owner for a while, a few more queries find when that period began.
     """
     found: list[Ownership] = []
     holder, source = newest.holders[shard], newest.sources[shard]
@@ -73,9 +73,10 @@ async def find_owners(query: Query, newest: Configuration, shard: int) -> list[O
 
 
 async def _find_end(query: Query, shard: int, since: int, limit: int) -> int:
-    """Return the first configuration after ``since`` in which the shard had no owner; ``limit`` if none before it.
+    """Return the number of the first configuration between ``since`` and ``limit`` in which the shard had no owner.
 
-    Binary search works, because the group that got the shard at ``since`` owned it without a gap until then.
+    Return ``limit`` if there is none. A binary search works, because the shard had one owner from ``since`` until that
+    configuration, and no owner from then until ``limit``.
     """
     if limit - 1 == since or (await query(limit - 1)).shards[shard] != NO_GROUP:
         return limit
@@ -90,7 +91,7 @@ async def _find_end(query: Query, shard: int, since: int, limit: int) -> int:
 
 
 def parse_target(text: str, is_key: bool, shards: int) -> dict[str, Any]:
-    """Return the shard for a shard number or a key; for a key, also why it is in this shard.
+    """Return the shard that a shard number or a key refers to. For a key, also return how its shard is computed.
 
     Raises:
         NoSuchShard: there is no shard with this number.
@@ -127,16 +128,21 @@ def hash_tag(key: str) -> str | None:
 
 
 def explain_shard(shard: int, num: int | None, past: Sequence[Ownership], report: ClusterReport) -> dict[str, Any]:
-    """Return all facts about a shard, as plain values.
+    """Return everything that is known about a shard, as a dict of plain values.
+
+    The dict includes these keys:
+
+    - ``owner`` and ``configuration``: the last known owner and configuration number.
+    - ``quorum``: whether a quorum of the controllers responded.
+    - ``owners``: the current and earlier owners, each with gid, since, until and endpoints.
+    - ``copies``: the shard's phase in each group.
+    - ``groups``: the progress of each group involved.
+    - ``untold``: the number of moving shards that each group's status omits.
+    - ``oldest_lock``: the owner's oldest lock in any shard, if it is unusually old.
 
     Args:
-        num: number of the newest configuration; None if no quorum of the controllers answered.
-        past: result of ``find_owners``; empty without a quorum.
-    Returns:
-        A dictionary with the last known ``owner`` and ``configuration``; ``quorum``, whether a quorum responded;
-        ``owners``, each with gid, since, until and endpoints; ``copies``, the shard's phase in each group; ``groups``,
-        the progress of each group involved; ``untold``, the number of moving shards that each group's status omits; and
-        ``oldest_lock``, the owner's oldest lock in any shard, if it is unusually old.
+        num: the number of the newest configuration, or None if no quorum of the controllers answered.
+        past: the result of ``find_owners``, which is empty without a quorum.
     """
     config = report.config
     present = config.shards[shard] if shard < len(config.shards) else None
@@ -177,7 +183,11 @@ def explain_shard(shard: int, num: int | None, past: Sequence[Ownership], report
 def _serving_copy(
     gid: int, since: int | None, newest: int | None, member: MemberStatus, copies: Sequence[Mapping[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Return the unlisted copy that the owner serves, if it has applied the configuration that assigned the shard."""
+    """Return a list with a "serving" entry for the shard's owner, because a status omits served shards.
+
+    The list is empty if the owner's status already lists the shard, or if the owner has not yet applied the
+    configuration that assigned the shard to it.
+    """
     listed = any(copy["gid"] == gid and copy["phase"] != "owed" and since in (None, copy["num"]) for copy in copies)
     needed = newest if since is None else since
     if listed or not member.has_configuration(needed):

@@ -1,7 +1,7 @@
-"""Joins groups and changes their addresses, after checking that their servers respond and belong to them.
+"""Joins groups and changes their addresses, after checking that the given servers respond and belong to the group.
 
-``join`` and ``readdress`` do what the commands of these names do. The clock is passed in, so that the simulator can run
-the same checks as users.
+``join`` and ``readdress`` implement the commands of the same names. The clock is passed in, so that the simulator can
+run the same checks as users.
 """
 
 from __future__ import annotations
@@ -50,14 +50,15 @@ async def join(
     """Check the servers of new groups, let the groups join, and return the new configuration.
 
     Args:
-        network, controllers: to collect the status of the cluster.
-        groups: gid → endpoints. Servers of these groups that are not named are found, and join too.
+        network, controllers: used to collect the status of the cluster.
+        groups: maps each gid to the group's endpoints. Any of the group's voters that are not listed are discovered and
+            added too.
         timeout: the timeout for each step, in seconds.
-        warn: called with each line for the user.
+        warn: called with each message for the user.
 
     Raises:
-        CommandRefused: a check has failed; nothing was changed.
-        KVError: the controllers have refused the change, or did not answer.
+        CommandRefused: a check failed, and nothing was changed.
+        KVError: the controllers refused the change, or did not answer.
     """
     identities, complete = await check_join(admin, network, clock, controllers, groups, timeout), {}
     for gid, endpoints in groups.items():
@@ -93,7 +94,7 @@ async def readdress(
     Args:
         timeout: the timeout for each step, in seconds.
         claim_seconds: the timeout to use instead when registering a recovered group.
-        newer_servers_lost: as in ``verify_readdress``.
+        newer_servers_lost: whether to accept a recovered group that may lack data, as in ``verify_readdress``.
         warn: called with each warning.
         on_wait: called with the reason before a step that takes several seconds.
         accept_missing: called with the new endpoints that do not answer. It returns whether to make the change anyway.
@@ -153,9 +154,9 @@ async def check_join(
 async def verify_group(
     admin: ControllerClerk, clock: IReactorTime, gid: int, endpoints: Sequence[str], timeout: float, cluster: str = ""
 ) -> str:
-    """Return the identity of a group, after a check that a majority of its servers have formed this group.
+    """Check that a majority of these servers have formed the group ``gid``, and return the group's identity.
 
-    Asks them again until the timeout, because they may still be starting.
+    The servers are asked repeatedly until the timeout, because they may still be starting.
 
     Args:
         cluster: the ID of the cluster that the group is to join, or "" to skip that check.
@@ -179,9 +180,10 @@ async def verify_group(
 
 
 async def takes_addresses(admin: ControllerClerk, owner: Owner, endpoints: Sequence[str], identity: str) -> bool:
-    """Return whether a joining group reuses an address of another group with its gid, without being its recovery.
+    """Return whether a joining group reuses an address of the different group that has, or had, the same gid.
 
-    Its servers were then probably started with empty directories.
+    Its servers were then probably restarted with empty directories. A group that was recovered from the earlier group
+    does not count.
     """
     if owner.identity in ("", identity) or {*owner.endpoints}.isdisjoint(endpoints):
         return False
@@ -204,11 +206,12 @@ async def find_unconfigured(
 
 
 class CheckedServers(NamedTuple):
-    """The servers to which a group is to be readdressed.
+    """The result of checking the servers at a group's new endpoints.
 
     Attributes:
-        claims: the arguments that transfer ownership of the gid, for each call to ``ControllerClerk.readdress``.
-        silent: endpoints that do not answer.
+        claims: one dict of keyword arguments for each ``ControllerClerk.readdress`` call to make. The arguments
+            transfer ownership of the gid, if that is necessary.
+        silent: the endpoints that do not answer.
         missing: the unresponsive endpoints that are not expected to be down, and so are probably wrong.
     """
 
@@ -225,14 +228,17 @@ async def verify_readdress(
     timeout: float,
     newer_servers_lost: bool,
 ) -> CheckedServers:
-    """Check the servers to which a group is to be readdressed.
+    """Check the servers at a group's new endpoints.
 
     Args:
-        newer_servers_lost: accept a recovered group even if the controllers know later servers or entries of it, or the
-            gid belongs to a group that was recovered from another directory.
+        newer_servers_lost: whether to accept a recovered group that may lack data. Normally it is rejected if the
+            controllers know of newer servers or log entries in the original group, or if the gid belongs to a group
+            that was recovered from another directory.
+
     Raises:
-        CommandRefused: ``verify_endpoints`` fails; the group was recovered although most of its servers still run, or
-            some of its endpoints do not respond; or no responding server knows its group.
+        CommandRefused: one of these applies: ``verify_endpoints`` fails; the group was recovered although most of its
+            original servers still run; the group was recovered and some of its endpoints do not respond; or the
+            responding servers do not know their group yet.
     """
     owner = await admin.owner(gid, timeout=timeout)
     if await is_foreign_group(admin, owner):
@@ -285,7 +291,10 @@ async def check_not_ahead(admin: ControllerClerk, server: Iam, timeout: float) -
 
 
 async def _check_majority_lost(admin: ControllerClerk, gid: int, owner: Owner) -> None:
-    """Refuse a recovered group while most servers of the former one run: they have all writes, and would stop."""
+    """Raise CommandRefused if a majority of a recovered group's original servers are still running.
+
+    Those servers have all acknowledged writes, and registering the recovered group would stop them.
+    """
     known = await admin.probe(owner.endpoints, timeout=QUERY_SECONDS)
     if _has_majority(known, owner.identity):
         running = [endpoint for endpoint, server in known.items() if server and server.identity == owner.identity]
@@ -298,10 +307,12 @@ async def _check_majority_lost(admin: ControllerClerk, gid: int, owner: Owner) -
 async def find_majority(
     network: Any, controllers: Sequence[str], name: int | str, identities: Sequence[str]
 ) -> list[str]:
-    """Return the endpoints of a majority of a group's voters if one responds. This needs no controller majority.
+    """Return the endpoints of a group's responding servers if they include a majority of its voters, or else [].
+
+    This works without a majority of the controllers.
 
     Args:
-        name: its gid, or "controller".
+        name: the group's gid, or "controller".
         identities: the group identities that count. Servers with other identities are ignored.
     """
     report = await StatusCollector(network, controllers).collect()
@@ -318,7 +329,10 @@ async def find_majority(
 
 
 async def refuse_if_needed(network: Any, controllers: Sequence[str], gid: int) -> None:
-    """Refuse new servers at the addresses of a group, unless that has left and holds nothing more."""
+    """Raise CommandRefused if the existing group ``gid`` is still needed, so new servers must not take its addresses.
+
+    A group is needed until it has left and no longer stores any data.
+    """
     report = await StatusCollector(network, controllers).collect()
     if gid in report.config.groups or report.left.get(gid) == NEEDED:
         raise CommandRefused(
@@ -335,14 +349,18 @@ async def wait_for_servers(
     present: Sequence[str],
     timeout: float,
 ) -> list[str]:
-    """Wait until the servers at the new endpoints of a group answer, because they may still be starting.
+    """Wait until the servers at a group's new endpoints answer, because they may still be starting.
 
-    A server that has loaded no data yet does not know its group. It is waited for until the timeout.
+    A server that has not loaded its data yet answers, but does not know its group. The wait also continues for such a
+    server, until the timeout.
 
     Args:
-        present: the group's endpoints in the configuration. These servers may be down, but not all of them.
+        present: the group's endpoints in the configuration. These servers may be down, as long as at least one of
+            ``endpoints`` answers.
+
     Returns:
-        The endpoints that should have answered before the timeout.
+        the endpoints that should have answered before the timeout, but did not.
+
     Raises:
         CommandRefused: there are no endpoints.
     """
@@ -366,7 +384,7 @@ async def verify_endpoints(
     """Check the servers at the new endpoints of a group, and return the endpoints that did not answer.
 
     Args:
-        newer_servers_lost: as in ``verify_readdress``; only for the text of an error.
+        newer_servers_lost: as in ``verify_readdress``. It only affects the advice in an error message.
 
     Raises:
         CommandRefused: a server belongs to another group or cluster than ``owner``, or there are no endpoints.
@@ -389,10 +407,13 @@ async def verify_endpoints(
 
 
 async def complete_endpoints(admin: ControllerClerk, endpoints: Sequence[str], identity: str) -> list[str]:
-    """Return a group's endpoints plus those of its other voters, even unresponsive ones, which clients must find.
+    """Return the given endpoints of a group, plus those of any voters that were not given.
+
+    Unresponsive voters are included too, because clients must be able to find them later.
 
     Args:
-        endpoints: the given endpoints. They are complete if, excluding spares, there are as many as voters.
+        endpoints: the given endpoints. Nothing is added if, not counting spares, there are as many as the group has
+            voters.
         identity: the group's identity.
     """
     known = await admin.probe(endpoints, timeout=QUERY_SECONDS)
@@ -405,7 +426,7 @@ async def complete_endpoints(admin: ControllerClerk, endpoints: Sequence[str], i
 
 
 async def are_groups_healthy(admin: ControllerClerk, gids: Collection[int], timeout: float) -> bool:
-    """Return whether a majority of the servers that joined responds in each of these groups."""
+    """Return whether, in each of these groups, a majority of the registered servers responds."""
     for gid in sorted(gids):
         owner = await admin.owner(gid, timeout=timeout)
         known = await admin.probe(owner.endpoints, timeout=QUERY_SECONDS) if owner.endpoints else {}
@@ -415,14 +436,17 @@ async def are_groups_healthy(admin: ControllerClerk, gids: Collection[int], time
 
 
 def check_leave(newest: Configuration, gids: Collection[int]) -> None:
-    """Raise CommandRefused if some of the groups exist, and another gid never did: that is probably a typo."""
+    """Raise CommandRefused if ``gids`` mixes current groups with a gid that never existed, which suggests a typo."""
     mistyped = sorted({*gids} - newest.groups.keys() - {group.gid for group in newest.former})
     if mistyped and newest.groups.keys() & gids:
         raise CommandRefused(f"there is no group {', '.join(map(str, mistyped))}; nothing was changed")
 
 
 async def check_memory(call_leader: LeaderCall, newest: Configuration, change: ConfigurationChange) -> None:
-    """Raise BadRequest, as the controllers would, if the shards of a group would not fit into its memory."""
+    """Raise BadRequest if, after this change, a group's shards would not fit into its memory.
+
+    The controllers make the same check.
+    """
 
     async def ask(gid: int) -> GroupRoom:
         with suppress(KVError):
@@ -438,7 +462,7 @@ async def check_memory(call_leader: LeaderCall, newest: Configuration, change: C
 
 
 async def is_foreign_group(admin: ControllerClerk, owner: Owner) -> bool:
-    """Return whether the group that has claimed a gid belongs to another cluster, according to its servers."""
+    """Return whether the servers of the group that owns a gid report that they belong to another cluster."""
     if not (owner.endpoints and owner.identity):
         return False
     known = await admin.probe(owner.endpoints, timeout=QUERY_SECONDS)
@@ -457,7 +481,10 @@ def _last_recovered(known: Mapping[str, Iam | None]) -> Iam | None:
 
 
 def _has_majority(known: Mapping[str, Iam | None], identity: str) -> bool:
-    """Return whether most of the voters at these endpoints answer, by the record of any member; spares do not count."""
+    """Return whether a majority of the voters of the group with this identity have answered.
+
+    Each answering member reports a list of voters, and a majority of any one list is enough. Spares do not count.
+    """
     members = [server for server in known.values() if server is not None and server.identity == identity]
     for voters in [dict(member.voters) for member in members]:
         # Older servers do not name the voters.
@@ -468,7 +495,7 @@ def _has_majority(known: Mapping[str, Iam | None], identity: str) -> bool:
 
 
 def _missing_servers_text(known: Mapping[str, Iam | None]) -> str:
-    """Return in brackets which servers do not answer or are still waiting for others; "" if there are none."""
+    """Return a parenthesized list of the servers that do not answer or are waiting for their peers, or ""."""
     silent = [endpoint for endpoint, server in known.items() if server is None]
     waiting = [endpoint for endpoint, server in known.items() if server is not None and not server.identity]
     lists = (("no answer", silent), ("waiting for the others", waiting))

@@ -1,7 +1,8 @@
-"""Changes the servers of a group, or of the controllers, and then their endpoints in the configuration.
+"""Changes the servers of a group, or of the controllers, and then updates their endpoints in the configuration.
 
-Clients may reach the servers at other endpoints than the servers reach each other, for example through proxies. So only
-the endpoint of the removed server is deleted, and only that of the new one is added.
+Clients and servers may use different endpoints for the same server, for example if clients connect through proxies. The
+configuration's endpoints are therefore not rebuilt from the member list. Only the removed server's endpoint is deleted,
+and only the new server's endpoint is added.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ LISTING_ATTEMPTS: Final = 10
 
 
 class GroupServers:
-    """The servers of one group.
+    """Adds, removes and replaces the servers of one group, and keeps its endpoints in the configuration up to date.
 
     Args:
         gid: the group's gid, or 0 for the controllers.
@@ -94,7 +95,7 @@ class GroupServers:
             await self.admin.add_learner(*change.added, is_spare)
 
     async def complete(self, change: ServerChange) -> MembersReport:
-        """Make a change, and return the members afterwards. Can be repeated after an interruption."""
+        """Carry out a change, and return the resulting members. It is safe to call this again after an interruption."""
         if change.added is not None:
             self.admin.ask_also(change.added[1])
         if change.added is None:
@@ -117,9 +118,9 @@ class GroupServers:
         return members
 
     async def _free_address(self, removed: int, node: int, endpoint: str) -> bool:
-        """Remove the server being replaced if the new one has its address, since only one member can use an address.
+        """Remove the old server early if its replacement has the same address. Return whether it was removed.
 
-        Returns whether it was removed.
+        This is necessary because only one member can use an address.
 
         Raises:
             KVError: the new server does not answer, or cannot be added; nothing was changed.
@@ -147,7 +148,10 @@ class GroupServers:
         return self._endpoints
 
     async def _list(self, node: int, endpoint: str) -> None:
-        """Add a server's endpoint to the configuration before it votes, so that clients can find it if it leads."""
+        """Add a new server's endpoint to the configuration.
+
+        This is done before the server becomes a voter, so that clients can find it if it becomes the leader.
+        """
         for _ in range(LISTING_ATTEMPTS):
             listed = await self._newest_endpoints()
             if endpoint in listed or node in (await self._numbers()).values():
@@ -156,9 +160,10 @@ class GroupServers:
         raise self._contention_error()
 
     async def _change_endpoints(self, before: Sequence[str], after: Sequence[str]) -> None:
-        """Change the endpoints of the group, and keep what another command has changed since ``before`` was read.
+        """Change the group's endpoints from ``before`` to ``after``, without losing a concurrent change.
 
-        The controllers have no conditional change. But the preceding configuration shows what was overwritten.
+        The controllers have no conditional update. This method therefore reads the configuration that it replaced, and
+        makes another change if it overwrote something.
         """
         for _ in range(LISTING_ATTEMPTS):
             made = await self._clerk.readdress(self._gid, after, timeout=self._seconds)
@@ -174,7 +179,10 @@ class GroupServers:
         return Unavailable(f"other commands keep changing the endpoints of group {self._gid}: run this one again")
 
     async def _wait_until_known(self, staying: Sequence[str]) -> None:
-        """Wait until each group knows a controller that stays: the removed one may be the last that it knows."""
+        """Wait until each group knows at least one of the controllers in ``staying``, or warn after a few seconds.
+
+        Otherwise, the controller that is about to be removed could be the only one that a group knows.
+        """
         waiting = dict((await self._clerk.query(timeout=self._seconds)).groups)
         deadline = self._clock.seconds() + KNOWN_SECONDS
         while waiting and self._clock.seconds() < deadline:
@@ -195,7 +203,7 @@ class GroupServers:
         return known.addCallback(lambda answer: not {*staying}.isdisjoint(getattr(answer, "endpoints", ())))
 
     async def _readdress(self, change: ServerChange) -> None:
-        """Delete the endpoint of a removed server from the configuration."""
+        """Update the group's endpoints in the configuration after a server was added or removed."""
         for _ in range(LISTING_ATTEMPTS):
             listed, members = tuple(await self._newest_endpoints()), await self.admin.members()
             after = endpoints_after(listed, await self._numbers(), members, change.added, change.removed)
@@ -220,7 +228,7 @@ async def open_group(
     seconds: float,
     report: Callable[[str], None],
 ) -> GroupServers:
-    """Return the servers of a group; the arguments are those of GroupServers.
+    """Look up a group, and return a GroupServers object for it. The arguments are as for GroupServers.
 
     Raises:
         NoSuchGroup: there is none with this gid.

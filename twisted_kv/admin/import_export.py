@@ -1,8 +1,10 @@
-"""``load`` and ``dump``: write the entries of a file to the cluster, and all its keys to a file, as JSON lines.
+"""``load`` and ``dump``: import a file into the cluster, and export the cluster's keys to a file of JSON lines.
 
-Keys with a lease are omitted, because they belong to a client that stores them again, and nobody would delete a copy.
-If a key occurs twice, the last value wins. A dump reads shard by shard: each page is linearizable, but the whole is not
-a snapshot. A Redis collection is dumped and loaded as one value, and a queue keeps the order of its jobs.
+Keys with a lease are omitted. The client that owns such a key stores it again, and nobody would ever delete an imported
+copy. If a key occurs twice in a file, the last value wins.
+
+A dump reads one shard after another. Each page is linearizable, but the dump as a whole is not a snapshot. A Redis
+collection is dumped and loaded as one value, and a queue keeps the order of its jobs.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ class KeyCounts(NamedTuple):
 
 
 def leased_text(count: int) -> str:
-    """Return what happened to the keys with a lease."""
+    """Return the message that tells the user that keys with a lease were left out."""
     return f"{count} keys with a lease were left out: the clients that own them store them again"
 
 
@@ -71,13 +73,16 @@ async def load(
         timeout: the timeout of each request, in seconds.
         on_progress: called with the number of entries stored.
         report: called for each damaged collection, and if the file says that it is incomplete.
-        note: called for each line whose meaning is not certain.
+        note: called with a message about each kind of ambiguous line.
         has_escapes: whether backslashes in a table start escapes, or None if the user has not specified it.
+
     Returns:
-        the numbers of entries; a key that occurs twice counts twice.
+        the numbers of entries that were stored and left out. A key that occurs twice counts twice.
+
     Raises:
-        CommandRefused: an entry is invalid, or its key is empty. Those before it are stored.
-        KVError: a key is invalid, and the preceding entries are stored; or puts failed, and the message lists them.
+        CommandRefused: an entry is invalid, or its key is empty. The entries before it are stored.
+        KVError: a key is invalid, in which case the entries before it are stored. It is also raised if writes failed,
+            in which case the message says which entries may be missing.
     """
     entries, joiner = EntryReader(lines, has_escapes), CollectionJoiner()
     reading = iter(entries)
@@ -162,7 +167,10 @@ def _loaded_text(loaded: int, noun: str) -> str:
 
 
 async def _put_batch(clerk: Clerk, batch: Collection[KeyEntry], noun: str, timeout: float, is_in_order: bool) -> None:
-    """Write a batch. ``is_in_order`` says whether all other entries before its last one are loaded."""
+    """Write a batch of entries. If any fail, raise an error that tells the user what to load again.
+
+    ``is_in_order`` is True if all earlier entries of the file are either loaded or in this batch.
+    """
     errors = await write_page(clerk, KeyPage.of(batch), timeout)
     failed = {entry.number: errors[entry.key] for entry in batch if entry.key in errors} if errors else {}
     if failed:
@@ -195,7 +203,7 @@ async def dump(
     report: Report = refuse,
     prefix: str = "",
 ) -> KeyCounts:
-    """Write every key that has a prefix as one line.
+    """Export every key that starts with ``prefix``, as one JSON line per key.
 
     Args:
         configuration: a recent configuration.

@@ -1,7 +1,8 @@
-"""Parses the files for ``load``: JSON lines of ``dump`` and ``inspect``, exports of etcd and Consul, and CSV.
+"""Parses the files for ``load``: JSON lines from ``dump`` and ``inspect``, etcd and Consul exports, and CSV.
 
-JSON lines and CSV are parsed one by one, so a file can have any size. An array, the single object of an export, and
-JSON that continues after its first line are read as a whole, up to ``LINE_BYTES_MAX``.
+JSON lines and CSV are parsed line by line, so such files can have any size. Other JSON is read into memory as a whole,
+up to ``LINE_BYTES_MAX``. This applies to an array, an export that is a single object, and any JSON value that spans
+several lines.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ class StoredKey(NamedTuple):
     """A key with its value, from a file.
 
     Attributes:
-        ttl: seconds until the key expires; None: never.
-        has_lease: whether the key belonged to a client that stores it again, such as the holder of a lock.
+        ttl: the number of seconds until the key expires, or None if it never does.
+        has_lease: whether the key was attached to a lease, as the key of a lock's holder is.
     """
 
     key: str
@@ -96,7 +97,8 @@ class EntryReader:
 
     Attributes:
         noun: what ``KeyEntry.number`` counts: "line" or "entry".
-        problems: after the last entry, a sentence for each part of the file that says that it is incomplete.
+        problems: a message for each part of the file that declares itself incomplete. It is available after the last
+            entry has been read.
     """
 
     def __init__(self, lines: Iterable[str | bytes], has_escapes: bool | None = None) -> None:
@@ -117,7 +119,7 @@ class EntryReader:
         ]
 
     def __iter__(self) -> Iterator[KeyEntry]:
-        """Iterate once; raises BadEntry."""
+        """Yield the file's entries, or raise BadEntry at an invalid one. The file can be iterated over only once."""
         lines = self._decoded_lines()
         first = next((line for line in lines if line.strip()), None)
         if first is None:
@@ -246,7 +248,7 @@ def parse_line(line: str | bytes) -> StoredKey:
 
 
 def parse_entry(fields: Any) -> StoredKey:
-    """Return the key of an entry of ``dump`` or ``inspect``, or of an export of etcd or Consul.
+    """Convert a parsed JSON entry to a StoredKey. The entry can come from ``dump``, ``inspect``, etcd or Consul.
 
     Raises:
         ValueError: the entry is invalid; the message says why.
@@ -309,7 +311,7 @@ def _parse_ttl(ttl: Any) -> float | None:
 
 
 def _names_advice(fields: Mapping[str, Any]) -> str:
-    """Return what to do with an object that has no "key", if that is known."""
+    """Return advice to append to the error for an object that has no "key" field, or "" if there is none."""
     wanted = ("key", "value", "value_base64")
     misspelled = [name for name in fields if name.strip().lower() in wanted]
     if misspelled:
@@ -339,7 +341,7 @@ def _type_name(value: Any) -> str:
 
 
 def _decode_base64(fields: Mapping[str, Any], name: str) -> bytes:
-    """Decode a base64 field; a missing one and null are empty, as in the exports."""
+    """Decode a base64 field. A missing or null field decodes to empty bytes, because exports omit empty values."""
     text = fields.get(name) or ""
     if not isinstance(text, str):
         raise ValueError(f'"{name}" is {_type_name(text)}, not base64')
@@ -412,9 +414,9 @@ def _parse_document(following: Iterable[str], problems: list[str]) -> Iterator[K
 
 
 def _gaps_in(exports: list[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield a sentence for each export of etcd that lacks keys, unless the next one has the rest.
+    """Yield a message for each etcd export that lacks keys, unless the next export continues it.
 
-    etcd counts all keys of the range, also those beyond the limit. Some programs write the number as text.
+    An export's ``count`` field includes the keys beyond the requested limit. Some programs write it as a string.
     """
     counts = [int(text) if (text := str(export.get("count"))).isdecimal() else 0 for export in exports]
     for export, count, next_count in zip(exports, counts, [*counts[1:], 0], strict=False):

@@ -1,7 +1,7 @@
-"""``twisted-kv inspect``: shows the directory of a replica, also of a running one, and verifies it with ``--check``.
+"""``twisted-kv inspect``: describes a replica's directory, and verifies it with ``--check``.
 
-Files are opened read-only, and those of a running replica are read for a limited time. Every problem is a line of the
-report, never a traceback.
+The replica may be running. Files are opened read-only, and a running replica's files are read for a limited time only.
+Every problem is reported as a line in the report, never as a traceback.
 """
 
 from __future__ import annotations
@@ -189,7 +189,7 @@ def _read_data(connection: sqlite3.Connection, path: str, report: Report) -> Non
 
 
 def _compare_files(report: Report) -> None:
-    """Add a problem if the two files do not belong together, by the same rule as at a start."""
+    """Add a problem to the report if the log and the data do not belong together, as a starting server would find."""
     if report.get("position") and report.get("boundary") and report.get("hard_state"):
         position, boundary = report["position"], Position(report["boundary"]["idx"], report["boundary"]["term"])
         complaint = disagreement(position["idx"], position["term"], boundary, report["hard_state"]["term"])
@@ -265,7 +265,9 @@ def _table_rows(connection: sqlite3.Connection, path: str, table: str, with_valu
 
 
 def decode_entry(encoded: bytes, with_values: bool = False) -> dict[str, Any]:
-    """Decode an entry of the log with its commands. Writes contain their operations, with the values or their sizes.
+    """Decode a log entry and its commands.
+
+    The operations of a write include their values if ``with_values`` is true, and otherwise only the values' sizes.
 
     Raises:
         Malformed: it is not an entry.
@@ -322,7 +324,7 @@ def _commit_step(step: CommitStep, with_values: bool) -> dict[str, Any]:
 
 
 def json_safe(value: Any) -> Any:
-    """Return a value for JSON: bytes in base64."""
+    """Return a value in a form that JSON can represent, by encoding bytes as base64."""
     return base64.b64encode(value).decode() if isinstance(value, bytes) else value
 
 
@@ -334,7 +336,11 @@ EndsOfCopy = Callable[[int, int], ExpiryTable]
 
 
 def describe_state(connection: sqlite3.Connection, path: str) -> Report:
-    """Return the number of ``rows`` of each space, ``sessions``, shard ``copies``, and the newest ``configuration``."""
+    """Summarize a data file.
+
+    The result has the number of ``rows`` of each kind, the number of ``sessions``, the phase and size of each stored
+    shard (``copies``), and the newest ``configuration``.
+    """
     rows: Counter[str] = Counter()
     copies: defaultdict[tuple[int, int], Counter[str]] = defaultdict(Counter)
     phases: dict[tuple[int, int], str] = {}
@@ -411,7 +417,7 @@ DESCRIPTIONS: Final[Mapping[str, Callable[[Row, EndsOfCopy], Report | None]]] = 
 
 
 def describe_rows(connection: sqlite3.Connection, path: str, table: str) -> Iterator[Report]:
-    """Yield the rows of a table of DESCRIPTIONS."""
+    """Yield the decoded rows of one of the tables or views in DESCRIPTIONS."""
     reader = make_reader(connection, path)
 
     @lru_cache(maxsize=1)

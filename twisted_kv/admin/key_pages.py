@@ -1,7 +1,8 @@
-"""Pages of keys, in which ``dump``, ``load``, ``backup`` and ``restore`` move data, and their JSON lines format.
+"""Pages of keys, the unit in which ``dump``, ``load``, ``backup`` and ``restore`` move data, and their file format.
 
-A page is scanned, encoded, decoded and written as a whole, so a key costs only a few calls of C. What must be kept
-until the end of a shard waits in a temporary database on disk, so memory does not grow with the data.
+A page is scanned, encoded as JSON lines, decoded and written as a whole, so each key costs only a few calls into C
+code. Data that must be kept until the end of a shard is stored in a temporary database on disk, so memory use does not
+grow with the amount of data.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ Progress = Callable[[int, float], None]
 
 
 class KeyPage(NamedTuple):
-    """Some keys in their order, without those that have a lease.
+    """An ordered batch of keys and values. Keys that have a lease are kept separately.
 
     Attributes:
         ttls: the seconds until each expiring key expires. It may include keys that are not in the page.
@@ -62,7 +63,11 @@ class KeyPage(NamedTuple):
 
     @classmethod
     def with_ends(cls, values: dict[str, Value], ends: Mapping[str, tuple[int | None, int]]) -> KeyPage:
-        """Return a page of keys. ``ends`` has each key's remaining ms (or None) and its lease (or 0)."""
+        """Build a page from values and their expiry data.
+
+        ``ends`` maps each key to a pair: its remaining time in ms (or None), and its lease (or 0). Leased keys are
+        removed from ``values``.
+        """
         leased = {key: values.pop(key) for key, (_, lease) in ends.items() if lease and key in values}
         return cls(values, {key: ttl for key, (left, _) in ends.items() if (ttl := to_seconds(left))}, leased)
 
@@ -192,7 +197,10 @@ class JobOrder(_TemporaryTable):
     _COLUMNS = "created, key, fields"
 
     def hold(self, page: KeyPage, created: Mapping[str, int]) -> None:
-        """Move a page's job-offering keys here. ``created`` has their creation revisions, where known."""
+        """Remove from a page the keys by which workers find jobs, and buffer them until ``release``.
+
+        ``created`` has those keys' creation revisions, where they are known.
+        """
         if late := keys_that_offer_jobs(page.values):
             rows = [
                 (created.get(key, 0), key.encode(), _pack((page.values.pop(key), page.ttls.get(key)))) for key in late

@@ -33,9 +33,10 @@ class Child(ProcessProtocol):
     """A server that runs as a twistd process, and can be started again.
 
     Attributes:
-        name: also the name of its data directory and its log file.
+        name: the server's name, which is also used for its data directory and its log file.
         endpoint: its client endpoint.
-        status: its last process's exit status, or minus the signal that killed it, or None if none has ended.
+        status: the exit status of the last process that ended, or None if none has. If a signal killed the process,
+            this is the negated signal number.
     """
 
     name: str
@@ -69,7 +70,7 @@ class Child(ProcessProtocol):
 
 
 class LocalCluster:
-    """Hosts on free ports of loopback. ``directory`` is for their data and logs."""
+    """Runs servers on free loopback ports, with their data and logs in ``directory``."""
 
     def __init__(self, reactor: Any, directory: Path) -> None:
         self._reactor = reactor
@@ -117,7 +118,7 @@ class LocalCluster:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return free ports of loopback, which the kernel will not choose for another program for a minute."""
+    """Return free loopback ports, which the kernel will not assign to another program for the next minute."""
     listening = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     try:
         for each in listening:
@@ -129,7 +130,10 @@ def free_ports(count: int) -> list[int]:
 
 
 def _free_port_range(taken: Sequence[str]) -> int:
-    """Return the first of HOST_PORTS free ports of loopback. Hosts at the ``taken`` endpoints may not listen yet."""
+    """Find HOST_PORTS consecutive free loopback ports, and return the first.
+
+    Ranges that start at one of the ``taken`` endpoints are skipped, because those hosts may not be listening yet.
+    """
     for first in secrets.SystemRandom().sample(UNUSED_PORTS, len(UNUSED_PORTS)):
         with suppress(OSError):
             for port in range(first, first + HOST_PORTS):

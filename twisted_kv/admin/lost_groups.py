@@ -19,13 +19,17 @@ from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, Le
 
 
 class ShardLosses(NamedTuple):
-    """What happens to the shards that a lost group has, or was to receive.
+    """What would happen to the shards that a lost group has, or was about to receive, if it is abandoned.
+
+    ``served``, ``frozen`` and ``unknown`` each map the gid of another group to a list of shards.
 
     Attributes:
-        served: the shards that each other group still serves, so that nothing is lost, by gid.
-        frozen: the shards of which each other group has the copy that it froze for the lost group, by gid.
-        unknown: the shards that each other group may have, if it does not respond or lists too many copies, by gid.
-        emptied: shards that only the lost group had.
+        served: the shards that the other group still serves, so that nothing is lost.
+        frozen: the shards for which the other group still has the data that it handed over to the lost group. Any later
+            writes are lost.
+        unknown: the shards that the other group may or may not have, because it does not respond or its status omits
+            them.
+        emptied: the shards that only the lost group had.
     """
 
     group: GroupEntry
@@ -89,7 +93,7 @@ async def find_loss(
     answers: dict[ShardOwner, ConfigurationAnswer] = {}
 
     async def source_of(shard: int, owner: ShardOwner) -> ShardOwner | None:
-        """Return the previous holder, unless it is known to have deleted its copy."""
+        """Return the group that had the shard before ``owner``, unless that group is known to have deleted it."""
         if owner not in answers:
             answers[owner] = await query_group(admin, owner.num, owner.gid, timeout)
         return None if shard in answers[owner].finished else answers[owner].configuration.sources[shard]
@@ -106,7 +110,7 @@ async def find_loss(
 
 
 async def overflow_warning(admin: ControllerClerk, call_leader: LeaderCall, gid: int, timeout: float) -> str:
-    """Return a warning if the copies that replace a lost group's shards do not fit in their new groups; else ""."""
+    """Return a warning if the lost group's shards would not fit into the memory of their new groups, or else ""."""
     newest = await admin.query(timeout=timeout)
     try:
         await check_memory(call_leader, newest, Leave((gid,)))
@@ -116,7 +120,10 @@ async def overflow_warning(admin: ControllerClerk, call_leader: LeaderCall, gid:
 
 
 async def find_lost_member(admin: ControllerClerk, newest: Configuration, gid: int, timeout: float) -> GroupEntry:
-    """Return the last group with this gid of which no server responds. The gid may have been given to new servers."""
+    """Return the most recent group with this gid that has no responding server, or raise CommandRefused.
+
+    There can be several groups to choose from, because the gid may have been reused for new servers.
+    """
     running: dict[str, list[str]] = {}
     known = [member for member in newest.members + newest.former[::-1] if member.gid == gid]
     for member in known:
@@ -143,7 +150,10 @@ async def find_lost_member(admin: ControllerClerk, newest: Configuration, gid: i
 
 
 def _phase_at(report: ClusterReport, shard: int, owner: ShardOwner) -> str | None:
-    """Return the phase of a copy; "" if it is served or deleted, and None if that is unknown."""
+    """Return the phase of a shard's move in the group ``owner``.
+
+    Return "" if that group serves the shard normally or has deleted it, and None if its state is unknown.
+    """
     member = representative_member(report.groups.get(owner.gid, ()))
     for copy in member.pending:
         if (copy.shard, copy.num) == (shard, owner.num) and copy.phase != "owed":

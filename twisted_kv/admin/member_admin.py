@@ -1,7 +1,7 @@
 """Changes the servers of a group, or of the controllers, step by step.
 
-Each step is idempotent, so an interrupted command continues when it is run again. A change of voters is complete when
-one of the new set leads, since a majority then knows about it and any server may be lost.
+Each step is idempotent, so an interrupted command continues when it is run again. A change of voters is complete once
+the new voters have elected a leader. A majority then knows about the change, so it survives the loss of any one server.
 """
 
 from __future__ import annotations
@@ -33,16 +33,17 @@ class MemberAdmin:
     Args:
         gid: the group's gid, or 0 for the controllers.
         endpoints: the known endpoints of its servers.
-        call_leader: calls the server that leads.
+        call_leader: sends a request to the leader of the given servers.
         seconds: timeout of each step that does not wait for a new server.
-        report: called with a line when something has to be waited for.
+        report: called with a progress message when a step has to wait.
         cluster: the cluster ID. Servers of other clusters refuse the requests.
         identity: the group's identity, so that another group with the same gid is not mistaken for it.
         find_endpoints: returns the group's newest endpoints. It is called while no known server leads, since another
             command may have changed the servers.
-        before_vote: called with number and endpoint of a new server before it votes, and so can lead.
-        before_removal: called with the endpoints of the voters that stay before a server is removed, unless this is the
-            first change.
+        before_vote: called with a new server's node number and endpoint before it becomes a voter, and so before it can
+            become the leader.
+        before_removal: called before a server is removed, with the endpoints of the remaining voters. It is not called
+            if the membership has never been changed before.
     """
 
     def __init__(
@@ -81,7 +82,7 @@ class MemberAdmin:
         return await self._change("show")
 
     async def add(self, node: int, endpoint: str) -> MembersReport:
-        """Add a server, and wait until it has caught up and votes. A spare only catches up."""
+        """Add a server, wait until it has caught up, and make it a voter. A spare is not made a voter."""
         members = await self.add_learner(node, endpoint)
         if members.find(node) not in members.spares:
             return await self._promote(node, endpoint)
@@ -93,10 +94,10 @@ class MemberAdmin:
         return await self._change("set", replicas=replicas)
 
     async def replace(self, node: int, new_node: int, endpoint: str, is_dead: bool) -> MembersReport:
-        """Replace a server by another one.
+        """Replace one server with another.
 
-        A dead server is removed before the new one votes. Otherwise the majority would briefly be larger, and all other
-        voters would be needed. A spare is replaced by a spare.
+        If the old server is dead, it is removed before the new server becomes a voter. Otherwise, the required majority
+        would briefly be larger, and the group could need every remaining voter. A spare is replaced by a spare.
 
         Raises:
             BadRequest: the new server cannot take the place of the other one; nothing was changed.
@@ -129,7 +130,7 @@ class MemberAdmin:
         return await self._wait_for_server("add", node, endpoint, is_spare=is_spare)
 
     async def replace_by_learner(self, node: int, endpoint: str) -> MembersReport:
-        """Give the number of a server to a new one at another address, which does not vote yet."""
+        """Replace a server with a learner that has the same node number but a different address."""
         await self._prepare_removal(node)
         return await self._until_led(await self._wait_for_server("replace", node, endpoint))
 
@@ -187,7 +188,7 @@ class MemberAdmin:
                 await self._before_removal(staying)
 
     async def lead(self, node: int) -> MembersReport:
-        """Let a server lead, and wait for that, but no longer than the timeout."""
+        """Transfer the leadership to a server, and wait for that. Raises Unavailable after the timeout."""
         deadline = self._clock.seconds() + self._seconds
         members = await self._change("lead", node)
         while members.leader not in (0, node) and self._clock.seconds() < deadline:

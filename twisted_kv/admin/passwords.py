@@ -27,10 +27,10 @@ LEVEL_RETRY_SECONDS: Final = 2.0
 
 
 def generate_secret(user: User | None) -> tuple[str, Verifier]:
-    """Return a random password and its verifier, for a user as ``find_user`` returns it.
+    """Return a random password and its verifier. ``user`` is the result of ``find_user``.
 
-    It keeps the salt of the current password, so that a server can recognize both in a login. The salt adds nothing to
-    the strength of a random password.
+    The verifier keeps the salt of the user's current password, so that a server can check both passwords with one login
+    challenge. A new salt would not make a random password any stronger.
     """
     secret, old = secrets.token_urlsafe(SECRET_BYTES), None if user is None else user.verifier
     if old is None:
@@ -46,8 +46,8 @@ def salted_verifier(secret: str) -> Verifier:
 async def verifier_for(secret: str, current: Verifier, as_user: ControllerClerk, timeout: float) -> Verifier:
     """Return the verifier for a password that an administrator has chosen for an existing user.
 
-    A new salt ends the user's logins, so an unchanged password keeps its salt. The controllers do not reveal verifiers,
-    so only a login shows whether the password is unchanged.
+    If the password is unchanged, its salt is kept, because a new salt would end the user's logins. The controllers do
+    not reveal verifiers, so the only way to tell whether the password is unchanged is to try logging in with it.
 
     Args:
         current: the user's salt and cost, as ``find_user`` returns them.
@@ -61,9 +61,9 @@ async def verifier_for(secret: str, current: Verifier, as_user: ControllerClerk,
 
 
 async def rotate(admin: ControllerClerk, change: RotateSecret, clock: Any, timeout: float) -> None:
-    """Change the password in the controllers. Raises the errors of a ControllerClerk.
+    """Send a password change to the controllers. Raises the same errors as a ControllerClerk.
 
-    Servers raise and report their feature level a few seconds after they start, so the call waits for that.
+    The change needs a feature level that servers reach only a few seconds after they start, so it is retried briefly.
     """
     deadline = clock.seconds() + min(timeout, SPREAD_SECONDS_MAX)
     while True:

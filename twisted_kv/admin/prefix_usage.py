@@ -1,8 +1,11 @@
-"""``twisted-kv usage``: merges the groups' sums by prefix (state_machine/group/range_sizes), and keeps the largest.
+"""``twisted-kv usage``: adds up the sizes of keys by prefix across all groups, and keeps the largest prefixes.
 
-Each group is read in key order. A prefix is complete once all groups have passed it, and is then ranked or discarded.
-A group that is far ahead waits for the others, so memory does not grow with the number of prefixes. A shard that moves
-continues from the same key in its new group, so a key that exists throughout is counted exactly once.
+Each group reports its sums in key order (state_machine/group/range_sizes). A prefix's sum is complete once all groups
+have been read past that prefix, and is then either ranked or discarded. Reading pauses in a group that is far ahead of
+the other groups, so memory use does not grow with the number of prefixes.
+
+If a shard moves, reading continues from the same key in its new group. A key that exists throughout is therefore
+counted exactly once.
 """
 
 from __future__ import annotations
@@ -55,7 +58,8 @@ class UsageReport:
         total: the size of all keys.
         prefixes: the prefixes one level down that need the most memory, largest first.
         prefix_count: the number of all prefixes one level down.
-        largest_keys: key → bytes, largest first. A paged Redis collection has the size of its pages.
+        largest_keys: maps the largest keys to their sizes in bytes, largest first. For a large Redis collection, the
+            size is that of all its pages.
         is_restricted: whether the user may read only some of the store's keys.
     """
 
@@ -95,7 +99,10 @@ class UsageReport:
         self._rank_keys(sizes.largest)
 
     def complete(self, position: str | None) -> None:
-        """Rank the sums that are complete now that all keys before ``position`` are added; None means all keys."""
+        """Rank the sums that are complete, given that all keys before ``position`` have been added.
+
+        A ``position`` of None means that all keys have been added.
+        """
         prefixes, collections = self._open_prefixes, self._open_collections
         self._open_prefixes, self._open_collections = {}, {}
         if position is not None:

@@ -1,7 +1,7 @@
-"""``twisted-kv recover``: rebuilds a group with one voter from its surviving directories (membership/recovery).
+"""``twisted-kv recover``: rebuilds a group from its surviving directories, as a group with a single voter.
 
-The directories are opened as a server would open them, so none can be in use. One transaction in the chosen directory's
-log performs the recovery.
+See replica/membership/recovery. The directories are opened as a server would open them, so none of them may be in use.
+The recovery is a single transaction in the log of the chosen directory.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class LostGroup:
 
     Args:
         paths: the directories' paths.
-        again: the group was recovered from another directory before.
+        again: whether the group was already recovered once, from another directory.
     Raises:
         StartRefused: one of them is in use or damaged, they belong to different groups, or the group has a majority.
     """
@@ -45,9 +45,9 @@ class LostGroup:
         self._written_at = written_at
 
     def _keep_age(self, path: str, written_at: float) -> None:
-        """Restore the files' times, which opening changes.
+        """Restore the files' modification times, which opening them has changed, unless the recovery was performed.
 
-        Otherwise the next attempt would show them as just written.
+        Otherwise, the next attempt would report the files as just written.
         """
         for kind in () if self._is_changed else (LOG, DATA):
             with suppress(OSError):

@@ -1,12 +1,15 @@
-"""Lets ``dump``, ``load`` and ``restore`` treat a large Redis collection and its pages as one value.
+"""Lets ``dump``, ``load`` and ``restore`` treat a large Redis collection as one value.
 
-Every change to a collection deletes some of its pages, so a reader may not find all pages of the value that it has
-read. It then watches the pages and reads the key again, because the shard's history has the pages that are deleted from
-then on. Writers are never delayed.
+A large collection is stored as a main key that refers to several other keys, its *pages*. Every change to the
+collection deletes some pages, so after reading the main key, a reader may find that pages are missing. The reader then
+starts a watch on the pages and reads the main key again. From then on, the watch reports the contents of any deleted
+page. Writers are never delayed.
 
-``dump`` holds one collection in memory, and ``load`` writes it when all its pages are read. If a page is missing, both
-leave the collection out, and ``restore`` writes the rest; each names it, and exits with 1. The commands count each page
-as a key. While a collection is written, clients that read it can get an error.
+``dump`` holds one collection in memory at a time, and ``load`` writes a collection once it has read all its pages. If a
+page is missing, both leave the collection out, whereas ``restore`` writes the remaining pages. All three commands
+report the damaged collection, and exit with status 1.
+
+The commands count each page as a key. While a collection is being written, clients that read it can get an error.
 """
 
 from __future__ import annotations
@@ -49,7 +52,9 @@ class UnreadableCollection(Exception):
 
 
 async def read_collection(clerk: Clerk, stored: StoredKey, timeout: float) -> list[StoredKey]:
-    """Return a key that was read, or a later value of it, followed by its pages; nothing if it was deleted.
+    """Read all pages of the collection whose main key is ``stored``. Return the main key followed by its pages.
+
+    If the collection changes in the meantime, a later version is returned, or an empty list if it was deleted.
 
     Raises:
         UnreadableCollection: it is damaged, or it changes faster than the servers keep its history.
@@ -101,12 +106,13 @@ async def _read_pages(
 async def check_collections(
     clerk: Clerk, former_pages: dict[str, Collection[str] | None], timeout: float, report: Report
 ) -> int:
-    """Report written collections that are not whole, and delete the pages that they have replaced.
+    """Check collections that were just written. Report any with missing pages, and delete pages that are now unused.
 
     Args:
-        former_pages: each collection's pages that may be unused, or None if any of them may be.
+        former_pages: maps each collection's key to the pages that may be unused, or to None if any of its pages may be.
+
     Returns:
-        the number of unused pages.
+        the number of pages deleted.
     """
 
     async def check(key: str) -> int:
@@ -131,7 +137,10 @@ async def check_collections(
 
 
 async def register(clerk: Clerk, key: str, timeout: float) -> None:
-    """Register a key, so that listeners can find its pages after it is gone (redis/execution/sweeper)."""
+    """Add a collection to the registry, so that Redis listeners can clean up its pages after it is deleted.
+
+    See redis/execution/sweeper.
+    """
     with suppress(Conflict, NotAuthorized):  # already registered, or the user may write only the collection
         await clerk.put(REDIS_REGISTER + key, "0", if_revision=0, timeout=timeout)
 
@@ -144,9 +153,10 @@ class WholeEntry(NamedTuple):
 
 
 class CollectionJoiner:
-    """Joins the entries of a file to whole values. Pages that no collection of the file refers to are dropped.
+    """Groups the entries of a file so that each large collection is returned together with all its pages.
 
-    It keeps a collection until its last page is read. In a dump the pages follow their key closely.
+    A collection is kept in memory until its last page is read, which in a dump is soon after its main key. Pages that
+    no collection in the file refers to are dropped.
     """
 
     def __init__(self) -> None:

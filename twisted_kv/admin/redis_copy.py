@@ -1,8 +1,8 @@
-"""Copies the keys of a running Redis, with their deadlines, to the listener of ``--redis``.
+"""Copies the keys of a running Redis server, with their expiry times, to a ``--redis`` listener.
 
-The source can be any node of a Redis Cluster, but no Sentinel. A key that cannot be copied, such as a hash with fields
-that expire, is absent at the target afterwards. The copy of a replica that has lost its master counts as a failure.
-Scripts are not copied, since clients load them again.
+The source can be any node of a Redis Cluster, but not a Sentinel. A key that cannot be copied, such as a hash with
+expiring fields, is absent from the target afterwards. Copying from a replica that has lost its master counts as a
+failure, because the replica may lack keys. Scripts are not copied, since clients load them again.
 """
 
 from __future__ import annotations
@@ -51,11 +51,10 @@ class RedisCopied:
 
 
 class RedisCopy:
-    """A copy from one URL to another one. Without a database in the first URL, all databases keep their numbers.
+    """Copies keys from the server at ``source_url`` to the server at ``target_url``.
 
-    The nodes of a Redis Cluster are read one after the other, with the login of the first URL.
-
-    Methods raise CommandRefused and Unavailable.
+    If the source URL names no database, all databases are copied, and keep their numbers. The nodes of a Redis Cluster
+    are read one after another, with the credentials in the source URL. Methods raise CommandRefused or Unavailable.
 
     Attributes:
         total: the approximate number of keys.
@@ -119,7 +118,11 @@ class RedisCopy:
         return dict(line.split(":", 1) for line in lines if ":" in line)
 
     def _find_nodes(self, facts: dict[str, str]) -> list[Address]:
-        """Return the servers that have the keys of the source. Refuse it, or note a problem, if these may lack some."""
+        """Return the addresses of the servers from which to read the keys.
+
+        Raises CommandRefused for a Sentinel, or for a cluster with unserved slots. For a replica that has lost its
+        master, a problem is recorded instead.
+        """
         if "sentinel" in (facts.get("redis_mode"), facts.get("server_mode")):
             raise CommandRefused("SOURCE is a Sentinel, which has no keys: name the master")
         if facts.get("cluster_enabled") != "1":
@@ -134,7 +137,10 @@ class RedisCopy:
         return [*dict.fromkeys(masters)]
 
     def _copy_strings(self, keys: list[bytes]) -> list[bytes]:
-        """Copy the small strings among some keys with few commands. Return the other keys, and any that have failed."""
+        """Copy those of the keys that hold small strings, using few commands.
+
+        Return the keys that still have to be copied, which is all of them if a write failed.
+        """
         time, values, *times = self._ask_all("SOURCE", [["TIME"], ["MGET", *keys], *[["PTTL", key] for key in keys]])
         if isinstance(values, Exception):  # such as in a Redis Cluster, whose keys are in different slots
             values = self._ask_all("SOURCE", [["GET", key] for key in keys])
@@ -189,7 +195,7 @@ class RedisCopy:
         self._result.problems += [f"{_shown(key)} was not copied: {reason}" for key, reason in failed.items()]
 
     def _writes(self, key: bytes, kind: bytes, page: Any) -> Iterator[Words]:
-        """Yield the commands that make a key, given the first page of its value."""
+        """Yield the commands that recreate a key at the target, given the first page of its value."""
         position: Any = 0
         while True:
             if isinstance(page, Exception):
@@ -225,7 +231,10 @@ class RedisCopy:
             raise self._redis.ResponseError("it has fields that expire, and in twisted-kv only whole keys do")
 
     def _add_members(self, words: Words) -> None:
-        """Add members, halving the command if it is too large. Its size is unknown, since it rewrites neighbours."""
+        """Send a command that adds members to a collection. If the target rejects it as too large, split it in half.
+
+        The size cannot be checked in advance, because the target also rewrites neighbouring members.
+        """
         (reply,) = self._ask_all("TARGET", [words])
         if isinstance(reply, Exception):
             width = _WORDS_PER_MEMBER[words[0]]
@@ -259,14 +268,14 @@ class RedisCopy:
             start = _following(page[-1][0])
 
     def _ask_source(self, *words: Any) -> Any:
-        """Return the reply to a command on one key. An error is raised, so that this key counts as failed."""
+        """Send a command on one key to the source. An error reply is raised, so that the key counts as failed."""
         (reply,) = self._ask_all("SOURCE", [words])
         if isinstance(reply, Exception):
             raise reply
         return reply
 
     def _write(self, writes: list[Words], failed: dict[bytes, str]) -> None:
-        """Execute commands, each on one key, and empty the list."""
+        """Send single-key commands to the target, record any errors in ``failed``, and clear ``writes``."""
         for words, reply in zip(writes, self._ask_all("TARGET", writes), strict=True):
             if isinstance(reply, Exception):
                 failed.setdefault(words[2 if words[0] == "XGROUP" else 1], str(reply))
@@ -334,7 +343,10 @@ def _read(key: bytes, kind: bytes, position: Any) -> Words:
 
 
 def _split(words: Words) -> Iterator[Words]:
-    """Yield commands that together add the same members, each within the limits of a step or with one member."""
+    """Split a command that adds many members into commands within BYTES_PER_STEP and MEMBERS_PER_STEP.
+
+    A member that exceeds the size limit gets its own command.
+    """
     width = _WORDS_PER_MEMBER.get(words[0], len(words))
     first, size = 2, 0
     for place in range(2, len(words), width):
@@ -351,7 +363,7 @@ def _in_ms(time: Words) -> int:
 
 
 def _following(id_: bytes) -> bytes:
-    """Return the next id of a stream. Redis has exclusive ranges only from 6.2 on."""
+    """Return the stream ID that follows ``id_``, because Redis before 6.2 has no exclusive ranges."""
     milliseconds, _, sequence = id_.partition(b"-")
     return b"%d-%d" % divmod((int(milliseconds) << 64) + int(sequence) + 1, 1 << 64)
 

@@ -1,9 +1,11 @@
 """``twisted-kv restore``: writes the keys of a backup into a running cluster, which may have other groups and shards.
 
-Before the first write, the digest of every file, the size of every value and the cluster's keys are checked. The work
-follows from the differences alone, so the same command resumes after an interruption. Only the ``replace`` mode deletes
-keys, except for the pages of a replaced Redis collection. The cluster keeps its ID, configurations and sessions. Its
-revisions continue above any that clients may have received from another cluster as lock tokens.
+Before the first write, the restore checks the digest of every file and the size of every value, and compares the backup
+with the cluster's keys. It then writes only what differs, so running the same command again resumes an interrupted
+restore. Keys are deleted only in ``replace`` mode, except for the old pages of a replaced Redis collection.
+
+The cluster keeps its ID, configurations and sessions. Its revisions are raised above any that clients may have received
+from another cluster, because clients use revisions as lock tokens.
 """
 
 from __future__ import annotations
@@ -61,18 +63,20 @@ _STATES: Final = ("waiting", "running", "failed-value")
 
 @dataclass
 class RestoreCounts:
-    """Number of keys, by what a restore did with them.
+    """Counts keys by what a restore did with them.
 
     Attributes:
-        keys: all keys of the backup.
-        written: the keys that this restore wrote, of which ``replaced`` had a different value or TTL.
+        keys: all keys in the backup.
+        written: the keys that this restore wrote.
+        replaced: the written keys that already existed with a different value or TTL.
         same: the keys that already matched the backup.
-        kept: the keys that differed and were kept, including the pages of such collections and the keys of jobs that
-            have another state in the cluster.
-        deleted, others: the cluster's keys that are not in the backup, and were deleted or left alone. Leased keys do
-            not count, because no backup has them and each Redis listener keeps one even in a new cluster.
-        of_queues: how many of the deleted and other keys belong to queues.
-        leased: keys of locks in a backup of format 1; they were left out, and are not counted in ``keys``.
+        kept: the keys that differed from the backup and were not written. This includes the pages of Redis collections
+            that were kept, and the keys of jobs that have a different state in the cluster.
+        deleted: the cluster's keys that are not in the backup, and were deleted.
+        others: the cluster's keys that are not in the backup, and were left alone. Leased keys do not count here or in
+            ``deleted``, because no backup has them, and each Redis listener has one even in a new cluster.
+        of_queues: how many of the ``deleted`` and ``others`` keys belong to queues.
+        leased: the lock keys in a format 1 backup. They were left out, and are not counted in ``keys``.
     """
 
     keys: int = 0
@@ -103,14 +107,15 @@ async def restore(
 
     Args:
         configuration: the cluster's newest configuration.
-        mode: ``empty``: refuse a cluster with other keys or values; ``merge``: write only missing keys; ``overwrite``:
-            also replace keys that differ, and give each key that expires the time that it had left; ``replace``: also
-            delete the other keys, and restore the order of the jobs.
+        mode: how to treat existing keys. "empty" refuses a cluster that has other keys or values. "merge" writes only
+            missing keys. "overwrite" also replaces keys that differ, and resets each TTL to the time that was left in
+            the backup. "replace" also deletes the keys that are not in the backup, and restores the order of jobs.
         timeout: the timeout of each call, in seconds.
         on_progress: called with the number of keys processed.
-        before_writes: called last before the first write.
-        run_read: runs each read of the files, which blocks. A command line lets Ctrl-C interrupt it.
-        report: called for each collection that is not whole afterwards.
+        before_writes: called immediately before the first write.
+        run_read: runs each blocking read of the backup's files. The command line uses it to let Ctrl-C interrupt the
+            read.
+        report: called for each Redis collection that has missing pages afterwards.
         selection: the keys to restore. Other keys count as absent, both in the backup and in the cluster.
         confirm: called with the counts, except ``written``, after all checks. It can raise to cancel the restore.
     Raises:
@@ -178,7 +183,7 @@ async def _log_restore(
     written: int,
     deleted: int,
 ) -> None:
-    """Have a server log the restore. A missing log line is no reason to fail it."""
+    """Ask a server to log the restore. Errors are ignored, because a missing log line should not fail a restore."""
     if len(prefixes) > LOGGED_PREFIXES_MAX:
         prefixes = [common_prefix(min(prefixes), max(prefixes) + "\0")]
     backup, *shown = [text[:LOGGED_CHARACTERS_MAX] for text in (manifest.begun, *prefixes)]
@@ -219,15 +224,15 @@ class _Collections:
                 self._written.append(key)
 
     def is_skipped(self, key: str) -> bool:
-        """Return whether this is a page of a key that keeps another value."""
+        """Return whether this key is a page of a collection for which the cluster's version is kept."""
         return owner_of_page(key) in self._kept
 
     def count_skipped_pages(self) -> int:
-        """Return the number of such pages that the cluster does not have."""
+        """Return the number of pages of skipped collections that are in the backup but not in the cluster."""
         return sum(self._new_pages[key] for key in self._kept)
 
     def former_pages(self) -> dict[str, Collection[str] | None]:
-        """Return the argument of ``check_collections``."""
+        """Return, for each restored collection, the pages that only the cluster has, for ``check_collections``."""
         return {key: self._other_pages.get(key, ()) for key in self._written}
 
 
@@ -266,10 +271,10 @@ def _count_keys(
 
 
 def _stage_of(key: str) -> int:
-    """Return the stage in which a key is written.
+    """Return the stage in which a key is written: 0 for ordinary keys, 1 for Redis pages, and 2 for registry entries.
 
-    A Redis listener deletes a collection's pages if it finds them before their key, and its registry entry if it finds
-    that before the pages. The keys are therefore written first, then the pages, then the registry.
+    The order matters because a Redis listener cleans up leftovers. It deletes pages whose collection key does not
+    exist, and registry entries whose pages do not exist.
     """
     return 2 if key.startswith(REDIS_REGISTER) else int(REDIS_PAGE_MARK in key)
 
@@ -309,7 +314,7 @@ class _KeyWriter:
         self._on_progress(self._processed)
 
     def _read(self, stage: int) -> Iterator[KeyPage]:
-        """Yield the keys of a stage, and note which other stages have keys."""
+        """Yield the backup's keys that belong to this stage (see ``_stage_of``), and record which stages have keys."""
         for _, page in self._pages():
             if page.mentions("redis:") or stage:
                 self._stages.update(map(_stage_of, page.values))
@@ -318,7 +323,7 @@ class _KeyWriter:
                 yield page
 
     def _next_batch(self, pages: Iterator[KeyPage]) -> KeyPage:
-        """Read the next keys that have to be written; none at the end."""
+        """Read the next batch of keys that have to be written. The batch is empty when none are left."""
         values: dict[str, Value] = {}
         ttls: dict[str, float] = {}
         size = 0
@@ -351,17 +356,20 @@ class _KeyWriter:
 
 
 def following_revision(manifest: Manifest, now: datetime) -> int:
-    """Return a revision above any that clients can have received since the backup, or 0 if the backup has none.
+    """Return a revision higher than any that clients can have received since the backup, or 0 if that is unknown.
 
-    The lost cluster, and others restored from the same backup, kept counting. None of them changes a shard as often as
-    once per microsecond.
+    The original cluster, and any other cluster restored from this backup, may have kept increasing its revisions. No
+    cluster changes a shard once per microsecond, so adding the backup's age in microseconds is enough.
     """
     since = max(timedelta(0), now - datetime.fromisoformat(manifest.begun))
     return manifest.revision and manifest.revision + since // timedelta(microseconds=1)
 
 
 async def announce_revision(admin: ControllerClerk, revision: int, timeout: float) -> None:
-    """Tell the controllers about a revision before ``raise_revisions``, so that it survives the loss of any group."""
+    """Record a revision in the controllers, so that it survives the loss of any group.
+
+    Call this before ``raise_revisions``.
+    """
     if (await query_group(admin, -1, 0, timeout)).revision_floor:  # groups tell older controllers after an upgrade
         try:
             await reserve_revisions(admin, revision, timeout)
@@ -425,7 +433,10 @@ async def record_restore(
 
 
 async def wait_for_a_group(clerk: Clerk, clock: IReactorTime, timeout: float) -> Configuration:
-    """Wait for a configuration with a group, since a new kv-node joins its own. At the timeout, return the last."""
+    """Wait until a group has joined, and return the configuration. After the timeout, return the latest one anyway.
+
+    A new kv-node needs a moment to join its own group.
+    """
     deadline = clock.seconds() + timeout
     while True:
         configuration: Configuration = await clerk.configuration(timeout=timeout)
@@ -435,10 +446,10 @@ async def wait_for_a_group(clerk: Clerk, clock: IReactorTime, timeout: float) ->
 
 
 class ChangedJobs:
-    """The jobs whose state in the cluster differs from their state in the backup.
+    """Finds the jobs whose state in the cluster differs from their state in the backup, so that a restore skips them.
 
-    Without ``--replace``, a restore deletes no key. It therefore leaves such a job unchanged, since it could otherwise
-    be both waiting and failed, for example.
+    Without ``--replace``, a restore deletes no keys. Writing such a job's keys could therefore leave the job in two
+    states at once, such as waiting and failed.
 
     Args:
         there: the keys of the cluster.
@@ -459,12 +470,12 @@ class ChangedJobs:
                 self._changed.add(job)
 
     def is_skipped(self, key: str) -> bool:
-        """Return whether a key belongs to such a job."""
+        """Return whether a key belongs to a job whose state has changed since the backup."""
         found = JOB_KEY.match(key) if self._changed else None
         return found is not None and (found[1], found[3]) in self._changed
 
     def count_skipped(self) -> int:
-        """Return the number of such keys that only the backup has."""
+        """Return the number of keys of skipped jobs that are in the backup but not in the cluster."""
         return sum(self._missing[job] for job in self._changed)
 
 
@@ -487,5 +498,5 @@ async def restore_users(admin: ControllerClerk, users: Sequence[User], replaces:
 
 
 def differing_users(users: Sequence[User], present: Users) -> list[str]:
-    """Return the names of the users that a cluster lacks, or has with other rights or another password."""
+    """Return the names of the users that are missing from ``present``, or have different permissions or passwords."""
     return [user.name for user in users if present.by_name.get(user.name) != user]

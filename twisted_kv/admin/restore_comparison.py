@@ -35,9 +35,9 @@ class KeySelection:
     """The keys with any of the given prefixes, or all keys if there are none. Restore marks are never selected.
 
     Attributes:
-        prefixes: the prefixes, none of which covers another. The prefix "" selects all keys.
+        prefixes: the given prefixes, without any that start with another one. The prefix "" selects all keys.
         in_backup, in_cluster: the given prefixes that matched a key in the backup, and in the cluster.
-        has_jobs: whether a job was read in the backup.
+        has_jobs: whether the selected keys that were read from the backup include a job.
     """
 
     def __init__(self, prefixes: Iterable[str] = ()) -> None:
@@ -84,12 +84,12 @@ class KeySelection:
 
 
 class ScannedKeys:
-    """Some keys of a cluster.
+    """The selected keys that a cluster currently has, for comparison with a backup.
 
     Attributes:
-        hashes: key → the hash of its value.
-        others: the keys that ``note`` has not found in the backup. Leased keys do not count, because no backup has
-            them, unless they record which worker has a job.
+        hashes: maps each key to the hash of the key and its value.
+        others: the cluster's keys that have not been found in the backup so far. Leased keys are excluded, because no
+            backup has them, except for the keys that record which worker has a job.
     """
 
     def __init__(self) -> None:
@@ -106,18 +106,19 @@ class ScannedKeys:
         self._leased.update(page.leased)
 
     def note(self, page: KeyPage) -> None:
-        """Record keys of the backup."""
+        """Record that these keys are in the backup, by removing them from ``others``."""
         self.others.difference_update(page.values)
 
     def added_keys(self) -> list[str]:
-        """Return the other keys that programs have added, in ascending order."""
+        """Return the keys that only the cluster has, sorted, and without the Redis listeners' own metadata."""
         return sorted([key for key in self.others if not key.startswith(_OF_LISTENERS)])
 
     def is_same(self, key: str, page: KeyPage, passed_seconds: float | None) -> bool:
         """Return whether the cluster has a key of a backup page, with the same value and TTL.
 
         Args:
-            passed_seconds: how much shorter its TTL may be. With None, no expiring key counts as the same.
+            passed_seconds: how many seconds may have passed since the backup, and so how much shorter the TTL in the
+                cluster may be. With None, a key that has a TTL never counts as the same.
         """
         if key in self._leased or self.hashes.get(key) != hash_item(key, page.values[key]):
             return False
@@ -186,10 +187,12 @@ async def check_restore(
 async def _find_early_jobs(
     clerk: Clerk, keys: list[str], last: dict[str, tuple[int, str]], timeout: float
 ) -> list[str]:
-    """Return the waiting jobs that a worker would get before the one that precedes them in the backup.
+    """Return the keys of waiting jobs that are out of order in the cluster.
+
+    A job is out of order if a worker would get it before the job that precedes it in the backup.
 
     Args:
-        last: the revision and key of the last job examined in each queue, by prefix.
+        last: maps each queue's prefix to the creation revision and key of the last job examined. It is updated.
     """
     jobs = [job for key in keys_that_offer_jobs(keys) if (job := JOB_KEY.match(key)) and job[2] == "waiting"]
     found, early = await read_many(clerk.router, [job[0] for job in jobs], timeout, as_entries=True), []

@@ -1,7 +1,8 @@
-"""Marker keys that exist while a restore is writing. No scheduled backup is taken during that time.
+"""Marker keys (*marks*) that exist while a restore is writing, so that no scheduled backup captures a partial restore.
 
-One transaction puts a mark into each group, and a backup contains a transaction completely or not at all. Its snapshots
-therefore all precede the restore, or one of them has a mark, or they all follow the last write.
+A single transaction puts a mark into every group, and a backup contains each transaction completely or not at all. A
+backup's snapshots are therefore all from before the restore, or all from after its last write, or at least one of them
+contains a mark.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ SEARCH_SECONDS: Final = 300.0
 
 
 async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequence[str], timeout: float) -> bool:
-    """Mark the restore of some prefixes. Return False if the servers are too old for that and scheduled backups."""
+    """Write the marks for a restore of these prefixes.
+
+    Return False if the servers are too old for this, in which case they do not take scheduled backups either.
+    """
     owners, keys = configuration.shards, dict[int, str]()
     for key in (f"{_name_of(prefixes)}{number}" for number in count()):
         keys.setdefault(owners[shard_of(key, len(owners))], key)
@@ -54,7 +58,11 @@ async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequen
 
 
 async def find_marks(clerk: Clerk, timeout: float) -> dict[str, Value]:
-    """Return all marks. A restore calls this before its writes, so that the leaders need not sort the restored keys."""
+    """Return all marks in the cluster.
+
+    A restore calls this before it writes. A leader sorts all its keys for its first scan, which would take longer after
+    the restored keys were added.
+    """
     is_silent = False
 
     async def search() -> dict[str, Value]:
@@ -78,7 +86,10 @@ async def find_marks(clerk: Clerk, timeout: float) -> dict[str, Value]:
 
 
 async def delete_marks(clerk: Clerk, marks: Mapping[str, Value], prefixes: Sequence[str], timeout: float) -> list[str]:
-    """Delete the marks of this restore and of earlier ones within its prefixes. Return messages about the rest."""
+    """Delete the marks of this restore, and of earlier restores whose prefixes this restore covers.
+
+    Return a message for each other restore that is still unfinished.
+    """
     others = {
         key: value
         for key, value in marks.items()
@@ -90,7 +101,7 @@ async def delete_marks(clerk: Clerk, marks: Mapping[str, Value], prefixes: Seque
 
 
 def find_unfinished_restore(values: Mapping[str, Value]) -> str:
-    """Return a text about a mark among some keys of a snapshot; "" if they contain none."""
+    """If these keys from a snapshot include a mark, return a message about the unfinished restore, or else ""."""
     marks = filter(is_mark, values) if MARK_PREFIX in "".join(values) else ()
     return next((_unfinished_text(key, values[key]) for key in marks), "")
 

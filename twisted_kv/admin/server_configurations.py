@@ -149,7 +149,7 @@ def format_toml(values: Mapping[str, Any]) -> str:
 
 
 def find_critical_hosts(layout: ClusterLayout) -> list[str]:
-    """Return a line for each host whose failure costs a group, or the controllers, their majority."""
+    """Return a warning for each host whose failure would leave a group, or the controllers, without a majority."""
     lines = []
     groups = [(f"group {gid}", servers) for gid, servers in layout.groups.items() if len(servers) != PAIR]
     for title, servers in [("the controllers", layout.controllers), *groups]:
@@ -209,7 +209,10 @@ class _ServerBuilder:
         self._used_ports: dict[tuple[str, int], str] = {}
 
     def assign_hosts(self, title: str, table: Mapping[str, Any], where: str) -> list[tuple[str, LayoutHost, int]]:
-        """Return name, host and port of each server in a list of hosts; the second one on a host gets the next port."""
+        """Return the name, host and port of each server in a table's list of hosts.
+
+        If a host is listed more than once, each additional server on it gets the next port.
+        """
         _check_keys(table, {"hosts", "port"}, where)
         names, port = table.get("hosts"), table.get("port")
         if not isinstance(names, list) or not names or not all(isinstance(name, str) for name in names):
@@ -234,7 +237,7 @@ class _ServerBuilder:
     def make_servers(
         self, kind: Kind, gid: int, assigned: Sequence[tuple[str, LayoutHost, int]], controllers: Sequence[str]
     ) -> tuple[LayoutServer, ...]:
-        """Return the servers with their options, which are checked as a server would do it."""
+        """Build the servers and their options, and validate the options as a starting server would."""
         scheme = "tls" if "tls-ca" in self._options else "tcp"
         endpoints = [f"{scheme}:{quoteStringArgument(host.address)}:{port}" for _, host, port in assigned]
         peers = [f"{node}={endpoint}" for node, endpoint in enumerate(endpoints, 1)]
@@ -363,7 +366,7 @@ def _listen_endpoint(host: LayoutHost, port: int) -> str:
 
 
 def _checkable_value(key: str, value: Any) -> Any:
-    """Return a value that can be checked here: files and home directories exist only on the server's own host."""
+    """Return an option's value, or a placeholder if it refers to a path that exists only on the server's host."""
     if key == "data" and value.startswith("~"):
         return "/"
     return __file__ if key in _FILE_OPTIONS and isinstance(value, str) and value else value
@@ -430,17 +433,18 @@ insecure = true
 
 
 def config_files(layout: ClusterLayout) -> dict[str, str]:
-    """Return the file of each server: path in the output directory → text."""
+    """Return each server's configuration file, as a dict from its path in the output directory to its text."""
     return {f"{server.host.name}/{server.name}.toml": format_toml(server.values) for server in layout.servers}
 
 
 def find_new_groups(layout: ClusterLayout, directory: Path) -> list[int]:
-    """Return the groups that have no files in a directory yet.
+    """Return the gids of the groups that have no configuration files in a directory yet.
 
-    Node numbers are positions in a list of hosts, so a changed list would give running servers other numbers.
+    Existing groups must be unchanged in the description. A node number is a position in the group's list of hosts, so
+    changing that list would renumber running servers.
 
     Raises:
-        CommandRefused: the controllers or a group have files, and the description has other servers for them.
+        CommandRefused: the files of the controllers or of a group do not match the description.
     """
     new = []
     for gid, servers in {0: layout.controllers, **layout.groups}.items():
@@ -466,7 +470,10 @@ def find_new_groups(layout: ClusterLayout, directory: Path) -> list[int]:
 
 
 def _agrees(file: Path, server: LayoutServer) -> bool:
-    """Return whether a file has the peers of a server, or names none: the operator may have edited it."""
+    """Return whether an existing file lists the same peers as the described server.
+
+    A file that lists no peers or cannot be parsed also counts, because the operator may have edited it.
+    """
     try:
         return bool(read_toml(str(file)).get("peer") in (None, server.values["peer"]))
     except ValueError:
