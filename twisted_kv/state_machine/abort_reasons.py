@@ -14,12 +14,12 @@ from twisted_kv.state_machine.outcomes import ErrorOutcome
 REDIRECT: Final = "retry it in the shard of the hot key "
 KEY_IS_LOCKED: Final = "other transactions have locked "
 QUEUE_IS_FULL: Final = "too many transactions are waiting for "
-"""A key follows each of these three."""
+"""In an error text, each of the three prefixes above is followed by a key."""
 TOO_MANY_OPEN: Final = " transactions of this shard wait for other groups"
 
 
 class AbortKind(Enum):
-    """The reasons that a Clerk treats differently."""
+    """The reasons for aborting a transaction that a Clerk handles differently from each other."""
 
     REDIRECT = auto()  # another shard should coordinate the transaction
     QUEUE_FULL = auto()  # too many transactions wait for one of its keys
@@ -29,11 +29,11 @@ class AbortKind(Enum):
 
 
 class Abort(NamedTuple):
-    """A parsed reason.
+    """The reason for an abort, as parsed from its error text.
 
     Attributes:
         text: the message for the user.
-        key: the hot key of a redirect; otherwise "".
+        key: for a redirect, the contended key whose shard should coordinate the retry; otherwise "".
     """
 
     kind: AbortKind
@@ -63,5 +63,5 @@ def parse_abort(outcome: ErrorOutcome) -> Abort | None:
 
 
 def is_redirect(outcome: ErrorOutcome) -> bool:
-    """Return whether an outcome only sends a transaction to another coordinator."""
+    """Return whether an outcome asks the client to retry its transaction with another coordinator shard."""
     return (abort := parse_abort(outcome)) is not None and abort.kind is AbortKind.REDIRECT

@@ -74,7 +74,7 @@ def parse_record(text: str) -> Record:
 
 
 def record_hash(text: str) -> str:
-    """Return the hash by which the next record refers to this one."""
+    """Return the hash of a stored record, which the next record stores in its ``previous`` field."""
     return hashlib.sha256(text.encode()).hexdigest()
 
 

@@ -1,8 +1,10 @@
-"""The operation that puts or deletes many keys of one shard, with one sequence number and one result.
+"""The bulk write operation, which puts or deletes many keys of one shard with one sequence number and one result.
 
-It has the same effect as individual puts and deletions in that order. Each changed key gets its own revision, so
-watches and the order of jobs are unaffected. It is executed or rejected as a whole. After a rejection, the client
-retries the keys one by one (client/calls/bulk), so permissions and a full group need no finer rules here.
+A bulk write has the same effect as the individual puts and deletions in the same order. Each changed key gets its own
+revision, so watches and the order of jobs are unaffected.
+
+A bulk write is executed or rejected as a whole. After a rejection, the client retries the keys one by one
+(client/calls/bulk), so this module needs no per-key rules for permissions or for a group at its memory limit.
 """
 
 from __future__ import annotations
@@ -23,7 +25,9 @@ BULK_BYTES_MAX: Final = 2 * MIB
 
 
 class BulkWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Changes of keys in the shard of the operation's key. Result: the number of keys that existed and were deleted.
+    """Puts and deletions of several keys, which must all be in the same shard as the operation's key.
+
+    Result: the number of keys that existed and were deleted.
 
     Attributes:
         values: key → its new value; None deletes the key.
@@ -39,7 +43,10 @@ BULK_WRITES: Final[Codec[BulkWrite]] = Codec(BulkWrite, BULK_BYTES_MAX)
 
 
 def check_bulk_write(operation: Operation, value_bytes_max: int, shards: int) -> BulkWrite | ErrorOutcome:
-    """Return the decoded changes of an operation, or why it must not be logged. ``shards`` is 0 if it is unknown."""
+    """Decode and validate a bulk write. Return the BulkWrite, or an ErrorOutcome if it must not be logged.
+
+    ``shards`` is the number of shards in the cluster. If it is 0 (unknown), the keys' shards are not checked.
+    """
     try:
         bulk = BULK_WRITES.decode(operation.value)
     except Malformed as error:

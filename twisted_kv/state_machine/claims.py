@@ -1,12 +1,15 @@
-"""The controllers' records of which replica group owns each gid, with its voters and its progress.
+"""The controllers' records of which replica group owns each gid, and of that group's voters and progress.
 
-A group reports its voters, so that a recovery from an outdated directory can be refused (replica/membership/recovery).
-A replaced server's directory does not record its replacement, and lacks all later writes. A group also reports an entry
-that it has committed, so that older copies of its directories are detected, even after a recovery
-(replica/membership/committed_report).
+Each group has a random *identity*. A *claim* registers that identity as the owner of a gid, so that two groups that
+were started with the same gid cannot both serve its shards.
 
-For groups of two the controllers are the view service: they decide which server may end an epoch alone
-(replica/membership/pair).
+A group reports its voters, so that a recovery from an outdated data directory can be refused
+(replica/membership/recovery). Such a directory belongs to a server that was replaced: it lacks all later writes, and
+has no record of the replacement. A group also reports a log entry that it has committed, so that older copies of its
+directories are detected, even after a recovery (replica/membership/committed_report).
+
+For a group of two servers, the controllers also decide which server may end the epoch and continue without the other
+(replica/membership/pair). The stored result is called a *decision*.
 """
 
 from __future__ import annotations
@@ -27,9 +30,9 @@ COMMITTED_SPACE: Final = "committed"  # identity → term.index
 DECISION_SPACE: Final = "decision"  # identity → Membership
 SPACES: Final = (CLAIM_SPACE, COMMITTED_SPACE, DECISION_SPACE, VOTERS_SPACE)
 LOST: Final = "lost"
-"""The identity that takes over an abandoned group's claim.
+"""The identity that becomes the owner of an abandoned group's gid.
 
-That group's servers stop when they see that they have lost it.
+The abandoned group's servers stop when they see that they no longer own the gid.
 """
 _ACCEPT_LOSS: Final = "If all of them are lost for good, repeat readdress with --newer-servers-lost"
 
@@ -39,7 +42,7 @@ class GroupVoters(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         epoch: the epoch; 0 for the voters with which the group formed.
-        servers: (number, endpoint at which the others reach it) of each voter.
+        servers: the node number of each voter, and the endpoint at which the other members reach it.
         recoveries: how often the controllers had been recovered when this epoch's leader confirmed its leadership.
     """
 
@@ -54,10 +57,10 @@ def voters_of(members: Members, recoveries: int) -> GroupVoters:
 
 
 class Claims:
-    """The claims of all groups.
+    """Stores which group identity owns each gid, and what each of these groups has reported.
 
     Args:
-        store: called with space, name and text of each changed row; None: it is deleted.
+        store: called with the space, name and text of each changed row. The text is None if the row was deleted.
     """
 
     def __init__(self, store: Callable[[str, str, str | None], None]) -> None:
@@ -68,7 +71,7 @@ class Claims:
         self._decisions: dict[str, Membership] = {}
 
     def identity(self, gid: int, joined: int) -> str:
-        """Return the identity of the group that claimed ``gid`` when it joined; "" if none did."""
+        """Return the identity of the group that owns ``gid`` as of the join in configuration ``joined``, or ""."""
         return self._identities.get((gid, joined), "")
 
     def voters(self, identity: str) -> GroupVoters:
@@ -105,15 +108,15 @@ class Claims:
         return ""
 
     def decision(self, identity: str) -> Membership | None:
-        """Return the record with which one of the group's servers last ended an epoch alone, or None."""
+        """Return the membership with which one server of a pair last continued without the other, or None."""
         return self._decisions.get(identity)
 
     def has_claim(self, gid: int, identity: str) -> bool:
-        """Return whether a group has a claim of this gid. It keeps the claim after it has left."""
+        """Return whether the group with this identity is registered as an owner of ``gid``, even if it has left."""
         return any(key[0] == gid and claimed_by == identity for key, claimed_by in self._identities.items())
 
     def claim(self, gid: int, joined: int, identity: str) -> str:
-        """Claim a gid for a group, unless it is claimed already. Returns the identity of the group that has it."""
+        """Register a group as the owner of a gid, unless the gid already has one. Return the owner's identity."""
         key = (gid, joined)
         if key not in self._identities:
             self._identities[key] = identity
@@ -121,7 +124,7 @@ class Claims:
         return self._identities[key]
 
     def report_voters(self, identity: str, voters: GroupVoters) -> None:
-        """Store the voters of a group that has a claim, unless later ones are known."""
+        """Store a group's voters. Ignore the report if the group owns no gid, or if newer voters are stored."""
         known = self.voters(identity)
         if identity in self._identities.values() and (voters.recoveries, voters.epoch) > (
             known.recoveries,
@@ -131,29 +134,33 @@ class Claims:
             self._store(VOTERS_SPACE, identity, msgspec.json.encode(voters).decode())
 
     def report_committed(self, identity: str, committed: tuple[int, int]) -> None:
-        """Store an entry that a group with a claim has committed, unless a later one is known."""
+        """Store the (term, index) of an entry that a group has committed, unless a later entry is stored."""
         if committed > self.committed(identity):
             self._committed[identity] = committed
             self._store(COMMITTED_SPACE, identity, _committed_text(committed))
 
     def decide(self, following: Membership) -> None:
-        """Store the record with which a server ends an epoch alone."""
+        """Record that one server of a pair continues without the other, with ``following`` as the new membership."""
         identity = following.members.identity
         self._decisions[identity] = following
         self._store(DECISION_SPACE, identity, msgspec.json.encode(following).decode())
         self.report_voters(identity, voters_of(following.members, self.voters(identity).recoveries))
 
     def forget_decisions(self) -> None:
-        """Forget all decisions after a recovery of the controllers, because the lost ones may have replaced them."""
+        """Delete all stored decisions about which server of a pair may continue alone.
+
+        This is called after the controllers are recovered, because the lost controllers may have made newer decisions.
+        """
         for identity in self._decisions:
             self._store(DECISION_SPACE, identity, None)
         self._decisions.clear()
 
     def replace(self, gid: int, identity: str, claimant: str) -> bool:
-        """Delete the claims of a group, or give them to another one; return whether there was any.
+        """Transfer the ownership of ``gid`` from the group ``identity`` to the group ``claimant``.
 
-        Claims are deleted if a group of another cluster was joined by mistake. It never applied a configuration of this
-        cluster, so it has none of its data. Claims are transferred to a group that was recovered from their owner.
+        Return whether ``identity`` owned the gid. Ownership is transferred when ``claimant`` was recovered from the
+        owner. If ``claimant`` is "", the claims are deleted instead. That is done when a group of another cluster was
+        joined by mistake: it never applied a configuration of this cluster, so it has none of this cluster's data.
         """
         claims = [key for key, claimed_by in self._identities.items() if key[0] == gid and claimed_by == identity]
         for key in claims:
@@ -169,7 +176,7 @@ class Claims:
         return bool(claims)
 
     def rows(self) -> Iterator[tuple[str, str, str]]:
-        """Yield space, name and text of all rows."""
+        """Yield the space, name and text of each stored row."""
         for key in sorted(self._identities):
             yield CLAIM_SPACE, _claim_name(key), self._identities[key]
         for identity in sorted(self._committed):

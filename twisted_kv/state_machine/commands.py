@@ -1,14 +1,15 @@
 """Commands and queries of the state machines, with their results.
 
-*Commands* are log entries; *queries* are answered from the applied state. A command contains everything that it needs
-(a configuration, rows, a name): if it depended on anything but log and state, replicas would differ.
+*Commands* are log entries, and *queries* are answered from the applied state. A command contains all the input that it
+needs, such as a configuration or a shard's data. If its effect depended on anything but the log and the state, the
+replicas would diverge.
 
-A copy of a shard is identified by (shard, num): ``num`` is the number of the configuration that gave the shard to the
-group.
+A *copy* is the data that one group stores for one shard. It is identified by (shard, num), where ``num`` is the number
+of the configuration that assigned the shard to the group.
 
-``cluster`` is the id of the cluster that the sender intends to reach, because an address may belong to another cluster
-by mistake. The server that receives the request checks it, and it has no meaning in the log. It is empty if the sender
-does not know it, or is too old to send it.
+The ``cluster`` field is the ID of the cluster that the sender intends to reach, because an address may belong to
+another cluster by mistake. The server that receives the request checks this field; it has no meaning in the log. It is
+empty if the sender does not know the ID, or is too old to send it.
 """
 
 from __future__ import annotations
@@ -77,9 +78,9 @@ class Operation(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Write(msgspec.Struct, frozen=True, array_like=True, tag="w"):
-    """Execute operations in order. Result: a tuple of Outcomes, one for each.
+    """Execute operations in order. Result: a tuple with one Outcome for each operation.
 
-    ``caller``: the user whose permissions apply (state_machine/users).
+    ``caller`` is the user whose permissions apply (state_machine/users).
     """
 
     operations: tuple[Operation, ...]
@@ -88,9 +89,9 @@ class Write(msgspec.Struct, frozen=True, array_like=True, tag="w"):
 
 
 class Begin(Write, frozen=True, array_like=True, tag="b"):
-    """A Write of one long cross-shard transaction, which uses two-phase commit even within one group.
+    """A Write that contains one large cross-shard transaction, and forces it to use two-phase commit.
 
-    Only a leader makes this command.
+    Two-phase commit is then used even if this group serves all the shards. Only a leader creates this command.
     """
 
 
@@ -109,15 +110,19 @@ class Open(msgspec.Struct, frozen=True, array_like=True, tag="o"):
 
 
 class Configure(msgspec.Struct, frozen=True, array_like=True, tag="c"):
-    """Apply a configuration. Ignored unless it is the next one and no moving shard blocks it.
+    """Apply a configuration.
+
+    The command is ignored if the configuration is not the next one, or if an unfinished shard move blocks it.
 
     Attributes:
-        cluster: id of the controllers' cluster; a group accepts only the first id that it gets.
-        mine: whether the controllers have granted this group's claim, so that the configuration's entry for its gid
-            means this group and not other servers.
-        is_outdated: whether this group was recovered, and later configurations already existed when it got its claim.
-            It then serves nothing under this configuration, because other groups may have taken over its shards.
-        revision_floor: where a recovered group continues its revisions and sessions. Needs LOSSES_LEVEL.
+        cluster: the ID of the controllers' cluster. A group accepts only the first ID that it receives.
+        mine: whether the controllers have registered this group as the owner of its gid. If not, the configuration's
+            entry for that gid refers to other servers.
+        is_outdated: whether this group was recovered, and newer configurations already existed when it was registered
+            as the gid's owner. The group then serves nothing under this configuration, because other groups may have
+            taken over its shards.
+        revision_floor: the number from which a recovered group continues its revisions and session numbers. Needs
+            LOSSES_LEVEL.
     """
 
     cluster: str
@@ -128,9 +133,10 @@ class Configure(msgspec.Struct, frozen=True, array_like=True, tag="c"):
 
 
 class AdoptUsers(msgspec.Struct, frozen=True, array_like=True, tag="u"):
-    """Replace the user table. ``cluster`` as in Configure.
+    """Replace the group's copy of the user table. ``cluster`` is as in Configure.
 
-    Ignored unless it is newer than the current one, or adds the previous passwords that a lower level has dropped.
+    The command is ignored unless the table is newer than the current one, or restores the previous passwords that the
+    group discarded while it was at a lower feature level.
     """
 
     cluster: str
@@ -138,9 +144,10 @@ class AdoptUsers(msgspec.Struct, frozen=True, array_like=True, tag="u"):
 
 
 class AdoptControllers(msgspec.Struct, frozen=True, array_like=True, tag="a"):
-    """Remember the endpoints of changed controllers. Ignored unless ``num`` (of Members) is higher than before.
+    """Store the controllers' new endpoints after their membership has changed.
 
-    ``cluster`` as in Configure.
+    ``num`` counts those changes (``Members.num``), and the command is ignored unless it is higher than the stored
+    count. ``cluster`` is as in Configure.
     """
 
     cluster: str
@@ -149,9 +156,9 @@ class AdoptControllers(msgspec.Struct, frozen=True, array_like=True, tag="a"):
 
 
 class CloseSessions(msgspec.Struct, frozen=True, array_like=True, tag="x"):
-    """Delete sessions of a client that closes, given as (shard, number). Result: Done(how many existed).
+    """Delete the sessions of a client that is closing. Result: Done(the number of sessions that existed).
 
-    ``caller`` as in Open.
+    Each session is given as (shard, session number). ``caller`` is as in Open.
     """
 
     sessions: Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=SHARDS_MAX)]
@@ -160,17 +167,21 @@ class CloseSessions(msgspec.Struct, frozen=True, array_like=True, tag="x"):
 
 
 class EvictSessions(msgspec.Struct, frozen=True, array_like=True, tag="e"):
-    """Delete sessions, given as (shard, number, last use), unless they were used again. Result: Done(how many)."""
+    """Delete idle sessions. Result: Done(the number of sessions deleted).
+
+    Each session is given as (shard, session number, last use). A session that has been used again since then is kept.
+    """
 
     sessions: tuple[tuple[int, int, int], ...]
 
 
 class AdvanceClock(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="k"):
-    """Advance the clock of the group from ``since`` to ``now``, in ms, and delete the keys that are due.
+    """Advance the group's clock from ``since`` to ``now``, in ms, and delete the keys that have expired.
 
     Result: Done(True), or Done(False) if the clock is not at ``since``.
 
-    ``shards``: if not empty, only these shards advance now, and the others catch up at a later entry (PIECES_LEVEL).
+    If ``shards`` is not empty, only those shards advance now, and the remaining shards catch up in a later log entry
+    (PIECES_LEVEL).
     """
 
     since: int
@@ -189,19 +200,20 @@ class KeepHistory(msgspec.Struct, frozen=True, array_like=True, tag="h"):
 
 
 class SetMembers(msgspec.Struct, frozen=True, array_like=True, tag="m"):
-    """Change the servers of this group. The same command is used by groups and controllers.
+    """Change the membership of a group or of the controllers.
 
-    The state machine returns it to the replica, which keeps the members (replica/membership/epochs). Result:
-    Done(True), or Done(False) if ``members`` do not follow the current ones.
+    The state machine passes this command back to the replica, which stores the membership (replica/membership/epochs).
+
+    Result: Done(True), or Done(False) if ``members`` was not derived from the current membership.
     """
 
     members: Members
 
 
 class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag="l"):
-    """Raise the feature level, which every member understands. Result: Done(True) if it was lower before.
+    """Raise the feature level to one that every member supports. Result: Done(True) if the level was lower before.
 
-    The same command is used by groups and controllers. ``version`` is the leader's version of twisted-kv.
+    Both groups and controllers use this command. ``version`` is the leader's version of twisted-kv.
     """
 
     level: int
@@ -209,13 +221,15 @@ class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag="l"):
 
 
 class SetFull(msgspec.Struct, frozen=True, array_like=True, tag="z"):
-    """Refuse growth from now on, or accept it again (state_machine/keys/growth). Result: Done(True).
+    """Mark the group as full, so that it refuses writes that add data, or clear that mark. Result: Done(True).
+
+    The rules for a full group are in state_machine/keys/growth.
 
     Attributes:
         gid, limit_bytes: the group and its servers' memory limit, for the error message. A limit of 0 means that the
             group is no longer full.
-        has_reserve: whether locks and queues may still grow.
-        reserve_end_bytes: the estimated size of the data at which the leader ends the reserve.
+        has_reserve: whether locks and queues may still grow, using memory that is reserved for them.
+        reserve_end_bytes: the estimated data size at which the leader stops locks and queues from growing too.
     """
 
     gid: int = 0
@@ -255,9 +269,10 @@ GROUP_COMMANDS: Codec[GroupCommand] = Codec(GroupCommand, COMMAND_BYTES_MAX)
 class Read(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     """Read keys. Result: a tuple with Done(value or None), WrongGroup or ErrorOutcome for each key.
 
-    ``entries``: return the Entry of each key (state_machine/keys/records) in place of its value.
-    ``permissions``: read no keys, and return Done(the served shards) and Done(the prefixes that the caller may write).
-    An older server ignores this field, so the result of a request without keys is empty.
+    If ``entries`` is true, each key's Entry (state_machine/keys/records) is returned instead of its value.
+
+    If ``permissions`` is true, no keys are read, and the result is Done(the served shards) followed by Done(the
+    prefixes that the caller may write). An older server ignores this field, and returns an empty result.
     """
 
     keys: Annotated[tuple[str, ...], msgspec.Meta(max_length=OPERATIONS_PER_REQUEST_MAX)]
@@ -309,7 +324,7 @@ RangeContent = Literal["items", "keys", "count", "entries", "usage", "sizes"]
 
 
 class DatabaseUsage(NamedTuple):
-    """The number of keys in a database of Redis, how many of them expire, and the sum of their remaining times."""
+    """The number of keys in a Redis database, how many of them expire, and the sum of their remaining times to live."""
 
     keys: int = 0
     expiring: int = 0
@@ -317,10 +332,10 @@ class DatabaseUsage(NamedTuple):
 
 
 class Usage(msgspec.Struct, array_like=True):
-    """The counters of some shards.
+    """The key counts and memory use of a set of shards.
 
     Attributes:
-        databases: prefix of a database of Redis that has keys → its counters.
+        databases: the counters of each non-empty Redis database, by the database's key prefix.
         need_bytes, capacity_bytes: the memory that the data need, and the capacity of their groups (0: unlimited).
     """
 
@@ -354,7 +369,7 @@ _LoggedText = Annotated[str, msgspec.Meta(max_length=LOGGED_CHARACTERS_MAX)]
 
 
 class RestoreReport(msgspec.Struct, frozen=True, array_like=True):
-    """Describes a restore for the server's log, since its writes look like any others.
+    """A description of a restore, sent for the server's log because a restore's writes look like ordinary writes.
 
     Attributes:
         backup: the time of the backup.
@@ -417,16 +432,17 @@ class ReadRange(msgspec.Struct, frozen=True, array_like=True, tag="rr"):
 
 
 class RangePage(msgspec.Struct, frozen=True, array_like=True, tag="rp"):
-    """Some keys of a range.
+    """One page of the result of a ReadRange.
 
     Attributes:
         keys: the keys, in the requested order.
         values: the corresponding values; empty if only keys were requested.
         count: number of keys.
-        rest: the range that is left to read; None: nothing.
+        rest: the range that is left to read, or None if this is the last page.
         missing: requested shards that this group does not serve.
-        others: the pages of the other ranges, in the same order. The last ones are left out if the answer is long
-            enough; request these ranges again. None: there were no other ranges, or the server does not know the field.
+        others: the pages for ``ReadRange.others``, in the same order. If the response reaches its size limit, the last
+            pages are omitted, and their ranges must be requested again. None if no other ranges were requested, or if
+            the server does not support the field.
         is_locked: whether a transaction has locked a key of the page. If so, all shards are reported as ``missing``.
         permissions: the fingerprint of the prefixes that the caller may read (readable_ranges), from each group that
             has contributed to the page. It is empty if there is no caller, or the server does not know the field.
@@ -496,7 +512,10 @@ class PageAt(msgspec.Struct, frozen=True, array_like=True, tag="at"):
 
 
 class ShardPosition(msgspec.Struct, frozen=True, array_like=True):
-    """A position in a shard's history: after all earlier revisions, and after the keys up to ``key`` in this one.
+    """A position in a shard's history of changes.
+
+    The position comes after all changes with a lower revision, and after the changes in ``revision`` to keys up to and
+    including ``key``.
 
     Attributes:
         revision: the revision, or FROM_NOW_ON to receive only future changes.
@@ -519,7 +538,8 @@ class ReadChanges(msgspec.Struct, frozen=True, array_like=True, tag="wa"):
         ranges: if not empty, only keys in these ranges are watched. They ascend and do not overlap
             (key_ranges.merge_ranges). A server that does not know this field returns other changes too.
         seconds: the longest time to wait for changes. 0, or more than the server allows, means the server's limit.
-        expectation: the answer does not wait if the caller's permissions differ from it (readable_ranges).
+        expectation: the read permissions that the client expects to have (readable_ranges). If the caller's actual
+            permissions differ, the server responds without waiting.
     """
 
     positions: Annotated[tuple[ShardPosition, ...], msgspec.Meta(max_length=SHARDS_MAX)]
@@ -533,7 +553,7 @@ class ReadChanges(msgspec.Struct, frozen=True, array_like=True, tag="wa"):
 
 
 class ShardChange(msgspec.Struct, frozen=True, array_like=True):
-    """A change of a key. ``new`` and ``old`` are its entries after and before, or None if it did not exist."""
+    """A change to one key. ``new`` and ``old`` are its entries after and before, or None where it did not exist."""
 
     shard: int
     revision: int
@@ -582,10 +602,11 @@ _CONTAINER_BYTES: Final = frozenset([*range(0x80, 0xA0), *range(0xDC, 0xE0)])
 
 
 def _refuse_containers(packed: memoryview) -> None:
-    """Raise Malformed if a value is an array or a map, before it is decoded.
+    """Raise Malformed if any value in an encoded Write is an array or a map, without decoding the values.
 
-    The type of a value allows them (``rows.Value``). A small request could contain a dict whose keys all have the same
-    hash, which takes very long to build, or many empty lists, which need much more memory than the request.
+    The decoder alone would accept them, because ``rows.Value`` is Any at run time. A small request could then contain a
+    dict whose keys all have the same hash, which takes very long to build, or many empty lists, which need much more
+    memory than the request.
     """
     for operation in _decode_raw(packed).operations:
         if memoryview(operation.value)[0] in _CONTAINER_BYTES:

@@ -1,8 +1,9 @@
-"""The commands, queries and rows of two-phase commit, for transactions that span several groups.
+"""The commands, queries and stored rows of two-phase commit, for transactions that span several groups.
 
-The *coordinator shard* of a transaction is the shard that has its session. The leader of the coordinating group locks a
-*part* of the transaction in each group, logs the decision, and has the parts finished
-(docs/internals/two-phase-commit.md).
+The *coordinator shard* of a transaction is the shard that stores the client's session. A *part* consists of the
+transaction's conditions and steps for some of its shards. The leader of the group that serves the coordinator shard
+asks each group to lock its part, logs the decision, and then asks each group to *finish* its part: to execute the
+chosen branch and release the locks (docs/internals/two-phase-commit.md).
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ TURN_SECONDS_MAX: Final = 5.0
 ABORTED: Final = "Aborted"
 """The error name stored for an aborted transaction. The Clerk retries it with a new sequence number."""
 OVERLOAD_MIN: Final = 8
-"""With this many contenders, a transaction stops waiting well before its deadline. Otherwise an overloaded key would
-always go to one that has no time left to commit."""
+"""When this many transactions want the same key, each stops waiting well before its deadline. Otherwise the key would
+always go to a transaction that has no time left to commit."""
 OVERLOADED_TURN: Final = Done("crowded")
 """A turn was granted after a wait, and OVERLOAD_MIN others still wait. Clients before 0.4 treat it as Done(True)."""
 CONTENDED: Final = "Contended"
 SMALL_BYTES_MAX: Final = 256 * KIB
-"""A larger transaction is neither concluded nor redirected."""
+"""A transaction above this size does not use the Conclude shortcut, and is not redirected to another coordinator."""
 
 TransactionId = tuple[int, int, int]
 """The coordinator shard, and the session and sequence number of the operation."""
@@ -44,7 +45,7 @@ new lock has a different token, so a delayed FinishPart does not write a second 
 
 
 class LockPart(msgspec.Struct, frozen=True, array_like=True, tag="l", gc=False):
-    """Lock all keys of a part, or none.
+    """Lock all the keys in one group's part of a transaction, or none of them if any is unavailable.
 
     Outcome: Done, or WrongGroup if a shard is not served here or a key is locked. The leader answers with the encoded
     Vote in the Done.
@@ -60,7 +61,7 @@ class LockPart(msgspec.Struct, frozen=True, array_like=True, tag="l", gc=False):
 
 
 class FinishPart(msgspec.Struct, frozen=True, array_like=True, tag="f", gc=False):
-    """Execute a branch in the shards whose locks have these tokens, and release the locks.
+    """Execute the chosen branch of a transaction in the shards whose locks match ``tokens``, and release those locks.
 
     Outcome: Done, even if there are no such locks, or WrongGroup if a shard is not served here.
     """
@@ -71,15 +72,17 @@ class FinishPart(msgspec.Struct, frozen=True, array_like=True, tag="f", gc=False
 
 
 class Decide(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="d", gc=False):
-    """Decide an open transaction, store its result in its session, and finish the locks in the coordinating group.
+    """Record the decision for an open transaction, and store its result in the client's session.
+
+    The coordinating group also executes its own part and releases its locks, unless ``finishes_later`` is set.
 
     Outcome: Done(whether it was open), or WrongGroup.
 
     Attributes:
         tokens: the lock tokens from the votes.
         result: the encoded TransactionResult, unless there is a ``refusal``.
-        finishes_later: whether the coordinating group's own locks are also left to FinishPart, because they are long
-            (PIECES_LEVEL).
+        finishes_later: whether the coordinating group's own part is too large to execute in this command, and is left
+            to a later FinishPart (PIECES_LEVEL).
     """
 
     id: TransactionId
@@ -98,7 +101,10 @@ class BranchResults(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True):
-    """What a locked part would do in each branch. ``holds`` is whether its conditions hold."""
+    """A group's response to LockPart: the results that its part of the transaction would have in each branch.
+
+    ``holds`` is whether the conditions in that part are true.
+    """
 
     tokens: Tokens
     holds: bool
@@ -107,7 +113,7 @@ class Vote(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Conclude(msgspec.Struct, frozen=True, array_like=True, tag="c"):
-    """Execute the last part of an open transaction without a lock, and decide it (CONCLUDE_LEVEL).
+    """Execute the last part of an open transaction without locking it, and decide the transaction (CONCLUDE_LEVEL).
 
     Outcome: Done(whether it was open), or WrongGroup if a shard is not served here or a key is locked.
 
@@ -122,15 +128,15 @@ class Conclude(msgspec.Struct, frozen=True, array_like=True, tag="c"):
 
 
 class Forget(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
-    """Delete the row of a decided transaction whose locks are finished. Outcome: Done or WrongGroup."""
+    """Delete the record of a decided transaction once all its locks are released. Outcome: Done or WrongGroup."""
 
     id: TransactionId
 
 
 class AskHome(msgspec.Struct, frozen=True, array_like=True, tag="a", gc=False):
-    """Ask what to do with the lock of a shard. It is not logged.
+    """Ask a transaction's coordinator shard which branch to execute for the lock on ``shard``. This is not logged.
 
-    Outcome: Done(Branch), Done(None) while the transaction is open, or WrongGroup.
+    Outcome: Done(Branch), Done(None) if the transaction is still undecided, or WrongGroup.
     """
 
     id: TransactionId
@@ -142,13 +148,15 @@ CommitStep = LockPart | FinishPart | Decide | Conclude | Forget | AskHome
 
 
 class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
-    """Steps of one kind: a log command, or a query if they are AskHome. Result: an Outcome for each step.
+    """A batch of two-phase commit steps of the same type. Result: an Outcome for each step.
+
+    A batch of AskHome steps is a query. Any other batch is a log command.
 
     Attributes:
-        seconds: how long the leader may hold a request of LockParts while none of them can be locked.
-        is_probe: the LockParts take no lock. The outcome of each is Done(None), or LOCKED if it would meet an old lock.
-            A server that does not know this field locks them.
-        explains: the sender understands the outcome ``contended`` in place of LOCKED.
+        seconds: how long the leader may delay its response to LockParts while none of them can be locked.
+        is_probe: if true, the LockParts take no locks. Each outcome is Done(None), or LOCKED if an old lock is in the
+            way. A server that does not support this field takes the locks.
+        explains: whether the sender accepts the more detailed outcome ``contended`` instead of LOCKED.
         age: how long the transactions of the LockParts have already waited at their coordinator shard.
     """
 
@@ -166,7 +174,7 @@ def contended(key: str, contenders: int) -> ErrorOutcome:
 
 
 def contention_in(outcome: object) -> tuple[str, int] | None:
-    """Return the arguments of ``contended``, or None for any other outcome."""
+    """Return the (key, contenders) of an outcome that ``contended`` created, or None for any other outcome."""
     if not isinstance(outcome, ErrorOutcome) or outcome.error != CONTENDED:
         return None
     contenders, _, key = outcome.text.partition(" ")
@@ -177,7 +185,10 @@ def contention_in(outcome: object) -> tuple[str, int] | None:
 
 
 class Begun(msgspec.Struct, frozen=True, array_like=True, tag="open", gc=False):
-    """The row of an open transaction in its coordinator shard. ``digest`` identifies its operation in the session."""
+    """The record of an undecided transaction, stored in its coordinator shard.
+
+    ``digest`` is the hash of the request, which the session uses to recognize retries.
+    """
 
     transaction: bytes
     caller: str
@@ -185,14 +196,17 @@ class Begun(msgspec.Struct, frozen=True, array_like=True, tag="open", gc=False):
 
 
 class Decided(msgspec.Struct, frozen=True, array_like=True, tag="decided", gc=False):
-    """The row of a decided transaction in its coordinator shard, with the tokens of the locks that may be left."""
+    """The record of a decided transaction, stored in its coordinator shard.
+
+    ``tokens`` identifies the locks that may not have been released yet.
+    """
 
     tokens: Tokens
     branch: Branch
 
 
 class LockedPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The row of a lock.
+    """The stored record of the lock that a transaction holds in one shard.
 
     Attributes:
         part: an encoded Transaction with the conditions and steps of this shard.
@@ -228,18 +242,20 @@ _Ranges = Annotated[tuple[tuple[str, str], ...], msgspec.Meta(max_length=TURN_RA
 
 
 class TakeTurn(msgspec.Struct, frozen=True, array_like=True):
-    """Ask a leader to delay other writes of some keys for a while (replica/handlers/turns). It is not logged.
+    """Ask a leader for a turn: a brief reservation of some keys, during which other writes to them wait.
 
-    Outcome: Done(whether it had to wait for another turn) or OVERLOADED_TURN; Done(None) if no turn is given.
-    LOCKED or ``contended``: ask again.
+    The request is not logged (replica/handlers/turns). The outcome is Done(whether the request had to wait for another
+    turn) or OVERLOADED_TURN if the turn is granted, and Done(None) if it is not. After LOCKED or ``contended``, the
+    client must ask again.
 
     Attributes:
-        number: random, and the same in all requests of one attempt and in its commit.
+        number: a random ID for the turn. It is the same in all requests of one attempt, including the commit.
         seconds: how long the turn may last; 0 ends it.
         age: seconds since the call began. The oldest call gets the next turn.
         delays_locks: whether the locks of two-phase commit wait too.
         read, written: what the attempt reads, and what it writes. Others may share a turn on a key that it only reads.
-        read_ranges, written_ranges: the ranges that it scans, without and with its own writes in them.
+        read_ranges, written_ranges: the ranges that the attempt scans. Those that it also writes to are in
+            ``written_ranges``.
     """
 
     number: int
@@ -256,7 +272,9 @@ WaitKind = Literal["write", "read", "decisions", "scan", "turn"]
 
 
 class WaitRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A long poll that resends calls that met a lock or were Undecided. It returns when one can be answered.
+    """A long poll that resends calls whose outcome was LOCKED or Undecided.
+
+    The leader responds as soon as it can answer one of the calls.
 
     Attributes:
         body: an encoded Write, Read, ReadDecisions, TakeTurn or query of KV_SCAN, as ``kind`` says.

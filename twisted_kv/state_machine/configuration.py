@@ -1,8 +1,9 @@
-"""Configurations: which group owns which shard, and which group owned it before.
+"""Configurations: which group owns each shard, and which group owned it before.
 
-Controllers create configurations; groups and Clerks follow them. Besides the assignment itself, a configuration names
-each shard's holder, which has the data, and its source, from which the holder copies them. So a group needs no other
-source of information, even if it was down for long or if all groups left in between.
+Controllers create configurations, and groups and Clerks follow them. Besides the owner, a configuration names each
+shard's *holder*, the group that stores its data, and its *source*, the group from which the holder copies the data. A
+group can therefore find its shards' data from the configuration alone, even if it was down for a long time or if all
+groups left in the meantime.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ def is_other_cluster(own: str, named: str) -> bool:
 class GroupEntry(msgspec.Struct, frozen=True, array_like=True):
     """A group in a configuration.
 
-    ``joined`` is the number of the configuration in which the group joined. A gid that leaves and joins again counts as
-    another member, since it may be another group of servers.
+    ``joined`` is the number of the configuration in which the group joined. A gid that leaves and joins again gets a
+    new entry, because it may now belong to different servers.
     """
 
     gid: int
@@ -125,7 +126,7 @@ def empty_configuration(shards: int = SHARDS_DEFAULT, value_bytes_max: int = VAL
 
 
 def newest_member(configuration: Configuration, gid: int) -> GroupEntry | None:
-    """Return the last group with this gid; it may have left."""
+    """Return the entry of the group that most recently had this gid, even if it has left, or None if there is none."""
     known = configuration.members + configuration.former[::-1]
     return next((member for member in known if member.gid == gid), None)
 
@@ -170,7 +171,7 @@ def with_holders(
     holders: Sequence[ShardOwner | None],
     sources: Sequence[ShardOwner | None],
 ) -> Configuration:
-    """Return ``following`` with these holders and sources, and with the former groups that they need."""
+    """Return ``following`` with these holders and sources, and with its list of former groups updated to match."""
     staying = {(member.gid, member.joined) for member in following.members}
     left = previous.former + tuple([each for each in previous.members if (each.gid, each.joined) not in staying])
     following = msgspec.structs.replace(following, holders=tuple(holders), sources=tuple(sources), former=left)

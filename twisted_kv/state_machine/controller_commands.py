@@ -1,4 +1,4 @@
-"""Commands and queries of the controllers, with their results; commands.py explains the common fields."""
+"""Commands and queries of the controllers, with their results. The common fields are described in commands.py."""
 
 from __future__ import annotations
 
@@ -56,7 +56,8 @@ class Move(msgspec.Struct, frozen=True, array_like=True, tag="M"):
 class Exchange(msgspec.Struct, frozen=True, array_like=True, tag="W"):
     """Swap the owners of two shards. Needs the feature level HOSTS_LEVEL.
 
-    ErrorOutcome unless configuration ``num``, from which the shards were chosen, is still the newest.
+    ``num`` is the number of the configuration from which the shards were chosen. The result is an ErrorOutcome if that
+    configuration is no longer the newest.
     """
 
     first: int
@@ -97,9 +98,9 @@ class RemoveUser(msgspec.Struct, frozen=True, array_like=True, tag="X"):
 
 
 class RecordRestore(msgspec.Struct, frozen=True, array_like=True, tag="B"):
-    """Store that a backup of another cluster was restored into this one. Needs the feature level RESTORES_LEVEL.
+    """Record that a backup of the cluster ``origin`` was restored into this cluster. Needs RESTORES_LEVEL.
 
-    Running clients of that cluster then switch to this one.
+    Running clients of the original cluster then switch to this cluster.
     """
 
     origin: str
@@ -112,9 +113,10 @@ class ReserveRevisions(msgspec.Struct, frozen=True, array_like=True, tag="N"):
 
 
 class Abandon(msgspec.Struct, frozen=True, array_like=True, tag="O"):
-    """Give up the group that joined as ``gid`` in configuration ``joined``. Needs the feature level MOVES_LEVEL.
+    """Give up on a lost group, which joined as ``gid`` in configuration ``joined``. Needs MOVES_LEVEL.
 
-    It leaves and loses its claim. The next owners of its shards copy them from the groups that had them before.
+    The group leaves the cluster and no longer owns its gid. The new owners of its shards copy them from the groups that
+    stored them before the lost group did.
     """
 
     gid: int
@@ -142,12 +144,13 @@ class AdminCommand(msgspec.Struct, frozen=True, array_like=True, tag="A"):
         at: time of the request in seconds since 1970, by the clock of the server that received it; for the audit log
             and for grace periods.
         pepper: random bytes from a server with authentication, kept if the user table has none (``Users.pepper``).
-        disclaimed: with Readdress, the identity of a group that loses its claim to the gid, because it was recovered or
+        disclaimed: with Readdress, the identity of a group that ceases to own the gid, because it was recovered or
             belongs to another cluster.
-        claimant: the identity of the group that takes over that claim, because it was recovered from ``disclaimed``.
-        known_epoch: the last epoch of ``disclaimed`` (state_machine/members) that the directory of ``claimant`` knew.
-            ErrorOutcome if the controllers know a later one. None: not compared.
-        known_index: likewise, the last entry of its log. ErrorOutcome if ``disclaimed`` has reported a later one.
+        claimant: the identity of the gid's new owner, a group that was recovered from ``disclaimed``.
+        known_epoch: the last epoch of ``disclaimed`` (state_machine/members) that the recovered directory contained.
+            The result is an ErrorOutcome if the controllers know of a later epoch. None skips this check.
+        known_index: the last log index that the recovered directory contained. The result is an ErrorOutcome if
+            ``disclaimed`` has reported a later entry as committed.
     """
 
     session: int
@@ -171,9 +174,11 @@ class Configured(msgspec.Struct, frozen=True, array_like=True, tag="cf"):
 
 
 class CommitMove(msgspec.Struct, frozen=True, array_like=True):
-    """The move of copy (shard, source_num) to ``destination`` (state_machine/controller/moves).
+    """A shard move that the controllers are asked to commit, so that it can no longer be canceled.
 
-    ``is_unconfirmed`` means that the destination runs a version that does not say which of its copies it is requesting.
+    ``source_num`` is the number of the configuration that assigned the shard to the source group. ``is_unconfirmed``
+    means that the destination runs an older version, whose requests do not state which assignment of the shard they are
+    for. See state_machine/controller/moves.
     """
 
     shard: int
@@ -183,19 +188,23 @@ class CommitMove(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
-    """Claim that a replica group is the one that joined as ``gid`` in configuration ``joined``.
+    """Register the group ``identity`` as the one that joined as ``gid`` in configuration ``joined``.
 
-    The first claim wins. Result: Done(identity of the group with the claim); ErrorOutcome if no such group joined.
+    The first claim wins. A group also sends this command to report its state, in the fields below.
+
+    Result: Done(the identity of the gid's owner), or an ErrorOutcome if no such group joined.
 
     Attributes:
-        voters: the group's voters, if they have changed. They are stored if it has the claim.
-        committed: (term, index) of an entry that the group has committed; stored if it has the claim.
-        asks_after: a configuration that the group had applied when it had the feature level MOVES_LEVEL.
+        voters: the group's voters, if they have changed. They are stored only if the group owns the gid.
+        committed: the (term, index) of an entry that the group has committed. It is stored only if the group owns the
+            gid.
+        asks_after: the number of a configuration that the group had applied when it was at MOVES_LEVEL. For later
+            moves, the group asks the controllers before it freezes a shard.
         move: a move to commit. The result is an ErrorOutcome if it was canceled. This field and ``asks_after`` are
             ignored below MOVES_LEVEL.
         revision: the highest revision in the group's shards, or 0 if it is not reported.
-        finished: the shard and number of copies whose sources have deleted theirs. This field and ``revision`` are
-            ignored below LOSSES_LEVEL.
+        finished: the shards that this group has received and whose sources have deleted their copies, as (shard,
+            configuration number) pairs. This field and ``revision`` are ignored below LOSSES_LEVEL.
     """
 
     gid: int
@@ -211,9 +220,10 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
 
 
 class Arrive(msgspec.Struct, frozen=True, array_like=True, tag="I"):
-    """Record that a group fetches the configuration in which it joined (state_machine/controller/moves).
+    """Record that a group is fetching the configuration in which it joined (state_machine/controller/moves).
 
-    The leading controller logs this before it responds, from MOVES_LEVEL on. The first one counts. Result: Done.
+    From MOVES_LEVEL on, the controllers' leader logs this command before it responds to the group. Only the first such
+    command for each group has an effect. Result: Done.
 
     Attributes:
         level: the feature level of the group.
@@ -225,13 +235,15 @@ class Arrive(msgspec.Struct, frozen=True, array_like=True, tag="I"):
 
 
 class EndEpoch(msgspec.Struct, frozen=True, array_like=True, tag="V"):
-    """Let one voter of two end their epoch alone (replica/membership/pair). The first request for an epoch wins.
+    """Ask for permission for one of two voters to end their epoch and continue alone (replica/membership/pair).
 
-    Result: Done(the last such decision about this epoch or a later one: a Membership as JSON), or ErrorOutcome.
+    The first request for an epoch wins. Result: Done(the membership that was last granted for this epoch or a later
+    one, as JSON), or an ErrorOutcome.
 
     Attributes:
-        following: the record of the next epoch; ``ended_by`` names the directory that asks.
-        last: (term, index) of its last entry.
+        following: the proposed membership for the next epoch. Its ``ended_by`` identifies the requester's data
+            directory.
+        last: the (term, index) of the last entry in the requester's log.
         is_query: whether to only check the request. The result is then Done("") if it would win.
     """
 
@@ -271,7 +283,8 @@ class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
 
     Attributes:
         num: its number. -1, or a number that does not exist yet, selects the newest one.
-        gid: the group whose claim is returned with it. The fields below, except ``cluster``, are sent only by servers.
+        gid: the gid whose owner is returned with the configuration. The fields below, except ``cluster``, are sent only
+            by servers.
         users: the version of the sender's user table. A newer table is returned too.
         controllers: the number of controller changes that the sender knows. If given, a long poll ends when there is
             another change.
@@ -298,17 +311,17 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
 
     Attributes:
         cluster: id of the cluster; empty before it is created.
-        claimed_by: identity of the group that has claimed the requested gid; empty if none has.
+        claimed_by: the identity of the group that owns the requested gid, or "" if no group has claimed it.
         users: the user table, if the server that asks has an older one.
         controllers: endpoints of all controllers; empty if they were never changed.
         controllers_num: the number of changes to the controllers so far.
-        lacks_voters: whether the group that asks has the claim, and should report its voters with a Claim.
-        committed: the (term, index) of the last entry reported by the group with the claim, or, if there is no claim,
-            by the group that asks.
+        lacks_voters: whether the requesting group owns its gid and should report its voters with a Claim.
+        committed: the (term, index) of the last entry that the gid's owner has reported as committed. If the gid has no
+            owner, the requesting group's last report is used.
         recoveries: how often the controllers were recovered.
         is_successor: whether a backup of the cluster in the query was restored into this one.
         node_endpoint: from a kv-node, the endpoint that it advertises (transport/forwarded_node).
-        lacks_level: whether the group that asks has a claim, and should report ``asks_after`` as soon as it can.
+        lacks_level: whether the requesting group owns its gid and should report ``Claim.asks_after`` as soon as it can.
         is_abandoned: whether an administrator has abandoned the group that asks.
         lacks_arrival: whether an Arrive must be logged before the group may have this configuration.
         revision_floor: a revision above all that abandoned or recovered groups had used; 0 below LOSSES_LEVEL.

@@ -64,11 +64,11 @@ LARGE_LEVEL: Final = 2
 EDITS_LEVEL: Final = 2
 """An operation can carry only the difference between the old value and the new one."""
 DROPPED_HOSTS_LEVEL: Final = 2
-"""The table of hosts remembers deleted rows, whose certificates stay revoked."""
+"""The table of hosts remembers deleted hosts, so that their certificates stay revoked."""
 LEADERS_LEVEL: Final = 3
 """The table of hosts stores where leaders should run, the maintenance of a host, and scheduled backups."""
 EVICTION_LEVEL: Final = 3
-"""The clock of a group ages its sessions, and the leader evicts them."""
+"""A group's clock measures how long sessions have been idle, and the leader evicts the idle ones."""
 PIECES_LEVEL: Final = 3
 """Large commands are logged in fragments, and long transactions and mass expiry are executed in pieces."""
 BULK_LEVEL: Final = 3
@@ -102,7 +102,10 @@ def check_level(level: int, source: str = "") -> None:
 
 
 def lacks_transaction_rules(level: int, source_level: int) -> bool:
-    """Return whether a group may be unable to continue the locks and the open transactions of another group."""
+    """Return whether a group at ``level`` may be unable to take over locks and open transactions.
+
+    ``source_level`` is the feature level of the group from which they would be moved.
+    """
     return level < CROSS_SHARD_LEVEL or level < LARGE_LEVEL <= source_level
 
 
@@ -114,7 +117,8 @@ class LevelState:
 
     Attributes:
         has_begun: whether a command of the current format was applied.
-        old_facts: until then, the state that old commands pass on to later ones (state_machine/group/older_commands).
+        old_facts: state that commands of the old format pass on to later commands. It is kept only until ``has_begun``
+            is true (state_machine/group/older_commands).
     """
 
     def __init__(self, store: Callable[[str, str, str | None], None]) -> None:
@@ -129,7 +133,7 @@ class LevelState:
         return self._current.level
 
     def begin(self) -> None:
-        """Begin level 0, with the first command of the current format."""
+        """Start level 0 and discard ``old_facts``. This is called for the first command of the current format."""
         for name in [*self.old_facts]:
             self.set_old_fact(name, 0)
         self._set(FeatureLevel())
@@ -147,7 +151,7 @@ class LevelState:
         return True
 
     def set_old_fact(self, name: str, number: int) -> None:
-        """Store one of ``old_facts``; 0 deletes it."""
+        """Set an item of ``old_facts`` and store it, or delete the item if ``number`` is 0."""
         if number:
             self.old_facts[name] = number
             self._store(LEVEL_SPACE, name, str(number))

@@ -19,7 +19,7 @@ INCOMPLETE: Final = Done("incomplete")
 
 
 class Fragment(msgspec.Struct, frozen=True, array_like=True, tag="g", gc=False):
-    """A part of an encoded command. Result: the command's result if this part completes it, or INCOMPLETE.
+    """One fragment of an encoded command. Result: the command's result if it is now complete, otherwise INCOMPLETE.
 
     Attributes:
         id: a random number that all fragments of the command share. With Paxos, two leaders' fragments can be
@@ -41,7 +41,7 @@ class Fragments:
         self._stored: set[str] = set()
 
     def completed_by(self, fragment: Fragment) -> bytes | None:
-        """Return the command that a fragment would complete; None if it is not the last one, or others are missing."""
+        """Return the encoded command that this fragment would complete, or None if the command would be incomplete."""
         if fragment.number != fragment.count - 1:
             return None
         names = [f"{fragment.id}/{number}" for number in range(fragment.number)]
@@ -59,7 +59,10 @@ class Fragments:
         return command
 
     def take_changes(self) -> dict[str, Value | None]:
-        """Return the rows that changed since the last call; None: deleted. Most fragments never reach a checkpoint."""
+        """Return the rows that have changed since the last call, with None for each deleted row.
+
+        Most fragments are added and removed between two calls, so they are never written to a checkpoint.
+        """
         changed: dict[str, Value | None] = dict.fromkeys(sorted(self._stored - self._rows.keys()))
         changed |= {name: data for name, data in self._rows.items() if name not in self._stored}
         self._stored = {*self._rows}

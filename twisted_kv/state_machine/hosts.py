@@ -1,7 +1,8 @@
-"""The table of hosts, which the controllers replicate: the machines of the cluster, and the servers assigned to each.
+"""The table of hosts, which the controllers replicate: the cluster's machines, and the servers assigned to each.
 
-The table contains no rules. The leader of the controllers computes each change (placement/), and a change takes effect
-only if the table is still the one from which it was computed. So the rules can differ between versions.
+This module contains no placement rules. The controllers' leader computes each change (placement/), and the change takes
+effect only if the table has not been modified since. Replicas only store the result, so the rules can differ between
+versions.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ class ServerRow(msgspec.Struct, frozen=True):
     """A controller or a member of a group that a host runs.
 
     Attributes:
-        slot: the server listens on the port of its host plus this number.
-        stage: "founds": the server founds its group; "runs": it is a member, or waits to be added; "deletes": it is no
-            longer needed, and its host deletes the directory.
+        slot: the offset of the server's port from its host's port.
+        stage: "founds" if the server is to create its group; "runs" if it is a member or is waiting to be added;
+            "deletes" if it is no longer needed, and its host should delete its data directory.
     """
 
     gid: int
@@ -45,12 +46,12 @@ class ServerRow(msgspec.Struct, frozen=True):
 
     @property
     def id(self) -> ServerID:
-        """Gid and node."""
+        """The server's (gid, node number)."""
         return self.gid, self.node
 
     @property
     def name(self) -> str:
-        """The name of its directory, which is also used in messages."""
+        """The name of the server's data directory, which also identifies the server in messages."""
         return f"group-{self.gid}-{self.node}" if self.gid else f"controller-{self.node}"
 
 
@@ -77,16 +78,16 @@ class HostAddress(msgspec.Struct, frozen=True):
 
 
 class HostRow(msgspec.Struct, frozen=True):
-    """A host.
+    """The record of one host in the table of hosts.
 
     Attributes:
         id: a random id, created when the host joins.
         secret_hash: SHA-256 of the secret by which the host proves its id.
-        zone: the failure domain; "": the host shares one with no other host.
-        places: how many members of groups the host is meant to run.
+        zone: the host's failure domain, or "" if it shares none with another host.
+        places: the number of replica slots, which is how many group members the host is meant to run.
         state: a host that is "leaving" hands over its servers, and is "removed" afterwards.
         version: the version of the table in which this row last changed.
-        no_leaders: whether its servers lead only if no others can.
+        no_leaders: whether the host's servers should become leaders only if no other server can.
         maintenance_ends_at: the Unix time until which it runs no leaders and is not replaced. This field and
             ``no_leaders`` need LEADERS_LEVEL, and are stored only while they are set.
     """
@@ -109,16 +110,16 @@ class HostRow(msgspec.Struct, frozen=True):
 
     @property
     def certificate_owners(self) -> list[str]:
-        """The names under which its certificates are revoked (transport/tls): its id, and its servers' names.
+        """The names under which the host's certificates are revoked (transport/tls).
 
-        Only older certificates use the servers' names. These are left out for a replaced host, because its successor
-        runs the same servers.
+        These are the host's ID and, if the host was removed, its servers' names, which only older certificates use. The
+        servers' names are omitted for a replaced host, because its successor runs the same servers.
         """
         servers = self.servers if self.state == "removed" else ()
         return [self.id, *[f"group/{s.gid}/{s.node}" if s.gid else f"controller/{s.node}" for s in servers]]
 
     def with_server(self, gid: int, node: int, consensus: str, founds: bool = False) -> HostRow:
-        """Return the row with another server, in the lowest free slot. Slot 1 is kept for a controller."""
+        """Return this record with a server added at the lowest free port offset. Offset 1 is kept for a controller."""
         used = {server.slot for server in self.servers}
         slot = next(slot for slot in range(2 if gid else 1, len(used) + 3) if slot not in used)
         server = ServerRow(gid, node, slot, consensus, "founds" if founds else "runs")
@@ -126,7 +127,7 @@ class HostRow(msgspec.Struct, frozen=True):
 
 
 class PlacementSettings(msgspec.Struct, frozen=True):
-    """What the administrator has chosen for the cluster.
+    """The administrator's settings for placing servers and shards on the hosts.
 
     Attributes:
         replicas: the number of voters of each group, if there are enough hosts.
@@ -166,14 +167,15 @@ class LastBackup(msgspec.Struct, frozen=True):
 
 
 class HostsHeader(msgspec.Struct, frozen=True):
-    """The part of the table that belongs to no host.
+    """The cluster-wide settings and counters in the table of hosts.
 
     Attributes:
-        version: grows with each change.
-        last_gid: the highest gid that was founded on a host. No gid is founded twice.
+        version: a counter that increases with each change to the table.
+        last_gid: the highest gid of any group created on the hosts. A gid is never reused.
         tokens: the SHA-256 hash and Unix expiry time of each token with which hosts can join.
-        dropped: the certificate owner and Unix time of each recently deleted row. The field is not stored until there
-            is one, so that older versions store the same text.
+        dropped: the certificate owner name and Unix deletion time of each recently deleted host, so that its
+            certificates stay revoked. The field is omitted until the first deletion, so that older versions store the
+            same text.
         backups, last_backup: the backup schedule and its last result. They need LEADERS_LEVEL, and are stored only
             while they are set.
     """
@@ -217,7 +219,7 @@ class HostTable:
     """The hosts and their servers, as a part of the state of the controllers.
 
     Args:
-        store: called with space, name and text of each changed row; None: it is deleted.
+        store: called with the space, name and text of each changed row. The text is None if the row was deleted.
 
     Attributes:
         hosts: id → row. A change replaces the mapping, so a reader may keep it.

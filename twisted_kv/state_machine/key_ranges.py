@@ -40,7 +40,7 @@ def common_prefix(start: str, end: str | None) -> str:
 
 
 def rest_after(name: str, bounds: KeyRange, reverse: bool) -> KeyRange:
-    """Return the part of a range after a key that was read.
+    """Return the part of ``bounds`` that remains to be read after the key ``name``, in the direction of the scan.
 
     >>> rest_after("b", ("a", "d"), False), rest_after("b", ("a", "d"), True)
     (('b\\x00', 'd'), ('a', 'b'))

@@ -1,6 +1,7 @@
-"""Containers for millions of keys, which a single log entry can add or delete.
+"""Containers for millions of keys, all of which a single log entry may add or delete.
 
-Growing or freeing a dict visits all its keys in one step. These containers do both in parts.
+Growing or freeing a plain dict visits all its keys at once, which blocks the server. These containers consist of
+smaller dicts or lists, which grow and are freed one at a time.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ LARGE_KEYS = 20_000
 INDEX_PARTS: Final = 64
 FREED_AT_ONCE: Final = 30_000
 FREED_SHARE: Final = 100
-"""Each call frees at least one in this many discarded containers, so that they cannot pile up."""
+"""``free_some`` frees at least 1 / FREED_SHARE of the discarded containers, so that they cannot accumulate."""
 
 _discarded: deque[Sized] = deque()
 
@@ -63,7 +64,7 @@ class Parts(list[Any]):
 
 
 def large_sorted_list() -> Any:
-    """Return a SortedList that is freed in parts."""
+    """Return a SortedList whose internal lists are freed gradually when it is deleted."""
     made = SortedList()
     made._lists = Parts()
     return made
@@ -156,7 +157,7 @@ class LargeDict(MutableMapping[str, V]):
             self._parts.append(self._last)
 
     def _part_of(self, key: str) -> dict[str, V]:
-        """Return the dict that has a key, or will have it."""
+        """Return the internal dict that contains ``key``, or to which the key would be added."""
         if key in self._first:
             return self._first
         if key > self._highest:

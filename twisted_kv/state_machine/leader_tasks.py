@@ -23,7 +23,10 @@ class NextConfiguration(msgspec.Struct, frozen=True):
 
 
 class FollowUsers(msgspec.Struct, frozen=True):
-    """Fetch only a user table newer than version ``users``, since a move may block the next configuration."""
+    """Fetch a user table newer than version ``users``, but no configuration.
+
+    This keeps the users up to date while a shard move may block the next configuration.
+    """
 
     users: int
 
@@ -32,9 +35,10 @@ class Pull(msgspec.Struct, frozen=True):
     """Fetch the next chunk of a shard from its source group, log Install, and continue with the next ones.
 
     Attributes:
-        shard, num: the copy in this group; in the source group it is (shard, source.num).
+        shard, num: the shard, and the number of the configuration that assigned it to this group. The source group's
+            copy is identified by (shard, source.num).
         source, endpoints, chunk, cursor: as in ``Pulling``.
-        freeze: request the freeze of the shard.
+        freeze: whether to ask the source to stop serving the shard, so that the last changes can be copied.
         is_rescue: as in ``Pulling``.
     """
 
@@ -49,7 +53,7 @@ class Pull(msgspec.Struct, frozen=True):
 
 
 class HandOver(msgspec.Struct, frozen=True):
-    """Log Freeze for a copy that is HANDING if it blocks a configuration and its destination stays unresponsive."""
+    """Log Freeze for an outgoing (HANDING) shard if it blocks a configuration and its destination is unresponsive."""
 
     shard: int
     num: int
@@ -57,7 +61,7 @@ class HandOver(msgspec.Struct, frozen=True):
 
 
 class AskDrop(msgspec.Struct, frozen=True):
-    """Have the source group delete its copy (shard, num), then log Dropped."""
+    """Ask the source group to delete its copy (shard, num) of a shard that has moved here, then log Dropped."""
 
     shard: int
     num: int
@@ -66,7 +70,7 @@ class AskDrop(msgspec.Struct, frozen=True):
 
 
 class TakenCopy(msgspec.Struct, frozen=True):
-    """The copy of a shard that was given to ``destination``."""
+    """This group's copy (shard, num) of a shard that has been reassigned to ``destination``."""
 
     shard: int
     num: int
@@ -74,10 +78,10 @@ class TakenCopy(msgspec.Struct, frozen=True):
 
 
 class DropTaken(msgspec.Struct, frozen=True):
-    """Log Drop for each of these copies that its destination has received.
+    """Log Drop for each of these shard copies once its destination has received the data.
 
-    This is for copies whose deletion may never be requested: the lost servers of a recovered group may already have
-    answered that request, or the destination may have been abandoned.
+    Normally the destination requests the deletion. This task covers the cases in which that request may never arrive:
+    this group was recovered and its lost servers had already answered the request, or the destination was abandoned.
     """
 
     copies: tuple[TakenCopy, ...]

@@ -34,18 +34,20 @@ CONTROLLERS: Final = 0
 PAIR: Final = 2
 """The value of ``Members.replicas`` for a group in which either server may continue alone (replica/membership/pair)."""
 RECOVERY_EPOCHS: Final = 1_000_000
-"""A recovery begins the next epoch that is a multiple of this."""
+"""After a recovery, the epoch number jumps to the next multiple of this value."""
 
 
 class GroupMember(msgspec.Struct, frozen=True):
     """A server of a group.
 
     Attributes:
-        node: its number. Another directory can take over the number, but it is never reused after a removal.
-        incarnation: random id of its directory.
+        node: the server's node number. A new data directory can take over the number, but the number is never reused
+            after the server is removed.
+        incarnation: the random ID of the server's data directory.
         endpoint: the Twisted client endpoint at which the others reach it.
-        returns: whether it has a voter's slot, and so is promoted automatically when it has caught up.
-        is_spare: whether it is a learner that waits for the slot of an unresponsive voter.
+        returns: whether the server is entitled to a vote, and is therefore promoted automatically once it has caught
+            up.
+        is_spare: whether the server is a learner that stands by to replace an unresponsive voter.
     """
 
     node: int
@@ -76,8 +78,9 @@ class Members(msgspec.Struct, frozen=True):
         former_identities: its earlier identities. Each recovery adds one.
         former_epochs: for each earlier identity, the last epoch whose first entry was in the recovered directory's log.
         promoted: the server that the last change made a voter; 0 if that change was not a promotion.
-        replicas: how many voters the group is meant to have; 0: not set. Spares make up for missing ones.
-        recovered_index: the last entry that the directories of the last recovery had; None: unknown, or there was none.
+        replicas: the intended number of voters, or 0 if it is not set. Spares are promoted to reach this number.
+        recovered_index: the last log index in the data directories used for the last recovery. None if it is unknown,
+            or if the group was never recovered.
     """
 
     num: int = 0
@@ -116,7 +119,7 @@ class Members(msgspec.Struct, frozen=True):
         return Relation.SUCCESSOR if other.epoch > self.epoch else Relation.FORMER
 
     def is_other_recovery(self, other: Members) -> bool:
-        """Return whether both were recovered from the same group, and neither from the other one.
+        """Return whether this group and ``other`` were recovered independently from the same original group.
 
         >>> first = formed_members({1: "x"}, {}, "a")
         >>> second, third = (first.recovered(GroupMember(1, "y", ""), name) for name in "bc")
@@ -134,22 +137,22 @@ class Members(msgspec.Struct, frozen=True):
 
     @property
     def endpoints(self) -> Mapping[int, str]:
-        """Number → endpoint of all servers."""
+        """The endpoints of all voters and learners, by node number."""
         return {member.node: member.endpoint for member in (*self.voters, *self.learners)}
 
     @property
     def incarnations(self) -> Mapping[int, str]:
-        """Number → incarnation of the voters."""
+        """The IDs of the voters' data directories, by node number."""
         return {member.node: member.incarnation for member in self.voters}
 
     @property
     def slots(self) -> tuple[GroupMember, ...]:
-        """The voters, and the learners that are promoted automatically."""
+        """The servers that are entitled to a vote: the voters, and the learners that are promoted automatically."""
         return (*self.voters, *(learner for learner in self.learners if learner.returns))
 
     @property
     def spares(self) -> tuple[GroupMember, ...]:
-        """The learners that wait for a slot."""
+        """The learners that stand by to replace an unresponsive voter."""
         return tuple([learner for learner in self.learners if learner.is_spare])
 
     def with_endpoints(self, known: Mapping[int, str]) -> Members:
@@ -208,7 +211,10 @@ class Members(msgspec.Struct, frozen=True):
         return self._with_voters(remaining)
 
     def with_new_directory(self, node: int, incarnation: str) -> Members:
-        """Return the members after a server has lost its directory. A voter is a learner until it votes again."""
+        """Return the members after a server has replaced its lost data directory with a new one.
+
+        If the server was a voter, it becomes a learner until it has caught up.
+        """
         return self._with_learners({node: {"incarnation": incarnation}})
 
     def with_successor(self, learner: GroupMember) -> Members:
@@ -223,7 +229,7 @@ class Members(msgspec.Struct, frozen=True):
         return self._with_learners({node: {}})
 
     def with_spare_for(self, node: int, spare: int) -> Members:
-        """Return the members after a spare takes over a server's slot. That server becomes a spare.
+        """Return the members after ``spare`` takes over the right to vote from ``node``, which becomes a spare.
 
         >>> spare = GroupMember(3, "z", "c", is_spare=True)
         >>> after = formed_members({1: "x", 2: "y"}, {}).with_learner(spare).with_spare_for(2, 3)
@@ -234,7 +240,7 @@ class Members(msgspec.Struct, frozen=True):
         return self._with_learners({node: waits, spare: returns})
 
     def with_missing_voter(self, spare: int) -> Members | None:
-        """Return the members after a spare fills a vacant slot, or None if no slot is vacant."""
+        """Return the members after ``spare`` is chosen to become a voter, or None if no voter's place is vacant."""
         is_missing = len(self.slots) < self.replicas and {*self.learners} <= {*self.slots, *self.spares}
         return self._with_learners({spare: {"returns": True, "is_spare": False}}) if is_missing else None
 
@@ -245,9 +251,10 @@ class Members(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, num=self.num + 1, promoted=0, replicas=replicas)
 
     def _with_learners(self, changes: Mapping[int, Mapping[str, Any]]) -> Members:
-        """Return the members with these servers turned into learners with these fields.
+        """Return the members with some servers turned into learners.
 
-        Only the first may be a voter.
+        ``changes`` maps each server's node number to the GroupMember fields to set. Only the first of these servers may
+        currently be a voter.
         """
         others = self.without(next(iter(changes)))
         learners = {learner.node: learner for learner in others.learners}
@@ -258,7 +265,7 @@ class Members(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(others, learners=tuple([learners[node] for node in sorted(learners)]))
 
     def check_replacement(self, old: int, new: int) -> None:
-        """Raise ValueError if ``new`` cannot take the place of ``old``. An interrupted replacement can continue."""
+        """Raise ValueError if node ``new`` cannot replace node ``old``. An interrupted replacement may be resumed."""
         if self.find(old) is None and self.find(new) is None:
             raise ValueError(f"there is no node {old} to replace; if it was removed, use member add")
         if old != new and self.find(old) is not None and new in self.incarnations and new != self.promoted:
@@ -276,7 +283,10 @@ class Members(msgspec.Struct, frozen=True):
 
     @property
     def told_num(self) -> int:
-        """The change number that is reported to others. After a recovery, it exceeds any that lost servers reported."""
+        """The membership change count that is reported to other servers.
+
+        It jumps with each recovery, so that it exceeds any count that the lost servers may have reported.
+        """
         return self.num + RECOVERY_EPOCHS * len(self.former_identities)
 
     @property
@@ -285,7 +295,9 @@ class Members(msgspec.Struct, frozen=True):
         return Recoveries(self.identity, self.former_identities) if self.former_identities else Recoveries()
 
     def recovered(self, survivor: GroupMember, identity: str, index: int | None = None) -> Members:
-        """Return the members after the group was recovered from one server. The epoch jumps past the lost servers'.
+        """Return the members after the group is recovered from one surviving server.
+
+        The epoch number jumps ahead, past any epoch that the lost servers may have reached.
 
         Args:
             survivor: the only voter, with a new incarnation.
@@ -299,13 +311,14 @@ class Members(msgspec.Struct, frozen=True):
 
 
 class Membership(msgspec.Struct, frozen=True):
-    """The record of the members. Stored as JSON in the log file, and sent to other servers.
+    """A group's members, and where their epoch began. Stored as JSON in the log file, and sent to other servers.
 
     Attributes:
-        start: index and term of the entry that began the epoch of the members.
+        start: the index and term of the log entry that began the current epoch.
         previous_start: the same for the previous epoch. It equals ``start`` if the server did not take part in that
             epoch, or if no majority committed its end.
-        ended_by: the directory that ended the previous epoch alone (replica/membership/pair); "" if a majority did.
+        ended_by: the ID of the data directory whose server ended the previous epoch alone (replica/membership/pair), or
+            "" if a majority ended it.
     """
 
     members: Members
@@ -314,13 +327,16 @@ class Membership(msgspec.Struct, frozen=True):
     ended_by: str = ""
 
     def entered_from(self, own: Membership | None) -> Membership:
-        """Return this record as a server stores it. ``own`` is its previous record; None if it was not a member."""
+        """Return this record with ``previous_start`` set for the server that is about to store it.
+
+        ``own`` is that server's previous record, or None if it was not a member.
+        """
         is_next = own is not None and self.members.epoch == own.members.epoch + 1 and not self.ended_by
         return msgspec.structs.replace(self, previous_start=own.start if own is not None and is_next else self.start)
 
     @property
     def facts(self) -> dict[str, str]:
-        """The facts to store in the log file. ``formed`` and ``voters`` are read only by users' programs."""
+        """The named values to store in the log file. Only users' programs read ``formed`` and ``voters``."""
         voters = ",".join(f"{voter.node}={voter.incarnation}" for voter in self.members.voters)
         return {MEMBERSHIP_FACT: msgspec.json.encode(self).decode(), "formed": "yes", "voters": voters}
 
@@ -374,7 +390,7 @@ def formed_members(
 
 
 def read_membership(facts: Mapping[str, str]) -> Membership | None:
-    """Return the record among the facts of a log file; None: the directory has never belonged to a group."""
+    """Return the membership stored in a log file's ``facts``, or None if the directory never belonged to a group."""
     return parse_membership(facts[MEMBERSHIP_FACT]) if MEMBERSHIP_FACT in facts else None
 
 
@@ -404,8 +420,8 @@ class ServerProgress(msgspec.Struct, frozen=True):
     """A server's progress, as its leader sees it.
 
     Attributes:
-        answers: whether it has answered lately.
-        behind: committed entries that it lacks; None: unknown.
+        answers: whether the server has responded recently.
+        behind: the number of committed entries that the server lacks, or None if unknown.
         fetched_bytes: the bytes received so far of a snapshot that it is fetching.
         total_bytes: the size of all keys and values; set only with ``fetched_bytes``.
         is_copy: whether it is a learner that replaces a voter whose directory was lost.
@@ -424,7 +440,7 @@ class ServerProgress(msgspec.Struct, frozen=True):
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether it could acknowledge a new entry soon. Only then does it count as a copy of the data."""
+        """Whether the server could acknowledge a new entry soon. Only such a server counts as a replica of the data."""
         return self.answers and self.behind is not None and not self.is_late
 
     @property
@@ -469,7 +485,7 @@ def encode_report(report: MembersReport) -> str:
 
 
 def parse_report(text: str) -> MembersReport:
-    """Return the report from JSON; without a progress if the text contains only Members.
+    """Parse a report from JSON. If the text contains only Members, the report has no progress.
 
     Raises:
         Malformed: the text is neither a report nor Members.

@@ -20,7 +20,7 @@ OTHER_FORMAT: Final = "group {} runs an older version of twisted-kv: shards move
 
 
 class Rescue(msgspec.Struct, frozen=True, array_like=True):
-    """The group from which a shard is copied instead of an abandoned one."""
+    """The group from which to copy a shard when the shard's original source has been abandoned."""
 
     source: ShardOwner
     endpoints: tuple[str, ...]
@@ -30,7 +30,7 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag="i", omit_defaul
     """Store a chunk of a shard that this group is pulling. Ignored unless it is the next chunk.
 
     Attributes:
-        shard, num: the copy in this group.
+        shard, num: the shard, and the number of the configuration that assigned it to this group.
         chunk: number of the chunk, from 0.
         runs, cursor, caught_up, last, total_bytes: as in PullAnswer.
         rescue: if given, discard all earlier chunks and continue with this source. Needs the feature level MOVES_LEVEL.
@@ -48,13 +48,13 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag="i", omit_defaul
 
 
 class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f", omit_defaults=True):
-    """Stop serving a copy: HANDING becomes LEAVING.
+    """Stop serving an outgoing shard, so that its last changes can be copied. Its phase goes from HANDING to LEAVING.
 
-    With ``spares_transactions``, the command is ignored while the copy has a lock or coordinates a transaction. A
-    destination at a lower level cannot accept those rows, and they could never be deleted from a frozen copy.
+    If ``spares_transactions`` is true, the command is ignored while the shard has a lock or coordinates a transaction.
+    A destination at a lower feature level cannot accept the rows for those, and they could never be deleted once the
+    shard is frozen.
 
-    ``destination``: from the feature level MOVES_LEVEL on, the destination of the move that the controllers have
-    committed.
+    From MOVES_LEVEL on, ``destination`` is the destination of the move that the controllers have committed.
     """
 
     shard: int
@@ -64,12 +64,13 @@ class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f", omit_default
 
 
 class Drop(msgspec.Struct, frozen=True, array_like=True, tag="d"):
-    """Delete a copy that its destination has stored: LEAVING becomes ABSENT.
+    """Delete this group's copy of a shard that its destination has stored. Its phase goes from LEAVING to ABSENT.
 
-    Result: Done(True), even if the copy was deleted before; Done(False) if it is not frozen yet: try again later;
-    ErrorOutcome if the copy goes to another group than ``destination``.
+    The result is Done(True) if the copy is deleted, now or earlier. It is Done(False) if the copy is not frozen yet,
+    and the sender must then retry later. It is an ErrorOutcome if the shard is moving to a group other than
+    ``destination``.
 
-    ``gid`` and ``destination`` as in PullRows; in the log, ``gid`` has no meaning.
+    ``gid`` and ``destination`` are as in PullRows. ``gid`` has no meaning in the log.
     """
 
     shard: int
@@ -92,17 +93,17 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
     Result: PullAnswer, or ErrorOutcome if the configuration gave the shard to another group than ``destination``.
 
     Attributes:
-        shard, num: the copy in the source group.
+        shard, num: the shard, and the number of the configuration that assigned it to the source group.
         cursor: how much the destination has copied.
         bytes_max: approximate size of the rows; a single row may be larger.
-        freeze: freeze the copy, and return the last changes.
+        freeze: whether the source should stop serving the shard and return the last changes.
         gid: the source group. If the address belonged to another group by mistake, that group would answer "gone" for
             a copy that it never had. 0: not checked.
         destination: the destination group; 0: not given, which servers with authentication refuse.
         level: the destination's feature level. Its members would stop if they received rows of a higher level.
-        holder: the copy in the destination group; None from an older server.
+        holder: the destination group, with the configuration that assigned the shard to it. None from an older server.
         is_rescue: whether the destination replaces an abandoned group, for which the copy was frozen.
-        is_early: the destination is still copying other shards, so even a small copy is not frozen yet.
+        is_early: whether the destination is still copying other shards. If so, even a small shard is not frozen yet.
     """
 
     shard: int
@@ -121,13 +122,19 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
 
 
 class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
-    """Rows of a moving shard, or the reason why there are none yet.
+    """The next rows of a moving shard, or the reason why there are none yet.
+
+    ``state`` is one of the following:
+
+    - "rows": the rows come from a frozen shard.
+    - "ahead": the rows come from a shard that is still being served. Only the leader's response is valid.
+    - "wait": the source is not ready, usually because it has not applied the configuration yet. Ask again later.
+    - "gone": the source has deleted its copy, which means that the destination has already stored the shard.
+    - "sorting" (only within the server): ask again in the next reactor iteration.
+    - "handing" (only within the server): commit the move, log Freeze, and then ask again.
 
     Attributes:
-        state: "rows": rows of a frozen copy; "ahead": rows of a copy that is still served, valid only from the leader;
-            "wait": this group has not applied the configuration yet, ask again later; "gone": the copy was deleted, so
-            the destination has stored it. Two states are used inside the server only: "sorting": ask again in the
-            next reactor iteration; "handing": commit the move, log Freeze, then ask again.
+        state: the kind of response, as listed above.
         runs: encoded rows of the copy in the source group. A chunk contains each row at most once.
         cursor: the cursor for the next request.
         caught_up: whether there are no more rows at the moment.

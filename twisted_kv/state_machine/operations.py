@@ -108,11 +108,12 @@ class Rules(NamedTuple):
         execute: function of the old value (None: no key), an argument that ``validate_write`` accepts, and the
             cluster's limit of the value size in bytes.
         argument: the kind of argument that it takes besides the key.
-        reveals: what its result reveals about the old value. "value" and "computed" require read permission. A "value"
-            can be large, so it counts toward the limit on stored results.
+        reveals: what the operation's result reveals about the old value. "value" and "computed" require read
+            permission. A "value" can be large, so it counts toward the limit on stored results.
         ends_ttl: whether the key loses its time to live or lease.
         level: the lowest feature level at which a log may contain it (state_machine/feature_level).
-        in_slices: replaces ``execute`` for an operation that does much more work than copying the value.
+        in_slices: a version of ``execute`` that can pause (state_machine/slices). It is used for operations that do
+            much more work than copying the value.
     """
 
     execute: Callable[[Value | None, Value | None, int], Result]

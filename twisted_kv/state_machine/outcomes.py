@@ -11,8 +11,8 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="ok"):
     """The request was executed, once.
 
     Attributes:
-        value: the result of the operation (state_machine/operations); for a transaction the encoded result; for a lease
-            as in LeaseChange; for a read the value, None if there is none.
+        value: the result of the operation (state_machine/operations). For a transaction it is the encoded result, and
+            for a lease it is described in LeaseChange. For a read it is the key's value, or None if the key is absent.
     """
 
     value: Any = None
@@ -29,8 +29,9 @@ class WrongGroup(msgspec.Struct, frozen=True, array_like=True, tag="wg"):
     """The request was not executed: this group does not serve the shard, or a key is locked.
 
     Attributes:
-        num: the configuration that this group has applied; 0 if there is none, or if another group has its gid in it.
-        gid: the group that serves the shard as far as this one knows; 0: unknown, ask the controllers.
+        num: the number of the configuration that this group has applied. It is 0 if the group has applied none, or if
+            its gid belongs to another group in that configuration.
+        gid: the group that is believed to serve the shard, or 0 if the client must ask the controllers.
         is_locked: whether a key is locked. Older clients ignore this field, and simply resend the request.
         shard: in the outcome of a step of two-phase commit, the shard that is not served.
     """

@@ -17,12 +17,12 @@ _is_packed: Final = re.compile(rb"\d+\t\d+ \d+\n").match
 
 
 def pack(record: Any) -> Any:
-    """Return a record in the form that it has in memory; None stays None."""
+    """Convert a record from its stored form to its in-memory form. None is returned unchanged."""
     # Copy the result last: ``encode`` first allocates four times the size, so its result would not fill holes in the
     # heap.
     return record.encode().replace(b" ", b"\t", 1) if type(record) is str and not record.isascii() else record
 
 
 def unpack(record: Any) -> Any:
-    """Return a record in the form that it has in a row; None stays None."""
+    """Convert a record from its in-memory form to its stored form. None is returned unchanged."""
     return record.decode().replace("\t", " ", 1) if type(record) is bytes and _is_packed(record) else record

@@ -17,13 +17,13 @@ _HASH_SHIFT: Final = 32
 
 
 def part_of(key: str) -> int:
-    """Return the part of a key in a dict that is split."""
+    """Return the index of the internal dict that stores ``key`` once a PartedDict has been split."""
     # Use the high bits. A dict uses the low ones itself, so keys that shared them would collide.
     return hash(key) >> _HASH_SHIFT & (PARTS - 1)
 
 
 class PartedDict:
-    """Maps names to stored values.
+    """A mapping from names to stored values, which can be split into smaller dicts so that it grows without pauses.
 
     Attributes:
         parts: one dict, or after ``split`` PARTS of them.
@@ -56,7 +56,7 @@ class PartedDict:
         del self.part(key)[key]
 
     def part(self, key: str) -> dict[str, Value]:
-        """Return the dict that has a key, or will have it."""
+        """Return the internal dict that contains ``key``, or to which the key would be added."""
         parts = self.parts
         return parts[0] if len(parts) == 1 else parts[part_of(key)]
 
@@ -108,9 +108,10 @@ class PartedDict:
 
 
 class UnchangedRows:
-    """The rows of a table that have not changed since the last checkpoint, in sorted parts.
+    """An iterable over the rows of a table that have not changed since the last checkpoint.
 
-    The table may change during the iteration. Each part has the values at the time when it is yielded.
+    It yields dicts of rows, each sorted by name. The table may change during the iteration; each dict contains the
+    values that were current when it was yielded.
 
     Args:
         stored: all rows.

@@ -1,7 +1,7 @@
-"""Quotes text in replicated messages, the same on every version of Python.
+"""Quotes text for messages that are replicated, with the same result on every version of Python.
 
-``repr`` escapes the characters that the Unicode database of its version lacks. So members on different versions would
-store different texts.
+``repr`` escapes characters that are missing from the interpreter's Unicode database, so members that run different
+versions of Python would store different texts.
 """
 
 from __future__ import annotations

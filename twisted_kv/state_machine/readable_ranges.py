@@ -32,7 +32,9 @@ def fingerprint(readable: Sequence[str] | Sequence[KeyRange]) -> int:
 
 
 def readable_part(readable: Sequence[str], bounds: KeyRange) -> int:
-    """Return what these prefixes cover of a range: WHOLE_RANGE, NO_KEYS, or the fingerprint of that part.
+    """Return how much of a range the ``readable`` prefixes cover.
+
+    The result is WHOLE_RANGE, NO_KEYS, or the fingerprint of the covered ranges.
 
     >>> readable_part(["a/", "b/"], ("a/", "a0")), readable_part(["b/"], ("a/", "a0"))
     (1, 2)
@@ -51,7 +53,7 @@ def readable_part(readable: Sequence[str], bounds: KeyRange) -> int:
 
 
 def is_expected(expectation: int, readable: Sequence[str] | None, ranges: Iterable[KeyRange]) -> bool:
-    """Return whether the prefixes of a page meet the expectation of a request for these ranges."""
+    """Return whether the caller's ``readable`` prefixes are what a watch request on these ranges expected."""
     if readable is None or expectation == ANY:
         return True
     if expectation != WHOLE_RANGE:

@@ -28,13 +28,13 @@ _decode_bytes = msgspec.json.Decoder(dict[str, bytes | None]).decode
 
 
 class Run(msgspec.Struct, frozen=True, array_like=True):
-    """Encoded rows.
+    """A sorted batch of rows, encoded for storage or transfer.
 
     Attributes:
         generation: number of the checkpoint that wrote the rows.
         shard, num, space: where the rows belong, as in Row.
-        kind: type of the values: TEXT, or BYTES in base64; null deletes a row. LARGE_TEXT and LARGE_BYTES: ``rows`` is
-            the value of a single row.
+        kind: the type of the values: TEXT, or BYTES encoded in base64. A null value deletes a row. With LARGE_TEXT and
+            LARGE_BYTES, ``rows`` is the raw value of a single row instead of JSON.
         first, last: the lowest and the highest name.
         row_count: number of rows.
         crc: CRC-32 of all other fields.

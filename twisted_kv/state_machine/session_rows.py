@@ -12,7 +12,7 @@ Result = tuple[int, Done | ErrorOutcome]
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True):
-    """A session with its small results, by sequence."""
+    """The stored form of a session, with its small results listed by sequence number."""
 
     nonce: bytes
     floor: int

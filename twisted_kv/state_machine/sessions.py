@@ -1,17 +1,18 @@
 """Client sessions, which ensure that each write is executed once, even with retries and many calls in flight.
 
-A write contains (session, sequence, floor). Its result is stored, and returned to every retry, until the floor passes
-it: the lowest sequence whose result the client still needs. A write in an unknown session or below the floor is refused
-and never executed. Each shard has its own sessions, which move with it; the controllers have sessions too.
+A write carries a session number, a sequence number and a *floor*, which is the lowest sequence number whose result the
+client still needs. The write's result is stored, and returned to every retry, until the floor rises above its sequence
+number. A write in an unknown session or below the floor is refused and never executed. Each shard has its own sessions,
+which move with it. The controllers have sessions too.
 
-Sessions are stored as rows: ``counter``; one row per session with its small results; one row per large result. "Least
-recently used" is measured in log order, by a counter that is stored too, so every replica evicts the same session.
+The stored rows are ``counter``, one row for each session with its small results, and one row for each large result.
+
+When a shard has too many sessions, it evicts the least recently used session of the caller who has the most, so no
+client can push out another caller's sessions. Recency is measured by a stored counter that advances in log order, so
+every replica evicts the same session. The index for this choice is built at the first eviction, because most shards
+never need it.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice", §6.3.
-
-When a shard has too many sessions, the least recently used one of the caller who has the most is evicted, so no client
-can push out the sessions of others. The index for this choice is built at the first eviction, because most shards never
-need one.
 """
 
 from __future__ import annotations
@@ -58,8 +59,9 @@ class Sessions:
     Args:
         sessions_max: the maximum number of sessions. Beyond it, one is evicted.
         results_max: the maximum number of stored results per session.
-        result_bytes_max: largest size of the stored results per session. All sessions together may store four times as
-            much; beyond it sessions are evicted, since a client that disappeared never moves its floor.
+        result_bytes_max: the maximum total size of one session's stored results. All sessions together may store four
+            times as much. Beyond that, sessions are evicted, because a client that has disappeared never releases its
+            results.
 
     Attributes:
         result_count, result_memory: the number of stored results, and the memory of their values.
@@ -92,11 +94,15 @@ class Sessions:
 
     @property
     def uses(self) -> int:
-        """The number of uses so far, which serves as the clock for a session's last use."""
+        """A counter that increases whenever any session is used. A session's last use is a value of this counter."""
         return self._uses
 
     def unused_since(self, uses: int, nonce_start: bytes = b"") -> list[tuple[int, int, int]]:
-        """Return (number, last use, result count) of each session with this nonce prefix and no use after ``uses``."""
+        """Return the sessions that have not been used since the use counter was at ``uses``.
+
+        Only sessions whose nonce begins with ``nonce_start`` are considered. Each is returned as (session number, last
+        use, number of stored results).
+        """
         if uses < self._first_uses.get(nonce_start, 0):
             return []
         sessions = {number: each for number, each in self._sessions.items() if each.nonce.startswith(nonce_start)}
@@ -126,11 +132,11 @@ class Sessions:
         return number
 
     def skip_numbers(self, times: int = 1) -> None:
-        """Give new sessions numbers that no lost server has given to a client."""
+        """Skip ahead in the session numbers after a recovery, past any that the lost servers may have issued."""
         self.raise_number(self._opened + times * NUMBERS_SKIPPED)
 
     def raise_number(self, number: int) -> None:
-        """Give new sessions numbers above this one."""
+        """Ensure that all new sessions get numbers above ``number``."""
         if self._opened < number:
             self._opened = number
             self._mark(number)
@@ -148,7 +154,7 @@ class Sessions:
         return session is None or session.owner == caller.encode()
 
     def recall(self, number: int, sequence: int, floor: int, digest: int) -> Done | ErrorOutcome | Expired | None:
-        """Return the stored outcome of a write, or None if it must be executed now.
+        """Return the stored outcome of a write, or None if the write is new and must be executed now.
 
         Counts as a use of the session, and moves its floor.
 
@@ -181,9 +187,10 @@ class Sessions:
         return None
 
     def accept_put(self, operation: Operation, caller: str) -> bool:
-        """Like ``recall``, for a put in a session of this caller that is certainly new. It needs no digest.
+        """Return whether a put is certainly new, and can be accepted in a session that belongs to this caller.
 
-        If this returns True, execute the put and call ``record_put``. Otherwise nothing was changed; use ``recall``.
+        This is a faster alternative to ``recall`` that needs no digest. If it returns True, execute the put and call
+        ``record_put``. If it returns False, nothing was changed, and ``recall`` must be used instead.
         """
         number, sequence, floor = operation.session, operation.sequence, operation.floor
         session = self._sessions.get(number)
@@ -195,7 +202,7 @@ class Sessions:
         return True
 
     def record_put(self, operation: Operation) -> None:
-        """Like ``record``, for a put that was just accepted."""
+        """Store the outcome of a put for which ``accept_put`` has just returned True."""
         number = operation.session
         if self._listener is not None:
             self._mark(number)
@@ -209,8 +216,8 @@ class Sessions:
     def record(self, number: int, sequence: int, digest: int, outcome: Outcome) -> None:
         """Store the outcome of a write for which ``recall`` has just returned None.
 
-        Must not be called for a WrongGroup: it would move with the shard, and the retry at the new group would not be
-        executed.
+        The outcome must not be WrongGroup. A stored WrongGroup would move with the shard, and the new group would
+        return it to the retry instead of executing the write.
         """
         assert type(outcome) is Done or type(outcome) is ErrorOutcome, outcome
         session = self._sessions[number]
@@ -219,7 +226,10 @@ class Sessions:
         self._store_result(number, session, sequence, (digest, outcome), _size(outcome))
 
     def record_if_awaited(self, number: int, sequence: int, digest: int, outcome: Done | ErrorOutcome) -> None:
-        """Store the outcome of a write that was begun earlier, unless its session is gone or its floor has passed."""
+        """Store the outcome of a write that began in an earlier log entry, if the client still needs it.
+
+        Nothing is stored if the session no longer exists, or if its floor has passed this sequence number.
+        """
         session = self._sessions.get(number)
         if session is not None and sequence >= session.floor and sequence not in session.results:
             self.record(number, sequence, digest, outcome)
@@ -244,7 +254,7 @@ class Sessions:
             self._evict(self._get_evictor().pick_by_weight(number))
 
     def take_changes(self, older: Mapping[str, Value | None] = {}) -> Rows:
-        """Return the rows that changed since the last call, together with ``older`` ones; None: deleted."""
+        """Return the rows that changed since the last call, merged over ``older``. A deleted row has the value None."""
         rows: dict[str, Value | Result | None] = dict(older)
         names = [_session_name(number) for number in sorted(self._dirty)]
         names += [_result_name(*result) for result in sorted(self._dirty_results)]
@@ -338,7 +348,10 @@ class Sessions:
             self._raise_floor(number, session, floor)
 
     def _raise_floor(self, number: int, session: _Session, floor: int) -> None:
-        """Delete the results below the floor; the fast path is for results without size and without separate rows."""
+        """Raise a session's floor, and delete the results below it.
+
+        A faster path is used if none of the session's results has a size to subtract or a separate row to delete.
+        """
         results, light = session.results, session.result_bytes == 0 <= RESULT_INLINE_BYTES
         passed = range(session.floor, floor) if floor - session.floor < len(results) else [*results]
         session.floor = floor
@@ -410,7 +423,10 @@ _DONE: Final = Done()
 
 
 def _decoded(stored: Result | Operation) -> Result:
-    """Return a stored result. A plain put is stored as its operation, because its digest is rarely needed."""
+    """Return a stored result as (digest, outcome).
+
+    A plain put is stored as its Operation, and its digest is computed only here, because it is rarely needed.
+    """
     return (request_digest(stored), _DONE) if isinstance(stored, Operation) else stored
 
 
@@ -419,7 +435,7 @@ def _encode(row: bytes | Result) -> bytes:
 
 
 def _size(outcome: Done | ErrorOutcome) -> int:
-    """Return the size of the part of a result whose size the client can choose; 0 for None and bool."""
+    """Return the size in bytes of an outcome's value or error text, or 0 if the value is neither text nor bytes."""
     value = outcome.value if isinstance(outcome, Done) else outcome.text
     if isinstance(value, str):
         return len(value) if value.isascii() else len(value.encode())
@@ -442,7 +458,10 @@ class _Session:
         self.result_bytes = 0
 
     def head(self) -> bytes:
-        """Return the value of the session's row. This also releases the values that stored puts still refer to."""
+        """Encode the session as the value of its row.
+
+        As a side effect, puts that are stored as operations are replaced with their digests, which frees their values.
+        """
         results = [(sequence, _decoded(stored)) for sequence, stored in sorted(self.results.items())]
         self.results = dict(results)
         inline = tuple([(sequence, result) for sequence, result in results if _inline(result)])

@@ -1,8 +1,9 @@
 """The rule by which Clerks and transaction coordinators find a moving shard (docs/internals/moving-shards.md).
 
-A request goes to the shard's owner first. If the owner does not serve the shard, ``next_addresses`` says where to go
-instead. If the owner gives no usable response, the caller asks the ``sources_to_ask``, and uses one that serves the
-shard. It does not simply try the source, because that has usually finished the move and may have been shut down.
+A request goes to the shard's owner first. If the owner does not serve the shard, ``next_addresses`` returns where to go
+instead. If the owner gives no usable response, the caller asks the shard's possible sources (``sources_to_ask``)
+whether they still serve it, and uses one that does. The caller does not send the request straight to the source group,
+because that group has usually finished the move and may have been shut down.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def source_addresses(configuration: Configuration, shard: int) -> list[Address]:
 
 
 def sources_to_ask(configuration: Configuration, shards: Iterable[int]) -> dict[Address, list[int]]:
-    """Return the addresses that may still serve some of these shards for their owners, with the shards of each."""
+    """Return the addresses of the source groups that may still be serving these shards, each with its shards."""
     found: dict[Address, list[int]] = {}
     known: dict[tuple[int, int, int], list[Address]] = {}  # many shards move between the same two groups
     for shard in sorted(shards):
@@ -52,10 +53,11 @@ def sources_to_ask(configuration: Configuration, shards: Iterable[int]) -> dict[
 def next_addresses(
     configuration: Configuration, shard: int, asked: Address | None, answer: WrongGroup
 ) -> list[Address]:
-    """Return where to look after the group at ``asked`` did not serve a shard. An empty list means the owner.
+    """Return the addresses to try after the group at ``asked`` responded that it does not serve a shard.
 
-    A group's hint counts only if the group has applied the configuration that gave it the shard. The search goes from
-    the owner to the source, and at most one step further, so it cannot loop.
+    An empty list means that the shard's owner should be tried. The gid that a response suggests is used only if the
+    responding group has applied the configuration that assigned the shard to it. The search goes from the owner to the
+    source, and at most one step further, so it cannot loop.
     """
     owner, holder, source = configuration.shards[shard], configuration.holders[shard], configuration.sources[shard]
     sources = source_addresses(configuration, shard)

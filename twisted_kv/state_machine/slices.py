@@ -52,9 +52,9 @@ def finish(work: Work[T]) -> T:
 
 
 def in_larger_steps(work: Iterable[int]) -> Work[None]:
-    """Run work that has no result, with fewer yields.
+    """Run work that has no result, and combine its small amounts so that it yields less often.
 
-    A yield passes through all callers, so it can cost as much as a key.
+    Each yield passes through every calling generator, so it can cost as much as processing a key.
     """
     done = 0
     for amount in work:
@@ -72,7 +72,10 @@ def returning(result: T, amount: int = 0) -> Work[T]:
 
 
 def one_slice(do_some: Callable[[], bool]) -> Work[bool]:
-    """Call a function that does up to one slice of work, and return its result: whether the work has ended."""
+    """Call ``do_some``, which does up to one slice of work and returns whether it has finished. Return that result.
+
+    If the work has not finished, a whole slice is counted, so that the replica pauses.
+    """
     has_ended = do_some()
     yield 0 if has_ended else SLICE_WORK
     return has_ended
@@ -81,7 +84,7 @@ def one_slice(do_some: Callable[[], bool]) -> Work[bool]:
 def in_order(
     items: Iterable[Any], key: Callable[[Any], Any] | None = None, reverse: bool = False
 ) -> Work[Iterator[Any]]:
-    """Sort items in slices, and return an iterator over them. The items must not change meanwhile."""
+    """Sort items with pauses, and return an iterator over the result. The items must not change in the meantime."""
     unsorted, runs = iter(items), []
     while run := sorted_run(islice(unsorted, SORTED_AT_ONCE), key, reverse):
         runs.append(run)

@@ -62,17 +62,20 @@ def steps_max(level: int) -> int:
 
 
 def cross_shard_bytes_max(level: int) -> int:
-    """Return the limit of an encoded cross-shard transaction, and of its encoded results."""
+    """Return the size limit at this feature level for an encoded cross-shard transaction, and for its results."""
     return VALUE_BYTES_CEILING if level >= LARGE_LEVEL else LEVEL_1_CROSS_SHARD_BYTES_MAX
 
 
 class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Compares a fact about a key. All numbers of an absent key are 0, and its value differs from every value.
+    """A comparison of one property (``fact``) of a key, such as its value or revision.
+
+    For an absent key, all numeric properties are 0, and the value is unequal to every value.
 
     Attributes:
-        number: compared with revision, created, version, lease or count.
-        text, data: compared with the value, whichever is not None. If ``fact`` is "bytes", ``data`` is compared with
-            the value in bytes, text in UTF-8; this never holds for an absent key.
+        number: the operand if ``fact`` is "revision", "created", "version", "lease" or "count".
+        text, data: the operand for a comparison of the value; only one of them is set. If ``fact`` is "bytes", ``data``
+            is compared with the value as bytes, with text encoded in UTF-8. That comparison is always false for an
+            absent key.
         end: if given, the condition applies to every key from ``key`` up to but excluding ``end``. An empty range is
             treated as one absent key. The fact "count" requires a range, and is the number of its keys.
     """
@@ -87,7 +90,7 @@ class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ByAge(msgspec.Struct, frozen=True, array_like=True):
-    """Which keys of a range are read, in the order of their creation.
+    """Selects keys from a range in the order of their creation.
 
     Attributes:
         keys_max: the maximum number of keys.
@@ -136,15 +139,16 @@ class Step(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
 
 
 def deletion_in_shard(start: str, end: str) -> Step:
-    """Return a step that deletes the keys of a range that are in its transaction's shard. The range needs no tag.
+    """Return a step that deletes those keys of a range that are in the transaction's shard.
 
-    The step is marked by ``lacks_values``. Older leaders reject it, but all members execute it identically.
+    Unlike other ranges, this range need not have a ``{tag}`` that confines it to one shard. The step is marked by
+    setting ``lacks_values``. Older leaders reject it, but all members execute it identically.
     """
     return Step(DELETE, start, end=end, lacks_values=True)
 
 
 def is_in_any_shard(part: Condition | Step) -> bool:
-    """Return whether this is a ``deletion_in_shard``."""
+    """Return whether a step was created by ``deletion_in_shard``, so that its range may span shards."""
     return part.end is not None and isinstance(part, Step) and part.verb == DELETE and part.lacks_values
 
 
@@ -173,9 +177,10 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
                 yield step
 
     def split(self, targets: Mapping[str, K]) -> dict[K, Transaction]:
-        """Return the conditions and steps for each target, in the order in which the targets are first used.
+        """Split the transaction into one transaction for each target, such as a shard or a group.
 
-        No step depends on another key, so each part can be executed alone. Keys without a target are left out.
+        ``targets`` maps keys to their targets, and keys without a target are omitted. The result is ordered by each
+        target's first use. No step depends on another key, so each resulting transaction can be executed on its own.
         """
         lists: dict[K, tuple[list[Any], list[Any], list[Any]]] = {}
         own: tuple[tuple[Condition | Step, ...], ...] = (self.when, self.then, self.otherwise)
@@ -196,9 +201,9 @@ class Hints(msgspec.Struct, frozen=True, array_like=True):
     """An encoded Transaction with extra fields for the leader. Decoding it as a Transaction ignores them.
 
     Attributes:
-        turn: the number of its turn (replica/handlers/turns); 0: it has none.
-        follows_redirect: whether its client would retry it with another coordinator shard. None: the client knows
-            neither redirects nor the backoff for a full queue (client/batching/aborts).
+        turn: the ID of the turn that reserves the transaction's keys (replica/handlers/turns), or 0 if it has none.
+        follows_redirect: whether the client would retry the transaction with another coordinator shard if asked to.
+            None if the client supports neither redirects nor backing off from a full queue (client/batching/aborts).
     """
 
     when: msgspec.Raw = _EMPTY_LIST
@@ -226,7 +231,7 @@ class TransactionResult(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeaseFacts(msgspec.Struct, frozen=True, array_like=True):
-    """A lease: its time to live, what is left of it, and its keys."""
+    """The result of reading a lease: its time to live, its remaining time, and the keys attached to it."""
 
     ttl_ms: int
     left_ms: int
@@ -239,7 +244,9 @@ _HINTS: Final[Codec[Any]] = Codec(Hints, COMMAND_BYTES_MAX)
 
 
 def encode_in_turn(transaction: Transaction, turn: int) -> bytes:
-    """Return an encoded transaction that need not wait for the turn with this number; 0: it has no turn.
+    """Encode a transaction with the ID of its turn, so that it does not wait for its own reservation.
+
+    ``turn`` is 0 if the transaction has no turn.
 
     >>> encoded = encode_in_turn(Transaction(), 7)
     >>> turn_of(encoded), TRANSACTIONS.decode(encoded) == Transaction()
@@ -256,7 +263,7 @@ def turn_of(encoded: Any) -> int:
 
 
 def hints_of(encoded: Any) -> Hints:
-    """Return the hints of a valid encoded transaction. Invalid ones are ignored."""
+    """Return the hints in a valid encoded transaction, or the default hints if they cannot be decoded."""
     try:
         hints: Hints = _HINTS.decode(encoded)
     except Malformed:
@@ -265,7 +272,7 @@ def hints_of(encoded: Any) -> Hints:
 
 
 def with_redirects(encoded: bytes, follows_redirect: bool) -> bytes:
-    """Return an encoded transaction with this hint."""
+    """Return an encoded transaction with its ``follows_redirect`` hint set."""
     return _HINTS.encode(msgspec.structs.replace(_HINTS.decode(encoded), follows_redirect=follows_redirect))
 
 
@@ -329,14 +336,20 @@ def count_parts(encoded: bytes) -> Work[int]:
 
 
 def keys_read(operation: Operation) -> Iterable[str]:
-    """Return the keys whose values or numbers a write's result can reveal. A range counts as its common prefix."""
+    """Return the keys whose values or metadata a write's result can reveal, and which therefore need read permission.
+
+    A range is represented by the common prefix of its keys.
+    """
     if operation.verb not in TRANSACTION_VERBS:
         return [operation.key] if operation.verb in _TELLING_VERBS else []
     return keys_told(TRANSACTIONS.decode(operation.value))
 
 
 def keys_told(transaction: Transaction) -> Iterable[str]:
-    """Return the keys whose values or numbers a transaction can reveal. A range counts as its common prefix."""
+    """Return the keys whose values or metadata a transaction's result can reveal.
+
+    A range is represented by the common prefix of its keys.
+    """
     return [
         _covered(part)
         for part in transaction.parts()
@@ -345,7 +358,7 @@ def keys_told(transaction: Transaction) -> Iterable[str]:
 
 
 def keys_written(operation: Operation) -> Iterable[str]:
-    """Return the keys that a write can change. A range counts as its common prefix."""
+    """Return the keys that a write can change. A range is represented by the common prefix of its keys."""
     if operation.verb == WRITE_BULK:
         return BULK_WRITES.decode(operation.value).values
     if operation.verb not in TRANSACTION_VERBS:

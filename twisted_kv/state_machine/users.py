@@ -154,7 +154,10 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
         return [each for each in self.previous if each.name == name]
 
     def with_user(self, user: User, previous: Iterable[PreviousSecret] = ()) -> Users:
-        """Return the next version of the table, with this user added or replaced, and only these previous passwords."""
+        """Return the next version of the table, with this user added or replaced.
+
+        The user's previous passwords are replaced with ``previous``.
+        """
         others = self.without_user(user.name)
         users = tuple(sorted([*others.users, user], key=_name_of))
         return Users(self.version + 1, users, self.pepper, (*others.previous, *previous))
@@ -173,20 +176,26 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
         return Users(self.version, self.users, pepper, self.previous)
 
     def after_loss(self) -> Users:
-        """Return the same table with a version above all that lost controllers may have given to groups."""
+        """Return the same table with a much higher version, for use after the controllers are recovered.
+
+        The new version exceeds any that the lost controllers may have sent to the groups.
+        """
         return Users(self.version + VERSIONS_SKIPPED, self.users, self.pepper, self.previous)
 
     def to_json(self) -> str:
-        """Return the stored form. Without previous passwords, it matches version 0.3.0, so that digests agree."""
+        """Return the table as JSON, for storage.
+
+        If there are no previous passwords, the text is the same as in version 0.3.0, so that state digests agree.
+        """
         fields = ("us", self.version, self.users, self.pepper)
         return msgspec.json.encode(self if self.previous else fields).decode()
 
     def readable(self, caller: str) -> Iterable[str]:
-        """Return the prefixes of the keys that this caller may read, in ascending order; none covers another one."""
+        """Return the prefixes that this caller may read, sorted, omitting any that a shorter prefix covers."""
         return prefixes(self.prefixes_to_read(caller))
 
     def readable_in_pages(self, caller: str) -> tuple[str, ...] | None:
-        """Return ``ChangesPage.readable`` for this caller."""
+        """Return the readable prefixes to report in a ChangesPage, or None if the caller is not authenticated."""
         return None if caller == ANONYMOUS else tuple(self.readable(caller))
 
     def without_secrets(self, salt_of: str = "") -> Users:
@@ -204,7 +213,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
 
 
 class OutdatedUsers(Users, frozen=True, array_like=True, tag="us", dict=True):
-    """A table that may lack committed changes, so that a refusal is not final."""
+    """A user table that may lack committed changes. It reports refusals as Unavailable, so that clients retry."""
 
     def refusal(self, text: str) -> KVError:
         return Unavailable("this server knows no leader, or has not applied all changes of users yet; try again")

@@ -114,16 +114,19 @@ def _exchange(newest: Configuration, change: Exchange) -> Configuration | ErrorO
 
 
 def placing_nums(newest: Configuration) -> set[int]:
-    """Return the numbers of the configurations that may have put a shard where it is.
+    """Return the numbers of the configurations that may have determined a shard's current location.
 
-    A cancellation leaves no trace in the holders, so only the last RECENT_CONFIGURATIONS are searched for one.
+    These are the configurations in ``holders``, and the last RECENT_CONFIGURATIONS. The recent ones are included
+    because a configuration that cancels a move leaves no trace in ``holders``.
     """
     recent = range(max(1, newest.num - RECENT_CONFIGURATIONS + 1), newest.num + 1)
     return {holder.num for holder in newest.holders if holder is not None}.union(recent)
 
 
 def moved_shards(newest: Configuration, history: Mapping[int, Configuration] | Sequence[Configuration]) -> set[int]:
-    """Return the shards that were last placed by a Move. No other change gives just one shard to an existing group.
+    """Return the shards whose current location was chosen by a Move command.
+
+    A Move is recognized as the only kind of change that reassigns exactly one shard without changing the groups.
 
     Args:
         history: the configurations by number. It must include each of ``placing_nums`` and its predecessor.
@@ -152,7 +155,8 @@ def readdress(
     The group may have left, because others may still need to fetch its data.
 
     Args:
-        is_claimed: returns whether an entry with this gid means this group. The gid may have been reused since.
+        is_claimed: returns whether a configuration entry with this gid refers to the intended group, because the gid
+            may have been reused.
     """
     known = [member for member in newest.members + newest.former[::-1] if member.gid == gid]
     if not known:

@@ -1,8 +1,8 @@
-"""The state machine of the controllers: numbered configurations, claims of groups, hosts, users, the audit log.
+"""The controllers' state machine, which stores configurations, gid owners, hosts, users and the audit log.
 
-Each change is made at most once, by session and sequence, and existing configurations never change. The first replica
-group that claims a gid gets it, so two groups of servers with the same gid cannot both own a shard. Changes are refused
-until a leader has created the cluster.
+Sessions and sequence numbers ensure that each change is made at most once. Existing configurations never change. The
+first replica group that claims a gid becomes its owner, so two groups with the same gid cannot both own a shard.
+Changes are refused until a leader has created the cluster.
 """
 
 from __future__ import annotations
@@ -88,7 +88,9 @@ class ConfigurationCreated(NamedTuple):
 
 
 class ControllerMachine:
-    """An IStateMachine over CONTROLLER_COMMANDS. Queries: QueryConfiguration, QueryUsers, QueryAudit, EndEpoch.
+    """The controllers' state machine. It implements IStateMachine for the commands in CONTROLLER_COMMANDS.
+
+    It also answers the queries QueryConfiguration, QueryUsers, QueryAudit and EndEpoch.
 
     Args:
         on_event: called with each new configuration, for the log of the server; not part of the state.

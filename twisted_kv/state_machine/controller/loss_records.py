@@ -1,11 +1,14 @@
 """What the controllers record so that other groups can replace a lost one (docs/internals/moving-shards.md).
 
-The *revision floor* is where a shard's revisions continue after a loss. No revision is more than half a REVISION_GAP
-above both the floor and ``(newest configuration + 1) << COPY_BITS``: a restore raises the floor before it raises any
-revision, and groups report revisions that an older version has raised. Each loss therefore sets the floor to the larger
-of the two, plus one gap.
+The *revision floor* is the number from which a shard's revisions continue after a loss. It must exceed every revision
+that the lost servers may have used.
 
-A move is *finished* once its source has deleted its copy. From then on, nothing may wait for the source.
+Let the base be the larger of the current floor and ``(newest configuration + 1) << COPY_BITS``. No revision exceeds the
+base by more than half a REVISION_GAP, because a restore raises the floor before it raises any revision, and groups
+report revisions that an older version has raised. Each loss therefore sets the floor to the base plus one REVISION_GAP.
+
+A move is *finished* once its source group has deleted its copy of the shard. From then on, nothing may wait for the
+source.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class LossRecords:
         self._raise(_FLOOR_ROW, max(self.revision_floor, (newest.num + 1) << COPY_BITS) + REVISION_GAP)
 
     def add_finished(self, copies: Iterable[tuple[int, int]]) -> None:
-        """Record the shard and number of copies whose sources have deleted theirs."""
+        """Record that these moves are finished. Each is given as (shard, the configuration number of the move)."""
         for shard, num in copies:
             self._raise(str(shard), num)
 

@@ -1,11 +1,12 @@
-"""Decides for each move of a shard whether it is committed or cancelled (docs/internals/moving-shards.md).
+"""Decides whether each shard move is committed or canceled (docs/internals/moving-shards.md).
 
-A source asks the controllers before it freezes a shard. Until then the move is *open*, and a configuration that
-reassigns the shard cancels it. Both decisions are entries of the same log, so exactly one of them wins.
+A source group asks the controllers before it freezes a shard. Until then the move is *open*, and a configuration that
+reassigns the shard cancels it. Both decisions are entries in the same log, so exactly one of them wins.
 
-A move is never open unless both groups follow these rules, which they do from the feature level MOVES_LEVEL on. But
-the level of a group is unknown until it *arrives*, which means that it fetches the configuration in which it joined.
-An older group could not apply a cancellation, so it never sees the moves that were cancelled before it arrived.
+A move can be open only if both groups follow these rules, which they do from the feature level MOVES_LEVEL on. However,
+a group's level is unknown until the group *arrives*, which means that it fetches the configuration in which it joined.
+A group at a lower level could not apply a cancellation, so the moves that were canceled before it arrived are hidden
+from it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _ALL_SHARDS: Final = "all"
 
 
 class Moves:
-    """The moves of all shards.
+    """Tracks which shard moves can still be canceled, and which groups support cancellation.
 
     Args:
         claims: the claims, which identify the groups.
@@ -42,25 +43,31 @@ class Moves:
         self._rows: dict[str, dict[str, int]] = {space: {} for space in SPACES}
 
     def is_asking(self, identity: str) -> bool:
-        """Return whether a group has reported that it asks before each freeze."""
+        """Return whether a group has reported that it asks the controllers before it freezes a shard."""
         return identity in self._rows[ASKING_SPACE]
 
     def report_asking(self, identity: str, applied: int) -> None:
-        """Store that a group has had the feature level since this configuration."""
+        """Record that a group asks before freezing a shard for any move after configuration ``applied``."""
         if not self.is_asking(identity):
             self._set(ASKING_SPACE, identity, applied)
 
     def has_arrived(self, member: GroupEntry | Arrive) -> bool:
-        """Return whether the arrival of a group is recorded."""
+        """Return whether a group is recorded as having fetched the configuration in which it joined."""
         return _name_of(member) in self._rows[ARRIVED_SPACE]
 
     def arrive(self, arrival: Arrive, newest: int) -> None:
-        """Record the arrival of a group. Its view of the configurations never changes afterwards."""
+        """Record that a group has fetched the configuration in which it joined, unless that is already recorded.
+
+        This fixes which canceled moves ``view`` hides from the group.
+        """
         if not self.has_arrived(arrival):
             self._set(ARRIVED_SPACE, _name_of(arrival), newest if arrival.level < MOVES_LEVEL else 0)
 
     def view(self, history: Sequence[Configuration], num: int, member: GroupEntry) -> Configuration:
-        """Return a configuration as one of its groups sees it."""
+        """Return configuration ``num`` as it must be sent to ``member``.
+
+        If the group arrived below MOVES_LEVEL, moves to it that were canceled before its arrival are removed.
+        """
         configuration, arrived = history[num], self._hidden_until(member)
         if arrived <= num:
             return configuration
@@ -76,7 +83,7 @@ class Moves:
         return identity in self._rows[ABANDONED_SPACE]
 
     def abandon(self, gid: int, joined: int, num: int) -> None:
-        """Abandon the group that joined as ``gid`` in configuration ``joined``, by giving all its claims to LOST."""
+        """Abandon the group that joined as ``gid`` in configuration ``joined``, by making LOST the gid's owner."""
         identity = self._claims.claim(gid, joined, LOST)
         if identity != LOST:
             self._claims.replace(gid, identity, LOST)
@@ -168,7 +175,7 @@ def _name_of(member: GroupEntry | ShardOwner | Arrive) -> str:
 
 
 def _owners(history: Sequence[Configuration], shard: int, down_to: int) -> Iterator[ShardOwner]:
-    """Yield the holders of a shard whose moves were not cancelled, from the newest back to a configuration."""
+    """Yield a shard's holders from the newest back to configuration ``down_to``, skipping canceled moves."""
     owner = history[-1].holders[shard]
     while owner is not None and owner.num >= down_to:
         yield owner

@@ -14,7 +14,9 @@ from twisted_kv.state_machine.controller_commands import EndEpoch
 
 
 def end_epoch(request: EndEpoch, claims: Claims, recoveries: int) -> Done | ErrorOutcome:
-    """Return the result of a request, and store it if it is a new decision.
+    """Decide a server's request to continue without the other server of its pair, and store a new decision.
+
+    The result is described in EndEpoch.
 
     Args:
         recoveries: how often the controllers were recovered.

@@ -84,7 +84,7 @@ class ClientRequests:
 
     Args:
         gid: number of this group.
-        shard_table: the shard copies, whose keys and sessions are changed.
+        shard_table: the shards that this group stores. The handlers change their keys and sessions.
         group_state: the configuration and the users, which are only read.
         on_event: called once for each command or query that was wholly or partly denied for lack of a permission, but
             not for retried writes.
@@ -111,12 +111,15 @@ class ClientRequests:
 
     @property
     def operations(self) -> dict[str, int]:
-        """The counts, by name."""
+        """The operation counters, by name."""
         counts = {name: getattr(self, name) for name in ("writes", "reads", "transactions", "lease_changes")}
         return counts | {"two_phase_commits": self.cross_shard.begun, "aborts": self.cross_shard.aborted}
 
     def write(self, command: Write) -> Work[tuple[Outcome, ...]]:
-        """Execute the operations in order; those for other groups' shards are neither executed nor recorded."""
+        """Execute the operations in order, and return their outcomes.
+
+        An operation for a shard that this group does not serve is neither executed nor recorded in its session.
+        """
         configuration = self.group_state.applied.configuration
         shards, value_bytes_max = len(configuration.shards), configuration.value_bytes_max
         serving, caller, full = self.shard_table.serving, command.caller, self.group_state.full
@@ -330,9 +333,10 @@ class ClientRequests:
         return not served or self.shard_table.order_of(served, count).advance()
 
     def prepare_some(self, extents: Iterable[Extent]) -> bool:
-        """Sort and count the keys in these extents' ranges for one slice. Return whether all are ready.
+        """Do one slice of the sorting and counting that the key ranges in ``extents`` need before a request is logged.
 
-        Held shards are left out, since nothing that uses them is logged.
+        Return whether all the ranges are ready. Shards that a long-running command has reserved (``ShardTable.held``)
+        are skipped, because no other command that uses them is logged in the meantime.
         """
         shards, left = len(self.group_state.applied.configuration.shards), SLICE_WORK
         for extent in extents:
@@ -402,7 +406,10 @@ def _is_watched(query: ReadChanges, key: str, is_visible: Callable[[str], bool] 
 
 
 def _is_lost(query: ReadChanges, dropped: Iterable[str] | None, is_visible: Callable[[str], bool] | None) -> Work[bool]:
-    """Return whether a watch may have missed changes, given the keys of the dropped changes."""
+    """Return whether a watch may have missed changes that were discarded from the history.
+
+    ``dropped`` contains the keys of the discarded changes, or is None if those keys are unknown.
+    """
     for key in dropped or ():
         if _is_watched(query, key, is_visible):
             return True

@@ -1,12 +1,15 @@
 """Executes transactions over several shards: in one log entry if the group serves all of them, or by two-phase commit.
 
 Every step of two-phase commit can be repeated or delayed (docs/internals/two-phase-commit.md). The leader derives the
-next step from the stored rows (replica/tasks/coordinator).
+next step from the stored state (replica/tasks/coordinator).
 
-The row at the coordinator shard is *open* after the operation, *decided* after Decide, and deleted by Forget. A Lock
-covers the keys of the conditions and of both branches, and a repeated Lock votes again. Finish must name the lock's
-*token*, the revision of its shard when it was taken. So delayed duplicates of a Lock and its Finish cannot execute a
-part twice: the first Finish has raised the revision.
+The shard that stores the client's session is the *coordinator shard*, and keeps a record (a row) of the transaction.
+The record is *open* once the operation is applied, becomes *decided* with Decide, and is deleted by Forget.
+
+A *part* consists of the transaction's conditions and steps for some of its shards. LockPart locks the keys in a part's
+conditions and in both branches. If it is repeated, the group votes again. FinishPart executes the part and releases the
+lock. It must give the lock's *token*, which is the shard's revision when the lock was taken. Delayed duplicates of
+these two steps therefore cannot execute a part twice, because the first FinishPart has raised the revision.
 """
 
 from __future__ import annotations
@@ -80,11 +83,13 @@ class CrossShardTransactions:
         wrong_group: returns the outcome for a shard that is not served here.
 
     Attributes:
-        begun, aborted: transactions over several groups since this object was created; not part of the state.
-        locked: the locks taken and parts concluded since then. Backups compare this count.
+        begun, aborted: the numbers of two-phase commits begun and aborted since this object was created. They are not
+            replicated.
+        locked: the number of locks taken, plus the parts that Conclude executed without a lock, since this object was
+            created. Backups compare this count to detect cross-shard activity.
         changed: the transactions that have begun or been decided since the coordinator last emptied this list.
-        is_deciding: whether a command with decisions is partly applied. The coordinator waits for its end, so that
-            other groups, and the simulator's checks, see each command as a whole.
+        is_deciding: whether a command that contains decisions is only partly applied. The coordinator waits until the
+            command is complete, so that other groups and the simulator's checks never see only some of its effects.
     """
 
     def __init__(self, shard_table: ShardTable, group_state: GroupState, wrong_group: Callable[[int], WrongGroup]):
@@ -110,8 +115,8 @@ class CrossShardTransactions:
     ) -> Work[Outcome]:
         """Execute a transaction whose coordinator shard is served here, or begin its two-phase commit.
 
-        Two-phase commit is used if the transaction is long or involves another group. The session and the row are
-        checked first, because shards may have moved since the first attempt.
+        Two-phase commit is used if the transaction is long or involves another group. A retry is detected first, from
+        the session and the transaction's record, because shards may have moved since the first attempt.
         """
         coordinator, digest = self.shard_table.serving[shard].contents, request_digest(operation)
         id_, rows = (shard, operation.session, operation.sequence), coordinator.keys.coordinated.rows
@@ -223,9 +228,10 @@ class CrossShardTransactions:
         return _DONE
 
     def vote(self, step: LockPart, part: Transaction, shards: Iterable[int]) -> Work[Outcome | None]:
-        """Return Done(encoded Vote) for a part in these shards, or WrongGroup; None if a lock is missing.
+        """Compute this group's vote on its locked part of a transaction.
 
-        Locked keys do not change, so only the leader computes the vote, at any time after the lock was taken.
+        Return Done(encoded Vote), WrongGroup if a shard is not served here, or None if one of ``shards`` lacks the
+        lock. Locked keys do not change, so only the leader computes the vote, at any time after the lock was taken.
         """
         tables = yield from self._tables_of(part)
         if isinstance(tables, WrongGroup):
@@ -305,7 +311,10 @@ class CrossShardTransactions:
         return self._wrong_group(left[0][0]) if left else _DONE
 
     def _finish_served(self, id_: TransactionId, tokens: Tokens, branch: Branch) -> Work[Tokens]:
-        """Finish the locks with these tokens; return the tokens of the shards that are not served here."""
+        """Execute ``branch`` and release the lock in each served shard whose lock matches its token.
+
+        Return the tokens of the shards that are not served here.
+        """
         left = []
         for shard, token in tokens:
             contents = self._served(shard)
@@ -324,10 +333,10 @@ class CrossShardTransactions:
         return _DONE
 
     def answer(self, step: AskHome) -> Outcome:
-        """Return what to do with a lock: None while its transaction is open, then the branch to execute or "abort".
+        """Return the decision for a lock: Done(the branch to execute or "abort"), or Done(None) if still undecided.
 
-        The row of a transaction exists from before its first lock until all locks of its decision are finished. So a
-        lock that no row refers to was taken by a delayed request.
+        A transaction's record exists from before its first lock until all the locks in its decision are released. A
+        lock that no record refers to must therefore have been taken by a delayed request, and is aborted.
         """
         coordinator = self._served_unchecked(step.id[0])
         if coordinator is None:
@@ -340,9 +349,10 @@ class CrossShardTransactions:
     # ── for the leader ─────────────────────────────────────────────────────────────────────────────
 
     def is_locked(self, access: Access, shards: Collection[int], own: TransactionId | None = None) -> bool:
-        """Return whether a call in these shards must wait for a lock or a hold.
+        """Return whether a call must wait, because its keys are locked or a long command has reserved its shards.
 
-        ``own`` is the call's own transaction.
+        ``own`` is the ID of the call's own transaction, if any. A shard in which that transaction already has a lock is
+        not checked for locks.
         """
         serving = self.shard_table.serving
         if not self.shard_table.held.isdisjoint(shards):
@@ -354,7 +364,7 @@ class CrossShardTransactions:
         return False
 
     def needs_lock(self, id_: TransactionId, shards: Collection[int]) -> bool:
-        """Return whether a LockPart could have an effect: all its shards are served here, and one lacks its lock."""
+        """Return whether a LockPart would have an effect: all its shards are served here, and one is not yet locked."""
         serving, is_missing = self.shard_table.serving, False
         for shard in shards:
             if shard not in serving:
@@ -363,14 +373,14 @@ class CrossShardTransactions:
         return is_missing
 
     def extent_of_lock(self, id_: TransactionId, shard: int) -> Extent:
-        """Return the extent of finishing the lock of a transaction in a shard; it is empty if there is no such lock."""
+        """Return the work needed to execute a transaction's locked part in a shard. It is 0 if there is no lock."""
         contents = self._served_unchecked(shard)
         if contents is None or id_ not in contents.keys.locks.rows:
             return Extent(0, [])
         return extent_of(contents.keys.locks.part_of(id_)[0])
 
     def access_of(self, lock: AskHome) -> Access:
-        """Return the keys that a lock from ``locks`` covers."""
+        """Return the keys that a lock covers. ``lock`` is one of the values that ``locks`` yields."""
         return self.shard_table.serving[lock.shard].unchecked.keys.locks.part_of(lock.id)[1]
 
     def are_open(self, ids: Iterable[TransactionId]) -> bool:
@@ -387,7 +397,7 @@ class CrossShardTransactions:
         return any(id_ in contents.keys.locks.rows for contents in served if contents is not None)
 
     def row_of(self, id_: TransactionId) -> Begun | Decided | None:
-        """Return the row of a transaction; None if there is none, or its coordinator shard is not served here."""
+        """Return a transaction's record, or None if it has none or its coordinator shard is not served here."""
         coordinator = self._served_unchecked(id_[0])
         return None if coordinator is None else coordinator.keys.coordinated.rows.get(id_)
 
@@ -398,14 +408,14 @@ class CrossShardTransactions:
         ]
 
     def locks(self) -> Iterator[AskHome]:
-        """Yield the locks in the served shards."""
+        """Yield each lock in the served shards, as the AskHome query that asks for its transaction's decision."""
         for shard, copy in self.shard_table.serving.items():
             for id_, lock in copy.unchecked.keys.locks.rows.items():
                 yield AskHome(id_, shard, lock.token)
 
     @property
     def has_locks(self) -> bool:
-        """Whether any complete copy has a lock, even a copy that is no longer served."""
+        """Whether any fully received shard has a lock, including shards that are no longer served."""
         return any(copy.unchecked.keys.locks.rows for copy in self.shard_table if not isinstance(copy.state, Pulling))
 
     # ── shards ─────────────────────────────────────────────────────────────────────────────────────
@@ -436,7 +446,10 @@ class CrossShardTransactions:
         return None if copy is None else copy.contents
 
     def _served_unchecked(self, shard: int) -> Shard | None:
-        """Like ``_served``, for reading the locks, open transactions and stored results of a shard that may be held."""
+        """Return a served shard's contents, or None, even while a long-running command has reserved the shard.
+
+        Use this only to read locks, open transactions and stored results.
+        """
         copy = self.shard_table.serving.get(shard)
         return None if copy is None else copy.unchecked
 
@@ -452,7 +465,7 @@ class CrossShardTransactions:
         return tables
 
     def _store(self, effect: Effect) -> Work[None]:
-        """Store the changes of several shards, each with one revision."""
+        """Store a transaction's changes. All the changes within one shard get the same revision."""
         count = len(self.group_state.applied.configuration.shards)
         changed: dict[int, MutableMapping[str, Value | None]] = {}
         ends: dict[int, MutableMapping[str, End]] = {}
@@ -480,9 +493,10 @@ def _is_blocked(transaction: Transaction, tables: Mapping[str, KeyTable], level:
 
 
 def _prolongs_overdue(keys: KeyTable, footprint: Footprint, leases: Iterable[int]) -> Work[bool]:
-    """Return whether a new lock would share a key or a lease that is overdue, and expires once it is unlocked.
+    """Return whether a new shared lock would delay the expiry of a key or lease that is already overdue.
 
-    Overlapping readers could otherwise keep it alive forever.
+    An overdue key or lease expires as soon as it is unlocked. Without this check, overlapping readers could keep it
+    alive forever.
     """
     locked = keys.locks.locked
     if not keys.locks.rows or not keys.expiries.entries:
@@ -493,7 +507,7 @@ def _prolongs_overdue(keys: KeyTable, footprint: Footprint, leases: Iterable[int
 
 
 def _leases_of(keys: KeyTable, footprint: Footprint) -> Work[tuple[int, ...]]:
-    """Return the leases of the keys of a part: ending one of them would delete a locked key."""
+    """Return the leases of the keys being locked. They are locked too, because ending a lease deletes its keys."""
     if not keys.leases.entries:
         return ()
     leases = yield from keys.find_expiring(footprint, keys.expiries.lease_of)

@@ -1,7 +1,7 @@
-"""Estimates how many keys a request visits. The leader uses this to split long work before it logs the request.
+"""Estimates how many keys a request visits (its *extent*), so that the leader can split long work before logging it.
 
-To count the keys of a range, the leader must first sort them. After a restart or a move, that takes seconds in a large
-shard, so a request that sorted them itself would delay all later ones.
+To count the keys in a range, the leader must first sort the shard's keys. After a restart or a move, that takes seconds
+in a large shard. It is done in advance, because a request that sorted the keys itself would delay all later requests.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class NeededRange(NamedTuple):
-    """A range of keys in one shard.
+    """A range of keys in one shard that a request will visit, and that must be sorted beforehand.
 
     Attributes:
         key: any key of that shard.
@@ -46,7 +46,7 @@ class NeededRange(NamedTuple):
 
 
 class Extent:
-    """The size of the work of one operation, or of one part of a transaction.
+    """An estimate of the work in one operation or one part of a transaction, measured in keys visited.
 
     Attributes:
         keys: the number of keys counted so far.
@@ -69,12 +69,15 @@ def is_long(keys: int) -> bool:
 
 
 def may_be_long(extents: Collection[Extent]) -> bool:
-    """Return whether these extents are long in total, or have ranges that are not counted yet."""
+    """Return whether the total work exceeds LONG_KEYS, or might do so because some ranges are not counted yet."""
     return is_long(sum([extent.keys for extent in extents])) or any(extent.ranges for extent in extents)
 
 
 def count_many_steps(transaction: object) -> int:
-    """Return the number of steps of an encoded transaction, without decoding them; 0 if they fit into a piece."""
+    """Return the number of top-level conditions and steps in an encoded transaction, without decoding them.
+
+    Return 0 if there are at most ``piece_keys()``, or if the transaction is malformed.
+    """
     with suppress(Malformed):
         if isinstance(transaction, bytes) and len(transaction) > piece_keys():
             return count if (count := count_outer_parts(transaction)) > piece_keys() else 0
@@ -91,12 +94,12 @@ def extent_of(transaction: Transaction, key: str | None = None) -> Extent:
 
 
 def extent_of_jobs(queue: str) -> Extent:
-    """Return the extent of taking a job from a queue."""
+    """Return the amount of work needed to take a job from a queue."""
     return Extent(1, [NeededRange(queue, *range_of_kind(queue, "waiting"), keys_max=1, is_by_age=True)])
 
 
 def piece_keys() -> int:
-    """Return the number of keys in a piece of long work."""
+    """Return the maximum number of keys in each piece when long work is split up."""
     return max(1, LONG_KEYS // 4)
 
 

@@ -36,7 +36,10 @@ SESSION_PERIOD_MS = 30 * 60 * 1000
 
 
 class AppliedConfiguration(msgspec.Struct, frozen=True):
-    """The cluster to which the group belongs and the configuration that it has applied; ``mine`` as in Configure."""
+    """The configuration that the group has applied, and the ID of its cluster.
+
+    ``mine`` is whether the configuration's entry for the group's gid refers to this group (see Configure).
+    """
 
     cluster: str = ""
     mine: bool = False
@@ -44,17 +47,18 @@ class AppliedConfiguration(msgspec.Struct, frozen=True):
 
 
 class Controllers(msgspec.Struct, frozen=True):
-    """The endpoints of the controllers after their change ``num``; none before the first one."""
+    """The controllers' endpoints after ``num`` membership changes. ``endpoints`` is empty before the first change."""
 
     num: int = 0
     endpoints: tuple[str, ...] = ()
 
 
 class SessionAges(msgspec.Struct, frozen=True):
-    """Each shard's count of session uses (state_machine/sessions) at the start of the current and previous periods.
+    """Snapshots of each shard's session use counter (state_machine/sessions), used to find idle sessions.
 
-    This belongs to the group, not the shard, because the clocks of groups differ. A shard that has just arrived gets
-    its first mark when the next period starts.
+    The group's clock is divided into periods. ``recent`` has each shard's counter at the start of the current period,
+    and ``old`` at the start of the previous period. The snapshots belong to the group and do not move with a shard,
+    because the groups' clocks differ. A newly arrived shard is first included when the next period starts.
 
     Attributes:
         began: when the current period began, by the group's clock.
@@ -71,7 +75,7 @@ class SessionAges(msgspec.Struct, frozen=True):
 
 
 class PendingDrop(msgspec.Struct, frozen=True):
-    """A copy that the group ``source`` still has to delete."""
+    """A record that the group ``source`` has yet to delete its copy of a shard that has moved here."""
 
     source: ShardOwner
     endpoints: tuple[str, ...]
@@ -114,14 +118,14 @@ class GroupState:
 
     @property
     def pending_drops(self) -> Mapping[tuple[int, int], PendingDrop]:
-        """Copy (shard, num) in the source group → the pending drop."""
+        """The shard copies that source groups have yet to delete, by (shard, the source's configuration number)."""
         return self._pending_drops
 
     @property
     def needs_claim(self) -> bool:
-        """Whether the group was recovered and has not yet regained the claim of its gid.
+        """Whether the group was recovered and has not yet been registered again as the owner of its gid.
 
-        If so, it must serve nothing.
+        Until it is registered, the group must not serve any shard.
         """
         return self.recoveries.identity != self.claimed_identity
 
@@ -130,7 +134,7 @@ class GroupState:
         return self.recoveries.count > 0 and (self.needs_claim or not self.claimed_num or num <= self.claimed_num)
 
     def set_claimed_num(self, num: int) -> None:
-        """Store the configuration by which a recovered group begins to serve."""
+        """Store the number of the configuration in which a recovered group resumes serving."""
         self.claimed_num = num
         self._changed[_CLAIM_SPACE, _NUM_ROW] = str(num)
 
@@ -171,7 +175,7 @@ class GroupState:
         self._changed[_CLOCK_SPACE, "current"] = str(now)
 
     def begin_session_period(self, uses: dict[int, int]) -> None:
-        """Begin the next period now, with these uses of the sessions of each shard."""
+        """Begin a new period for aging sessions. ``uses`` has the current session use counter of each shard."""
         self.session_ages = SessionAges(self.clock, uses, self.session_ages.recent)
         self._changed[_SESSION_AGES_SPACE, "current"] = _to_json(self.session_ages)
 
@@ -181,7 +185,7 @@ class GroupState:
         self._changed[_FULL_SPACE, "current"] = _to_json(state) if state.limit_bytes else None
 
     def add_pending_drop(self, shard: int, num: int, drop: PendingDrop) -> None:
-        """Add a pending drop of a copy, or replace it."""
+        """Record that a source group has yet to delete its copy (shard, num), replacing any earlier record."""
         self._pending_drops[shard, num] = drop
         self._changed[_PENDING_DROPS_SPACE, f"{shard}/{num}"] = _to_json(drop)
 

@@ -73,27 +73,31 @@ _WITHOUT_REVISIONS: Final = -1 << 62
 
 
 def unmarked(command: bytes) -> bytes:
-    """Return a command of a log as it was encoded, whether it is old or not."""
+    """Return a logged command in its original encoding, without the mark that identifies an old command."""
     return b"%c%b" % (FORMAT_VERSION, command[1:]) if command.startswith(OLD_MARK) else command
 
 
 def first_revision(rows_num: int) -> int:
-    """Return the initial revision of a copy that predates revisions. It exceeds any that earlier owners issued."""
+    """Return the revision for all keys of a shard copy that was stored before revisions existed.
+
+    It is higher than any revision that the shard's earlier owners issued. ``rows_num`` is the configuration number
+    under which the copy is stored.
+    """
     return rows_num << COPY_BITS if rows_num > 1 else FIRST_REVISION
 
 
 def first_fact(shard: int) -> str:
-    """Return the name of the fact that stores the source's first revision while a shard is being received."""
+    """Return the name in ``old_facts`` for the source's ``first_revision`` while a shard is being received."""
     return f"first {shard}"
 
 
 def uncounted_record(value: Value, first: int) -> Value:
-    """Return the record of a key that was last changed before its copy counted revisions."""
+    """Return the record for a key that was last written before revisions existed. It gets the revision ``first``."""
     return make_record(value, first, first, 1)
 
 
 class OldCursor(msgspec.Struct, frozen=True, array_like=True):
-    """A Cursor of the old versions. ``revisions``: whether keys were copied with their revisions."""
+    """A Cursor in the format of the old versions. ``revisions`` is whether keys were copied with their revisions."""
 
     after: tuple[str, str] | None = None
     walked: bool = False
@@ -108,7 +112,7 @@ class OldCursor(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OldInstall(msgspec.Struct, frozen=True, array_like=True, tag="i"):
-    """An Install of the old versions, which had single rows or runs."""
+    """An Install command in the format of the old versions, which could contain either single rows or runs."""
 
     shard: int
     num: int
@@ -276,7 +280,7 @@ def _is_uncounted(keys: KeyTable, key: str, first: int) -> bool:
 
 
 def _renumber(copy: LocalShard, revision: int) -> None:
-    """Assign a new revision to the keys that still have their copy's first revision."""
+    """Assign ``revision`` to the keys that still have the placeholder revision from ``first_revision``."""
     keys, first = copy.contents.keys, first_revision(copy.rows_num)
     if revision != first:
         found = [key for key in keys if _is_uncounted(keys, key, first)]

@@ -1,4 +1,4 @@
-"""Reads of all keys in a range, a page at a time: from several shards at once, or from one at a revision."""
+"""Reads the keys in a range one page at a time, either from several shards or from one shard at a past revision."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ ENTRY_BYTES: Final = 128
 
 
 def read_range(query: ReadRange, copies: ShardTable, shards: int, readable: Iterable[str] | None = None) -> RangePage:
-    """Return the next page of a range, with pages of the other ranges as far as they fit.
+    """Return the next page of the query's range, and pages for as many of its additional ranges as fit.
 
     Args:
         copies: the shards of the group.
@@ -113,7 +113,7 @@ def read_at(query: ReadAt, keys: KeyTable) -> Work[PageAt]:
 
 
 def _within(ranges: list[KeyRange], start: str, end: str | None) -> list[KeyRange]:
-    """Return the parts of some ranges that lie within another one."""
+    """Return the intersections of ``ranges`` with the range from ``start`` to ``end``."""
     return [
         (max(start, low), end if high is None else high if end is None else min(end, high))
         for low, high in ranges
@@ -122,7 +122,7 @@ def _within(ranges: list[KeyRange], start: str, end: str | None) -> list[KeyRang
 
 
 class _ShardReader:
-    """Reads ranges of keys of some shards.
+    """Reads pages of key ranges from a set of shards.
 
     Attributes:
         keys, characters: how many keys were read for the last page, including skipped ones, and their size.
@@ -145,7 +145,7 @@ class _ShardReader:
         self.keys = self.characters = 0
 
     def page(self, query: ReadRange | OtherRange, bytes_max: int, length_max: int = 0) -> RangePage:
-        """Return the next page of a range, unless a transaction may change a key in the part that it covers."""
+        """Return the next page of a range, or an ``is_locked`` page if a transaction has locked one of its keys."""
         page = self._read_page(query, bytes_max, length_max)
         if not self._locks:
             return page
@@ -198,7 +198,7 @@ class _ShardReader:
         return names, None
 
     def _values(self, names: list[str], bytes_max: int, as_entries: bool, length_max: int) -> list[Any]:
-        """Return the values of the first names, about ``bytes_max`` but at least one if there are any."""
+        """Return the values of as many of these keys as fit in about ``bytes_max``, and always the first value."""
         values: list[Any] = []
         size = 0
         for name, table in zip(names, self._tables_of(names), strict=False):
@@ -216,7 +216,7 @@ class _ShardReader:
         return values
 
     def _tables_of(self, names: list[str]) -> Iterable[KeyTable]:
-        """Return the table of each of these names."""
+        """Return the KeyTable that stores each of these keys."""
         serving = self._serving
         if len(self._served) == 1:
             return repeat(serving[next(iter(self._served))].contents.keys)

@@ -61,13 +61,13 @@ def read_sizes(query: ReadRange, copies: ShardTable, shards: int, readable: Iter
 
 
 def _within(query: ReadRange, prefix: str) -> KeyRange:
-    """Return the part of the query's range that has a prefix."""
+    """Return the intersection of the query's range with the keys that begin with ``prefix``."""
     ends = [end for end in (query.end, end_of_prefix(prefix)) if end is not None]
     return max(query.start, prefix), min(ends, default=None)
 
 
 def _sum_by_prefix(keys: Sequence[str], sizes: Sequence[int], length: int) -> dict[str, tuple[int, int]]:
-    """Return ``RangeSizes.prefixes`` for sorted keys."""
+    """Return the number and total size of these sorted keys for each prefix one level down (key_prefixes)."""
     if keys and (level := next_level(keys[0], length)) and keys[-1].startswith(level):
         return {level: (len(keys), sum(sizes))}
     levels = next_levels(keys, length)

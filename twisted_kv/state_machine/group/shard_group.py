@@ -79,7 +79,9 @@ NO_REVISION: Final = -1
 
 
 class GroupMachine:
-    """An IStateMachine over GROUP_COMMANDS. Queries: Read, Scan, ReadRange, ReadSteps, ReadAt, Watch, PullRows.
+    """The state machine of a replica group. It implements IStateMachine for the commands in GROUP_COMMANDS.
+
+    It also answers the queries that ``query`` lists.
 
     Args:
         gid: number of the group in configurations.
@@ -179,7 +181,7 @@ class GroupMachine:
         return returning(self._short_handlers[type(value)](value)) if handler is None else handler(value)
 
     def tasks(self) -> Sequence[Task]:
-        """Return what the leader has to do (state_machine/group/shard_moves)."""
+        """Return the background tasks that the leader must run (state_machine/group/shard_moves)."""
         return self._moves.tasks()
 
     def take_changes(self) -> Changes:
@@ -248,7 +250,7 @@ class GroupMachine:
 
     @property
     def claimed_identity(self) -> str:
-        """The identity under which the group regained its claim after its last recovery; "" until then."""
+        """The identity with which the group was registered again as its gid's owner after a recovery, or ""."""
         return self.group_state.claimed_identity
 
     @property
@@ -261,7 +263,7 @@ class GroupMachine:
         return self.group_state.may_be_lost(num)
 
     def has_shards_of(self, member: GroupEntry) -> bool:
-        """Return whether this group has a shard that the applied configuration gives to this member."""
+        """Return whether this group stores a shard whose holder or source in the configuration is ``member``."""
         owners = self.configuration.holders, self.configuration.sources
         return any(
             owner == ShardOwner(member.gid, member.joined, copy.num)
@@ -286,12 +288,12 @@ class GroupMachine:
 
     @property
     def servers_num(self) -> int:
-        """Grows with each configuration that is applied, and each change of the controllers."""
+        """A counter that increases with each applied configuration and each change of the controllers' members."""
         return self.group_state.applied.configuration.num + self.group_state.controllers.num
 
     @property
     def controllers(self) -> Controllers:
-        """The endpoints of the controllers, if these were changed."""
+        """The controllers' endpoints, which are recorded only once their membership has changed."""
         return self.group_state.controllers
 
     @property
@@ -306,7 +308,7 @@ class GroupMachine:
         return None if full is None else full.state
 
     def memory_need(self) -> int:
-        """Return an estimate of the memory that all copies need. It is not replicated."""
+        """Return an estimate of the memory needed by all the shards stored here. The estimate is not replicated."""
         return sum([memory_need(copy.unchecked) for copy in self.shard_table])
 
     def index_need(self) -> int:
@@ -315,7 +317,7 @@ class GroupMachine:
 
     @property
     def operations(self) -> Mapping[str, int]:
-        """The numbers counted by ClientRequests since this object was created; not replicated."""
+        """The operation counters since this object was created, by name. They are not replicated."""
         return self._client_requests.operations
 
     def sort_some(self, shards: Iterable[int]) -> bool:
@@ -323,28 +325,28 @@ class GroupMachine:
         return self._client_requests.sort_some(shards)
 
     def prepare_some(self, extents: Iterable[Extent]) -> bool:
-        """Sort and count some keys in these extents' ranges ahead of a request. Return whether all are ready."""
+        """Do one slice of sorting and counting the keys that a request will visit. Return whether that is complete."""
         return self._client_requests.prepare_some(extents)
 
     @property
     def held(self) -> frozenset[int]:
-        """The shards of the long command that is in progress (replica/log/proposals)."""
+        """The shards that are reserved for the long-running command in progress (replica/log/proposals)."""
         return self.shard_table.held
 
     def hold(self, shards: frozenset[int]) -> None:
-        """Set ``held``. This does not affect the result of any command."""
+        """Reserve these shards for a long-running command. This does not affect the result of any command."""
         self.shard_table.held = shards
 
     def as_holder(self, work: Work[Any]) -> Work[Any]:
-        """Reserve the held shards for this work, from now until it ends (state_machine/shards/shard_table)."""
+        """Wrap ``work`` so that only it may access the reserved shards until it ends (shards/shard_table)."""
         return self.shard_table.as_holder(work)
 
     def uses_held(self, value: Any) -> bool:
-        """Return whether a command or a query uses a held shard, and so must wait."""
+        """Return whether a command or query must wait, because it uses a shard that a long command has reserved."""
         return bool(self.held) and not self.held.isdisjoint(used_shards(value, len(self.configuration.shards)))
 
     def count_leased(self, key: str, lease: int) -> int:
-        """Return the number of keys that a lease has in the shard of a key."""
+        """Return the number of keys attached to a lease, in the shard that contains ``key``."""
         copy = self.shard_table.serving.get(shard_of(key, len(self.configuration.shards) or 1))
         return 0 if copy is None else len(copy.unchecked.keys.expiries.keys_of(lease))
 
@@ -358,7 +360,7 @@ class GroupMachine:
 
     @property
     def copies(self) -> list[LocalShard]:
-        """All copies of shards, in any state."""
+        """All the shard copies that the group stores, including those that are arriving or leaving."""
         return list(self.shard_table)
 
     @property
@@ -368,7 +370,7 @@ class GroupMachine:
 
     @property
     def session_ages(self) -> SessionAges:
-        """The marks that determine which sessions are old enough to evict."""
+        """The snapshots of the shards' session use counters, which determine which sessions can be evicted."""
         return self.group_state.session_ages
 
     def session_uses(self) -> dict[int, int]:
@@ -426,10 +428,11 @@ class GroupMachine:
         return {shard: history for shard, history in histories if history.is_kept}
 
     def observe_histories(self, on_growth: Callable[[History, int], Work[None] | None]) -> None:
-        """Call ``on_growth`` with the history and the size of each new revision, in the middle of the command.
+        """Call ``on_growth`` whenever a revision is added to a shard's history, while the command is being applied.
 
-        The work that it returns is skipped while shards are held. It changes the histories of all shards, so it must
-        not be interleaved with other jobs.
+        The arguments are the history and the size of the revision. ``on_growth`` may return work that changes the
+        histories of all shards. That work must not be interleaved with other commands, so it is skipped while a
+        long-running command has reserved any shards.
         """
 
         def unless_held(history: History, size: int) -> Work[None] | None:
@@ -441,12 +444,12 @@ class GroupMachine:
             copy.unchecked.keys.history.on_growth = unless_held
 
     def is_frozen(self, shard: int, num: int) -> bool:
-        """Return whether the group has this copy and it will never change again."""
+        """Return whether the group stores the shard copy (shard, num), and that copy will never change again."""
         copy = self.shard_table.find(shard, num)
         return copy is not None and is_frozen(copy.state)
 
     def destination_of(self, shard: int, num: int) -> ShardOwner | None:
-        """Return the destination of a copy; None if there is no such copy, or it is not being handed over."""
+        """Return the group to which the shard copy (shard, num) is moving, or None if it is absent or not outgoing."""
         copy = self.shard_table.find(shard, num)
         return copy.state.destination if copy is not None and isinstance(copy.state, Handing | Leaving) else None
 
@@ -455,23 +458,26 @@ class GroupMachine:
         return [(copy.shard, copy.num) for copy in self._moves.find_blocking(following, mine)]
 
     def older_copy(self, shard: int, num: int) -> int:
-        """Return the number of the newest frozen copy of a shard from before configuration ``num``; 0: none."""
+        """Return the configuration number of the shard's newest Leaving copy that is older than ``num``, or 0."""
         frozen = [copy.num for copy in self.shard_table if copy.shard == shard and isinstance(copy.state, Leaving)]
         return max([each for each in frozen if each < num], default=0)
 
     def finished_moves(self) -> set[tuple[int, int]]:
-        """Return (shard, num) of the newest complete copy of each moved shard whose source has deleted its own."""
+        """Return the shards that have moved here completely, and whose source groups have deleted their copies.
+
+        Each is returned as (shard, the number of the configuration that assigned it to this group).
+        """
         kept, sources = {shard for shard, _ in self.group_state.pending_drops}, self.configuration.sources
         complete = {copy.shard: copy.num for copy in self.shard_table if not isinstance(copy.state, Pulling)}
         return {(shard, num) for shard, num in complete.items() if sources[shard] is not None and shard not in kept}
 
     def revision_of_copy(self, shard: int, num: int) -> int:
-        """Return the revision of a copy in any phase; 0 if there is no such copy."""
+        """Return the revision of the shard copy (shard, num), whether or not it is served, or 0 if it is absent."""
         copy = self.shard_table.find(shard, num)
         return 0 if copy is None else copy.unchecked.keys.revision
 
     def highest_revision(self) -> int:
-        """Return the highest revision of any copy; 0 if there is none."""
+        """Return the highest revision of any shard stored here, or 0 if there are no shards."""
         return max([copy.unchecked.keys.revision for copy in self.shard_table], default=0)
 
     def shards_status(self) -> list[dict[str, Any]]:

@@ -1,7 +1,9 @@
-"""Moves shards between groups: applies configurations, installs received chunks, and hands copies over.
+"""Moves shards between groups: applies configurations, installs received chunks, and exports outgoing shards.
 
-Every step is a command in the log. What the leader has to do next is derived from the state (``tasks``), so a new
-leader continues where the previous one stopped, and repeated commands do no harm.
+A *copy* is the data that this group stores for one shard (state_machine/shards/migration).
+
+Every step is a command in the log. The leader's next tasks are derived from the state (``tasks``), so a new leader
+continues where the previous one stopped, and repeated commands do no harm.
 """
 
 from __future__ import annotations
@@ -90,7 +92,7 @@ class ShardMoves:
         self._tasks: tuple[Task, ...] | None = None
 
     def tasks(self) -> Sequence[Task]:
-        """Return the leader's tasks: NextConfiguration, FollowUsers, each Pull or HandOver, AskDrops, and DropTaken."""
+        """Return the leader's background tasks, which are derived from the state and cached until it changes."""
         if self._tasks is None:
             self._tasks = tuple(self._derive_tasks())
         return self._tasks
@@ -176,14 +178,18 @@ class ShardMoves:
                 yield shard, copy, event_for(following, shard, mine and gid == self._gid, num, state)
 
     def _offered(self, state: State) -> State:
-        """Mark a Leaving state as offered, because no freeze has committed its move. Return other states unchanged."""
+        """Mark a Leaving state as offered, which means that its move can still be canceled.
+
+        This is for a shard that stops being served without a freeze. Other states are returned unchanged, as is every
+        state below MOVES_LEVEL.
+        """
         return Leaving(state.destination, is_offered=True) if isinstance(state, Leaving) and self._can_cancel else state
 
     def stop_serving(self) -> None:
         """Stop serving all shards until the next configuration, because the group was recovered.
 
-        Other servers may still serve the same shards, until the controllers give this group the claim of its gid
-        (replica/membership/recovery).
+        The group's former servers may still be serving the same shards, until the controllers register this group as
+        the owner of its gid (replica/membership/recovery).
         """
         transitions: list[tuple[int, State]] = []
         for shard, copy in sorted(self.shard_table.serving.items()):
@@ -210,7 +216,7 @@ class ShardMoves:
     # ── moving shards ──────────────────────────────────────────────────────────────────────────────
 
     def install(self, command: Install, batches: Iterable[Batch] | None = None) -> Work[Done]:
-        """Store a chunk of a shard that another group hands over. ``batches``, if given, replace its runs."""
+        """Store a chunk of a shard that is moving here. ``batches``, if given, is used instead of ``command.runs``."""
         copy = self.shard_table.find(command.shard, command.num)
         if copy is None or not isinstance(copy.state, Pulling):
             return IGNORED
@@ -263,7 +269,10 @@ class ShardMoves:
         return APPLIED if isinstance(copy.state, Leaving) else IGNORED
 
     def _can_replace_destination(self, state: Handing | Leaving, destination: ShardOwner) -> bool:
-        """Return whether a Leaving copy may go to a later destination instead. That configuration must be applied."""
+        """Return whether a Leaving shard may be redirected to ``destination``.
+
+        The new destination must come from a later configuration, which this group has already applied.
+        """
         is_later = state.destination.num < destination.num and self._has_applied(destination.num)
         return self._can_cancel and isinstance(state, Leaving) and is_later
 
@@ -336,7 +345,10 @@ class ShardMoves:
         return msgspec.structs.replace(answer, need_bytes=memory_need(copy.contents))
 
     def _has_applied(self, num: int) -> bool:
-        """Return whether configuration ``num`` is applied. If so, a missing copy with this number was deleted."""
+        """Return whether configuration ``num`` has been applied.
+
+        If it has, a shard copy with this number that is not here must have been deleted.
+        """
         return self.group_state.applied.configuration.num >= num
 
     def _derive_tasks(self) -> Iterator[Task]:
@@ -358,9 +370,11 @@ class ShardMoves:
             yield DropTaken(taken)
 
     def _taken_copies(self) -> Iterator[TakenCopy]:
-        """Yield the Leaving copies whose deletion may never be requested, after a recovery or an abandonment.
+        """Yield the Leaving shard copies that this group may have to delete without being asked.
 
-        The copy of a shard that is coming back is kept, because the group that has it now may turn out to be lost.
+        After a recovery, or after the destination was abandoned, the request to delete a copy may never arrive. If a
+        shard is moving back to this group, its old copy is kept, because the group that has the shard now may turn out
+        to be lost.
         """
         for copy in self.shard_table:
             state, current = copy.state, self.shard_table.current(copy.shard)
@@ -377,7 +391,10 @@ def refuse_cluster(own: str, cluster: str) -> ErrorOutcome:
 
 
 def _is_destination(state: State, destination: int) -> bool:
-    """Return False only if a copy in this state is moving to another group than ``destination``."""
+    """Return whether ``destination`` is acceptable for a shard in this state.
+
+    It is unacceptable only if it is given, and the shard is moving to a different group.
+    """
     return destination == NO_GROUP or not isinstance(state, Handing | Leaving) or state.destination.gid == destination
 
 

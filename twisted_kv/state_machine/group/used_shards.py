@@ -31,7 +31,9 @@ from twisted_kv.state_machine.transactions import TRANSACT_CROSS_SHARD, TRANSACT
 
 
 def used_shards(value: Any, count: int) -> Collection[int]:
-    """Return the shards that a valid command or query may read or change; all, if it concerns the group itself.
+    """Return the shards that a valid command or query may read or change.
+
+    A command that affects the group as a whole uses all shards.
 
     Args:
         count: the number of shards of the cluster.

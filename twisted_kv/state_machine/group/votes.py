@@ -18,11 +18,12 @@ from twisted_kv.state_machine.transactions import Step, Transaction
 def join_results(
     steps: Sequence[Step], shards: Mapping[str, int], branches: Mapping[int, BranchResults]
 ) -> Work[BranchResults]:
-    """Return the results of the steps of one branch in their order, up to the first one that was refused.
+    """Merge the groups' results for one branch into the order of its steps, stopping at the first refused step.
 
     Args:
-        shards: key → shard.
-        branches: shard → the results of the part that contains it. The shards of one part have the same object.
+        shards: the shard of each key.
+        branches: for each shard, the results from the group that voted for it. Shards that were voted on together must
+            map to the same object.
     """
     results: list[Any] = []
     taken: dict[int, int] = {}
@@ -60,7 +61,10 @@ def decision(
 
 
 class ShardVotes:
-    """The votes of the individual shards of one part. Their results are limited to what fits into one response."""
+    """Collects the votes of individual shards, and combines them into one vote for a group's part of a transaction.
+
+    Results that would not fit into one response are replaced with an error.
+    """
 
     def __init__(self, level: int) -> None:
         self._too_large = BranchResults((), cross_shard_too_large(level))
@@ -76,7 +80,7 @@ class ShardVotes:
         self._votes[shard] = Vote(vote.tokens, vote.holds, then, otherwise)
 
     def join(self, part: Transaction, shards: Mapping[str, int]) -> Work[Vote]:
-        """Return the vote on the whole part. ``shards``: key → shard."""
+        """Return the combined vote for the whole part. ``shards`` maps each key to its shard."""
         votes = self._votes
         holds = all(vote.holds for vote in votes.values())
         then = yield from join_results(part.then if holds else (), shards, {n: each.then for n, each in votes.items()})

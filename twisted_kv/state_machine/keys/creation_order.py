@@ -39,7 +39,7 @@ class Keys(Protocol):
 
 
 class _Index:
-    """The keys of one range.
+    """The keys of one range, sorted by creation revision.
 
     Attributes:
         order: the sorted (creation revision, key) pairs of the keys before ``filled_to``.
@@ -55,7 +55,7 @@ class _Index:
 
 
 class CreationOrders:
-    """The indexes of a shard.
+    """A shard's indexes of keys by creation order. Each index covers one key range.
 
     Attributes:
         starts: the start of each index's range, in ascending order.
@@ -70,7 +70,7 @@ class CreationOrders:
         self._indexes: list[_Index] = []
 
     def by_age(self, keys: Keys, start: str, end: str, created_below: int = 0) -> Work[Iterator[str]]:
-        """Return the keys from ``start`` on and before ``end``, the oldest first. They must not change meanwhile.
+        """Return the keys in the range [start, end), oldest first. The keys must not change during the iteration.
 
         Args:
             created_below: if not 0, return only keys that were created before this revision, newest first.
@@ -80,7 +80,7 @@ class CreationOrders:
         return (key for _, key in aged)
 
     def prepare(self, keys: Keys, start: str, end: str) -> Work[None]:
-        """Do the long part of ``by_age``. If this is abandoned at a pause, a later call continues it."""
+        """Build the index for ``by_age`` in advance. If this is abandoned at a pause, a later call resumes it."""
         # Requests for overlapping ranges would remove each other's indexes forever.
         if all((index.start, index.end) == (start, end) for index in self._indexes[self._overlapping(start, end)]):
             yield from self._order_of(keys, start, end)
@@ -143,7 +143,9 @@ def _with_ages(keys: Keys, names: Iterable[str]) -> list[tuple[int, str]]:
 
 
 def keys_that_offer_jobs(keys: Collection[str]) -> list[str]:
-    """Return the keys by which workers find jobs (jobs.py). A copy of a queue must create them last, in order.
+    """Return the keys that workers use to find jobs (jobs.py), omitting all other keys.
+
+    Code that copies a queue must create these keys last, and in their original order.
 
     >>> keys_that_offer_jobs(["queue/{a}/value/1", "queue/{a}/waiting/1", "queue/{a}/running/2", "waiting/1"])
     ['queue/{a}/waiting/1', 'queue/{a}/running/2']

@@ -1,6 +1,6 @@
-"""Sums over the keys of each database of Redis, so that DBSIZE and INFO need not read the keys.
+"""Running totals for each Redis database, so that DBSIZE and INFO need not read the keys.
 
-They are derived from the keys, and are not part of the stored state.
+The totals are derived from the keys, and are not part of the stored state.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def count_alike(keys: Collection[str]) -> bool:
 
 
 class DatabaseCounts:
-    r"""A sum for each database. Other keys, and the pages of collections, are left out.
+    r"""A running total for each Redis database. Keys outside Redis, and the pages of collections, are ignored.
 
     >>> counts = DatabaseCounts()
     >>> for key in ("redis:a", "redis:b", "redis:b\uffff01", "{redis:12}a", "{redis:channels}a", "a"):
@@ -45,7 +45,7 @@ class DatabaseCounts:
         self.sums: dict[str, int] = {}
 
     def add(self, key: str, amount: int) -> None:
-        """Add to the sum of the database of a key."""
+        """Add ``amount`` to the total of the Redis database that contains ``key``."""
         if key.startswith(REDIS_PREFIXES) and REDIS_PAGE_MARK not in key:
             prefix = key[: key.index("}") + 1] if key[0] == "{" else REDIS_PREFIXES[0]
             self.sums[prefix] = self.sums.get(prefix, 0) + amount

@@ -1,11 +1,12 @@
 """The expiry times of a shard's keys and leases.
 
-Expiry is decided in the log. A replicated clock counts the time during which the group had a leader; only the leader
-advances it, by a log entry, and never faster than time passes (replica/tasks/expiry_clock.py). The time to live of a
-key begins with the next such entry after the put, so no key expires early, whatever the clocks of the servers do.
+Expiry is decided in the log. A replicated clock counts the time during which the group has had a leader. Only the
+leader advances it, by logging a *clock entry*, and never faster than real time (replica/tasks/expiry_clock.py). A key's
+time to live starts at the first clock entry after the put, so no key expires early, even if the servers' clocks are
+wrong.
 
-The clock of a shard stands still while the shard moves. A key can belong to a lease instead of having its own time to
-live (state_machine/keys/leases).
+A shard's clock is paused while the shard moves. A key can be attached to a lease instead of having its own time to live
+(state_machine/keys/leases).
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, in_order
 
 EXPIRY_SPACE: Final = "expiry"
 CLOCK_ROW: Final = ""
-"""No key has this name."""
+"""The name of the row that stores the shard's clock. No key can have this name."""
 EXPIRED_AT_ONCE = 2000
 """Roughly the most keys that one clock entry deletes in a shard. Later entries delete the rest."""
 
@@ -34,7 +35,7 @@ class Expiry(msgspec.Struct, frozen=True, order=True, gc=False):
     """When a key or a lease expires. Instances sort by deadline, and then by name.
 
     Attributes:
-        deadline: time of the shard's clock; None: the time to live begins with the next entry of the clock.
+        deadline: the expiry time on the shard's clock, or None if the time to live starts at the next clock entry.
         name: the key, or the lease's number as text.
         ttl_ms: its time to live.
         lease: for a key, its lease. Such a key has no time to live of its own.
@@ -49,7 +50,7 @@ class Expiry(msgspec.Struct, frozen=True, order=True, gc=False):
 
 
 class _ExpiryRow(msgspec.Struct, omit_defaults=True):
-    """The value of the row of an Expiry, as JSON."""
+    """The stored form of an Expiry, encoded as JSON."""
 
     ttl_ms: int
     deadline: int | None = None
@@ -58,11 +59,12 @@ class _ExpiryRow(msgspec.Struct, omit_defaults=True):
 
 
 class ShardClock(msgspec.Struct, frozen=True):
-    """The clock of a shard. The value of its row, as JSON.
+    """A shard's clock, which is stored as JSON.
 
     Attributes:
         now: its time in ms.
-        group: time of the group's clock up to which ``now`` counts; None: count from its next entry on.
+        group: the group's clock time when ``now`` was last updated, or None if the shard's clock is paused until the
+            next clock entry.
     """
 
     now: int = 0
@@ -115,11 +117,11 @@ class ExpiryTable:
         return iter(self.entries)
 
     def get(self, name: str) -> Expiry | None:
-        """Return when something expires; None: never."""
+        """Return the Expiry of a key or lease, or None if it never expires."""
         return self.entries.get(name)
 
     def set(self, name: str, ttl_ms: int, lease: int = 0, owner: str = "") -> None:
-        """Set a time to live, or attach a key to a lease. With neither, the name never expires."""
+        """Set the time to live of a key or lease, or attach a key to a lease. If both are 0, remove the expiry."""
         former = self._remove(name)
         if former is not None:
             name = former.name  # share the string object with the key table
@@ -153,7 +155,7 @@ class ExpiryTable:
             self._set_clock(_UNUSED)
 
     def keys_of(self, lease: int) -> Collection[str]:
-        """Return the keys that end with a lease."""
+        """Return the keys that are attached to a lease."""
         return self._keys_of_lease.get(lease, ())
 
     def lease_of(self, key: str) -> int:
@@ -162,14 +164,14 @@ class ExpiryTable:
         return 0 if expiry is None else expiry.lease
 
     def remaining_ms(self, name: str) -> int | None:
-        """Return the time until a name expires, as of the last clock entry; None if it has no time to live."""
+        """Return the time until a key or lease expires, as of the last clock entry, or None without a time to live."""
         expiry = self.entries.get(name)
         if expiry is None or expiry.lease:
             return None
         return expiry.ttl_ms if expiry.deadline is None else expiry.deadline - self._clock.now
 
     def of_database(self, prefix: str) -> tuple[int, int]:
-        """Return how many keys of a database of Redis have a time to live, and the sum of their ``remaining_ms``."""
+        """Return how many keys in a Redis database have a time to live, and the sum of their ``remaining_ms``."""
         begun, times = self._begun.sums.get(prefix, 0), self._times.sums.get(prefix, 0)
         return self._expiring.sums.get(prefix, 0), times - begun * self._clock.now
 
@@ -193,7 +195,7 @@ class ExpiryTable:
         return keys + len(self._waiting)
 
     def is_overdue(self, name: str) -> bool:
-        """Return whether the deadline of something has passed."""
+        """Return whether the deadline of a key or lease has passed."""
         expiry = self.entries.get(name)
         return expiry is not None and expiry.deadline is not None and expiry.deadline <= self._clock.now
 
@@ -203,13 +205,13 @@ class ExpiryTable:
         count_keys: Callable[[str], int] = lambda _: 1,
         is_locked: Callable[[str], bool] = lambda _: False,
     ) -> Work[list[str]]:
-        """Advance to a time of the group's clock; return what is due, which the caller deletes.
+        """Advance to the group's time ``group``. Return the expired keys or leases, which the caller must delete.
 
         Args:
-            count_keys: returns how many keys are deleted with a name. Beyond EXPIRED_AT_ONCE keys, the rest is left for
-                later.
-            is_locked: returns whether a name is locked. Such a name is skipped, here and by ``next_deadline``, and the
-                caller deletes it when it releases the lock (``is_overdue``).
+            count_keys: returns how many keys would be deleted along with a name. Once the total reaches
+                EXPIRED_AT_ONCE, the remaining names are left for a later call.
+            is_locked: returns whether a transaction has locked a name. A locked name is skipped, both here and by
+                ``next_deadline``. The caller must delete it when the lock is released (see ``is_overdue``).
         """
         if not self.entries:
             return []
@@ -318,7 +320,7 @@ class ExpiryTable:
         return EncodedRows(changed, _encode)
 
     def install(self, rows: Mapping[str, Value | None]) -> None:
-        """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
+        """Store rows received from a shard's source group, for the next checkpoint to write. None deletes a row."""
         self.load(rows)
         self._changed = with_room(self._changed, len(rows))
         self._changed.update({name: self._row(name) for name in rows})

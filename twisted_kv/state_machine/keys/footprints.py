@@ -1,4 +1,7 @@
-"""The keys, ranges and leases that a call uses. Two calls conflict if one writes what the other uses."""
+"""The keys, ranges and leases that a call uses (its *footprint*).
+
+Two calls conflict if one of them writes something that the other uses.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +26,14 @@ from twisted_kv.state_machine.transactions import (
 
 
 class Footprint(NamedTuple):
-    """Keys and numbers of leases (``names``), and ranges of keys."""
+    """What a call uses: individual keys and lease numbers (``names``), and key ranges (``ranges``)."""
 
     names: Collection[str | int] = ()
     ranges: Collection[KeyRange] = ()
 
 
 class Access(NamedTuple):
-    """Everything that a call uses, and the part of it that the call may change."""
+    """The footprint of everything that a call reads or writes (``used``), and of what it may change (``written``)."""
 
     used: Footprint
     written: Footprint = Footprint()
@@ -62,16 +65,16 @@ def footprint_of(parts: Iterable[Condition | Step], leases: Iterable[int] = ()) 
 
 
 def access_of(parts: Sequence[Condition | Step], leases: Collection[int] = ()) -> Access:
-    """Return the access of conditions and steps. The additional leases count as written."""
+    """Return what these conditions and steps use and write. The additional ``leases`` count as written."""
     writes = [part for part in parts if type(part) is Step and part.verb not in READ_VERBS]
     used = footprint_of(parts, leases)
     return Access(used, used if len(writes) == len(parts) else footprint_of(writes, leases))
 
 
 def blind_writes(transaction: Transaction) -> Footprint:
-    """Return the keys that a transaction writes without an equality condition on them.
+    """Return the keys that a transaction writes without having an equality condition on them.
 
-    Such writes do not make each other fail.
+    Two transactions that write a key in this way do not make each other fail.
     """
     read = {each.key for each in transaction.when if each.relation == "="}
     keys = [step.key for step in transaction.then if step.verb not in READ_VERBS and step.key not in read]
@@ -79,7 +82,10 @@ def blind_writes(transaction: Transaction) -> Footprint:
 
 
 def access_of_write(operation: Operation) -> Access:
-    """Return the access of an operation. A lease renewal has none, so that a lock cannot make a lease expire."""
+    """Return what an operation uses and writes.
+
+    A lease renewal counts as using nothing, so that a lock cannot delay it and make the lease expire.
+    """
     if operation.verb in TRANSACTION_VERBS:
         return access_of([*TRANSACTIONS.decode(operation.value).parts()])
     names: tuple[str | int, ...] = (operation.key,)
@@ -95,7 +101,7 @@ def access_of_write(operation: Operation) -> Access:
 
 
 class FootprintSet:
-    """Several footprints, which may overlap each other."""
+    """A collection of footprints, which may overlap, that can be searched for conflicts."""
 
     __slots__ = ("_names", "_ranges")
 
@@ -130,7 +136,7 @@ class FootprintSet:
         return bool(self._ranges) and any(_has_any(merged, (name,)) for _, merged in self._ranges)
 
     def overlaps(self, footprint: Footprint) -> bool:
-        """Return whether a footprint has a key or a lease in common with these; keys need not exist."""
+        """Return whether ``footprint`` shares a key or lease with any footprint here. The keys need not exist."""
         if not self._names.keys().isdisjoint(footprint.names):
             return True
         for _, merged in self._ranges:
@@ -143,7 +149,7 @@ class FootprintSet:
 
 
 class AccessSet:
-    """The accesses of several calls."""
+    """The keys and leases that several calls use and write, for finding conflicts with another call."""
 
     __slots__ = ("used", "written")
 
@@ -164,7 +170,7 @@ class AccessSet:
         self.written.remove(access.written)
 
     def excludes(self, access: Access) -> bool:
-        """Return whether a call writes something that these use, or uses something that these write."""
+        """Return whether ``access`` conflicts with these calls, by writing what they use or using what they write."""
         return self.used.overlaps(access.written) or self.written.overlaps(access.used)
 
 

@@ -1,10 +1,11 @@
-"""Decides which writes a full group refuses (docs/operate/memory.md).
+"""Decides which writes a group refuses when it is *full*, that is, at its memory limit (docs/operate/memory.md).
 
-A write is rejected if it increases the total size of the keys that it names. While the group has a *reserve*, locks and
-the bookkeeping of queues are not counted, so that programs can still coordinate and finish their jobs.
+A write is rejected if it increases the total size of the keys that it names. While the group still has *reserve*
+memory, locks and the bookkeeping keys of queues are not counted, so that programs can still coordinate and finish their
+jobs.
 
-All members must decide alike, so these rules belong to a feature level. Only the leader estimates real memory
-(replica/tasks/memory_watch).
+All members must make the same decision, so these rules belong to a feature level. Only the leader estimates real memory
+use (replica/tasks/memory_watch).
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _COORDINATION_KEY: Final = re.compile(r"(lock|semaphore|election|once)/\{|queue/
 
 
 def from_reserve(step: Step) -> Step:
-    """Return a put that may use the reserve of a full group; other steps are returned unchanged.
+    """Mark a put so that it may use a full group's reserve memory. Other steps are returned unchanged.
 
     The mark is the field ``lacks_values``, which older servers ignore in a put. A new field would change the stored
     locks of transactions, which must be the same on older and newer members of a group.
@@ -42,8 +43,8 @@ class FullGroup:
 
     Attributes:
         state: the command that marked it as full.
-        refusal: the outcome of a write that needs more memory. Older clients know its error; newer ones recognise the
-            text, and raise GroupFull.
+        refusal: the outcome of a write that needs more memory. Its error is Unavailable, which older clients
+            understand. Newer clients recognize the text, and raise GroupFull.
     """
 
     def __init__(self, state: SetFull) -> None:
@@ -51,13 +52,13 @@ class FullGroup:
         self.refusal = ErrorOutcome("Unavailable", FULL_TEXT.format(gid=state.gid, mib=state.limit_bytes >> 20))
 
     def refuses_value(self, old: Value | None, new: Value | None) -> bool:
-        """Return whether a key must not change from one value to another; None: there is no such key."""
+        """Return whether replacing ``old`` with ``new`` must be refused because it adds data. None means absent."""
         return new is not None and (old is None or size_of(new) > size_of(old))
 
     def refuses_changes(
         self, transaction: Transaction, changed: Mapping[str, Value | None], record_of: Callable[[str], Value | None]
     ) -> bool:
-        """Return whether a transaction must not make its changes. Range deletions do not offset its puts.
+        """Return whether a transaction must be refused because it adds data. Range deletions do not offset puts.
 
         Args:
             changed: key → its new record; None: it is deleted.

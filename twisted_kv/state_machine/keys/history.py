@@ -1,18 +1,20 @@
 """A shard's recent changes, which are retained while it is being watched.
 
-Recording starts with the first watch, and stops some time after the last one (replica/handlers/watch_handlers). The
-history is stored and moves with the shard, so a watch survives a change of leader, a restart or a move.
+Recording starts with the first watch, and stops some time after the last watch ends (replica/handlers/watch_handlers).
+The history is stored and moves with the shard, so a watch survives a change of leader, a restart or a move.
 
-From new to old, a history has three parts:
+From newest to oldest, a history has three parts:
 
-1. The *common* part is kept regardless of age. It is the same on all members of a group, and is the only part that they
-   compare. If it exceeds its shard's share of a limit for all shards, each member shortens it independently.
-2. Each member keeps older changes within its own limits on time and size (replica/handlers/history_limits).
-3. Beyond the size limit, only the changed keys are kept, in memory. This lets watches of other keys continue.
+- The *common* part is kept regardless of age. It is the same on all members of a group, and is the only part that they
+  compare. However, the histories of all shards share one size limit, and if a common part exceeds its shard's share,
+  each member shortens it independently.
+- Each member keeps older changes within its own limits on time and size (replica/handlers/history_limits).
+- Beyond the size limit, only the names of the changed keys are kept, in memory. This lets watches of other keys
+  continue.
 
-A client can read a long range in many pages at one revision. Each page consists of the current keys, with later changes
-undone. The differences are collected for the first page, and later pages add only new changes, so the cost of a page is
-proportional to its size.
+The history also lets a client read a long range in many pages at one revision. Each page consists of the current keys,
+with later changes undone. The differences are collected for the first page, and later pages add only new changes, so
+the cost of a page is proportional to its size.
 
 The log cannot serve as the history. It contains requests and not their effects, it is trimmed after checkpoints, and it
 stays behind when a shard moves.
@@ -44,7 +46,7 @@ HISTORY_SPACE: Final = "history"
 BEGINNING_ROW: Final = ""
 """The row with the revision at which the history began."""
 HISTORY_BYTES_MAX: Final = 4 * MIB
-"""Size of the common part. It contains at least the last revision, unless its row would be too large."""
+"""The size limit of the common part. The last revision is included regardless, unless it exceeds ROW_BYTES_MAX."""
 ROW_BYTES_MAX: Final = VALUE_BYTES_CEILING
 """The size limit of a row, which must fit into one command when the shard moves.
 
@@ -84,7 +86,7 @@ _KEY: Final = attrgetter("key")
 
 
 class _Measured:
-    """The changes of a large revision, or their keys. They are measured while they are added, and freed in parts.
+    """The changes in a large revision, or only their keys, stored in small tuples that can be freed gradually.
 
     Attributes:
         size: the total of ``_size`` or ``_size_of_keys`` over all parts.
@@ -124,13 +126,15 @@ _Revision = tuple[ChangedKey, ...] | _LargeRevision
 
 
 class History:
-    """The changes after some revision, by revision.
+    """A shard's recorded changes, indexed by revision.
 
     Attributes:
         is_kept: whether changes are recorded.
-        on_growth: called with the history and the size of each new revision. It may return work that drops others.
+        on_growth: called with the history and the size of each new revision. It may return work that drops older
+            revisions.
         grown_at: set by ``on_growth`` to record when this history last grew.
-        was_limited: whether this member has shortened the common part, which can then differ from that of others.
+        was_limited: whether this member has shortened the common part, which may then differ from other members'
+            histories.
     """
 
     def __init__(self) -> None:
@@ -165,7 +169,7 @@ class History:
 
     @property
     def extra_bytes(self) -> int:
-        """The size of what is kept beyond the common part."""
+        """The size of the older changes that this member keeps in addition to the part that all members keep."""
         self._finish_loading()
         return self.bytes - self._common_bytes
 
@@ -199,7 +203,7 @@ class History:
         self._mark(BEGINNING_ROW)
 
     def add(self, revision: int, changed: tuple[ChangedKey, ...]) -> None:
-        """Record the change of one key, or of none, with the next revision."""
+        """Record the next revision, which changes at most one key."""
         if (dropping := self._add(revision, changed)) is not None:
             finish(dropping)
 
@@ -236,9 +240,9 @@ class History:
         return None if self.on_growth is None else self.on_growth(self, size)
 
     def after(self, revision: int, key: str) -> Iterator[tuple[int, ChangedKey]]:
-        """Yield the changes after a position: those of this revision with higher keys, then all later ones.
+        """Yield (revision, change) for the keys above ``key`` in ``revision``, and then for all later revisions.
 
-        The keys in ``dropped_keys`` are left out.
+        Changes whose values were dropped are omitted (see ``dropped_keys``).
         """
         if revision <= self.beginning:
             revision, key = self._beginning + 1, ""
@@ -250,9 +254,10 @@ class History:
             revision, key = revision + 1, ""
 
     def after_in_range(self, revision: int, key: str, start: str, end: str | None) -> Iterator[tuple[int, ChangedKey]]:
-        """Like ``after``, but skip the revisions in which an earlier call found no key of this range.
+        """Yield changes as ``after`` does, but skip revisions that are already known not to affect this key range.
 
-        After a failover, many clients resume the same watch from positions that are up to a minute old.
+        This saves repeated work after a failover, when many clients resume the same watch from positions that are up to
+        a minute old.
         """
         first = revision + bool(key)
         quiet = self._quiet.get((start, end), range(0))
@@ -274,15 +279,15 @@ class History:
         return (key for dropped in range(revision, self._beginning + 1) for key in self._keys[dropped])
 
     def keys_after(self, revision: int) -> Iterable[str] | None:
-        """Return the keys that changed in later revisions; None: not all of these are recorded."""
+        """Return the keys that have changed after ``revision``, or None if the history does not go back that far."""
         dropped = self.dropped_keys(revision + 1)
         return None if dropped is None else chain(dropped, (change.key for _, change in self.after(revision + 1, "")))
 
     def past_range(self, revision: int, start: str, end: str) -> Work[PastRange | None]:
         """Return a view of a key range at an earlier revision, or None if the history does not go back that far.
 
-        A range that is being read stays available when its changes are dropped, because it keeps the old values itself.
-        The exception is a large revision that is dropped before the range has seen it.
+        The view is cached, and keeps the old values itself, so it stays usable when the history drops those changes.
+        The exception is when a large revision is dropped before the view has processed it.
         """
         past = next((each for each in self._past_ranges if each.contains(revision, start, end)), None)
         if past is None:
@@ -306,7 +311,10 @@ class History:
         return bool(self._past_ranges)
 
     def drop_up_to(self, revision: int, count_max: int) -> Work[int]:
-        """Drop at most ``count_max`` revisions up to this one, sparing the common part. Return the number dropped."""
+        """Drop the oldest revisions, up to and including ``revision``, and return how many were dropped.
+
+        At most ``count_max`` are dropped, and none from the common part, which all members keep.
+        """
         oldest = self.beginning - len(self._keys)
         count = max(0, min(min(revision, self._common_after) - oldest, count_max))
         for _ in range(count):
@@ -322,9 +330,9 @@ class History:
         self._shorten_common_part(bytes_max, self.last)
 
     def reduce_to(self, extra_bytes: int, last: int = maxsize) -> Work[None]:
-        """Drop the oldest changes until the rest beyond the common part fits this size. Keys may use up to half of it.
+        """Drop the oldest changes until the history outside the common part is no larger than ``extra_bytes``.
 
-        Revisions after ``last`` are always kept.
+        The keys of dropped changes are kept, in up to half of that size. Revisions after ``last`` are always kept.
         """
         while self.extra_bytes > extra_bytes:
             has_values = self._beginning < min(self._common_after, last)
@@ -384,9 +392,9 @@ class History:
             self._common_bytes -= _size(self._changes[self._common_after])
 
     def _finish_loading(self) -> None:
-        """Keep only the latest consecutive revisions after the beginning.
+        """After loading rows, discard any revisions that precede a gap, so that the history is consecutive.
 
-        While the shard moved here, its source may have dropped some changes, or have stopped and started again.
+        Gaps can appear while the shard moves here, if the source drops some changes, or stops and restarts recording.
         """
         if not self._is_loaded:
             return
@@ -431,7 +439,7 @@ class History:
         return EncodedRows(changed, _encode)
 
     def install(self, rows: Mapping[str, Value | None]) -> None:
-        """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
+        """Store rows received from a shard's source group, for the next checkpoint to write. None deletes a row."""
         self.load(rows)
         for name in rows:
             self._note(name, None if name == BEGINNING_ROW else self._changes.get(int(name)))
@@ -460,7 +468,7 @@ class History:
         return ChangedKey(key, record, change.lease, old, change.old_lease)
 
     def shared(self, key: str, record: Value | None) -> Value | None:
-        """Return a loaded change's record if it equals this one, so that both share one object again."""
+        """Return the equal record from the loaded history if there is one, to save memory, and otherwise ``record``."""
         loaded = self._loaded_records.get(key)
         return loaded if type(loaded) is type(record) and loaded == record else record
 
@@ -488,7 +496,7 @@ class History:
 
 
 def row_name(revision: int) -> str:
-    """Return the name of the row with the changes of a revision; names have the order of revisions."""
+    """Return the name of the row that stores a revision's changes. The names sort in order of revision."""
     return f"{revision:019d}"
 
 
@@ -531,8 +539,9 @@ class PastRange:
     """The keys of a range as they were at an earlier revision.
 
     Attributes:
-        followed: the revision up to which changes were added.
-        first_changes: key → its first change after the revision, which contains its record before.
+        followed: the last revision whose changes have been processed.
+        first_changes: each key's first change after the view's revision. Its ``old`` field is the key's record in the
+            view.
         idle_checks: the number of ``forget_idle_ranges`` calls since it was last read.
     """
 
@@ -547,7 +556,7 @@ class PastRange:
         self._deleted = large_sorted_list()
 
     def contains(self, revision: int, start: str, end: str) -> bool:
-        """Return whether another range is a part of this one."""
+        """Return whether this view is for the same revision, and covers the whole range [start, end)."""
         return revision == self.revision and self._start <= start and end <= self._end
 
     def follow(self, revision: int, changes: Iterable[ChangedKey]) -> Work[None]:
@@ -566,13 +575,13 @@ class PastRange:
         self.followed = revision
 
     def count(self, present: int, start: str, end: str) -> int:
-        """Return the number of keys in a part of the range, given their current number."""
+        """Return how many keys [start, end) had at the view's revision, given that it has ``present`` keys now."""
         return present - _count(self._created, start, end) + _count(self._deleted, start, end)
 
     def keys(self, present: Iterable[str], start: str, end: str, reverse: bool) -> Iterator[str]:
-        """Merge the current keys in part of the range with the deleted ones.
+        """Merge the current keys in [start, end), given as ``present``, with those deleted since the view's revision.
 
-        Keys that were created later are included.
+        Keys that were created since that revision are included too, so the caller must skip them.
         """
         return iter(merge(present, self._deleted.irange(start, end, (True, False), reverse), reverse=reverse))
 

@@ -59,7 +59,7 @@ def time_part(due: float) -> str:
 
 
 def escaped(id: str) -> str:
-    """Return an id without slashes: older workers take the name of a job from the last part of its key."""
+    """Escape the slashes in a job ID, because older workers take a job's name from the last segment of its key."""
     return id.replace("%", "%25").replace("/", "%2F")
 
 
@@ -80,7 +80,11 @@ def range_by_time(prefix: str) -> tuple[str, str]:
 
 
 def counts_from(keys: Mapping[str, int], first_key: str, now: float) -> JobCounts:
-    """Return the counts, given the number of keys of COUNTED_KINDS, and the first key of ``range_by_time`` or ""."""
+    """Compute a queue's JobCounts.
+
+    ``keys`` has the number of keys of each of the COUNTED_KINDS. ``first_key`` is the first key in ``range_by_time``,
+    or "" if that range is empty.
+    """
     delayed = min(keys["delayed"], keys["worker"])  # the two keys of a delay need not expire together
     waiting = keys["waiting"] + max(0, keys["running"] - keys["worker"])
     due = due_time(first_key.rpartition("/")[2])

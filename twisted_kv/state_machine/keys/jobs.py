@@ -1,6 +1,7 @@
 """The operation that takes or finishes a job of a queue.
 
-A queue is ordinary keys with one tag, so they are in one shard. state_machine/keys/job_names describes JOB.
+A queue consists of the ordinary keys below, which share one tag and are therefore in one shard. JOB is the job's name
+(state_machine/keys/job_names).
 
 ==================  ============================================================================
  value/JOB           what the program has put into the queue; deleted when the job is done or has failed
@@ -20,8 +21,8 @@ of attempts: the worker that ends the last attempt, or takes the job after that,
 A take and a finish are one request each, whatever the number of jobs. After a restart or a move of the shard, a server
 first sorts the jobs.
 
-No take looks at the whole queue. The oldest waiting job comes from an index (creation_order). A range of names contains
-an abandoned job if it has more ``running`` keys than ``worker`` keys, so a binary search finds the first.
+Taking a job never scans the whole queue. The oldest waiting job comes from an index (creation_order). A range of names
+contains an abandoned job if it has more ``running`` keys than ``worker`` keys, so a binary search finds the first one.
 """
 
 from __future__ import annotations
@@ -78,14 +79,18 @@ class TakenJob(msgspec.Struct, frozen=True, array_like=True, tag="taken"):
 
 
 class NoJob(msgspec.Struct, frozen=True, array_like=True, tag="none"):
-    """No job is available at this revision of the shard. ``is_locked`` means that a transaction has locked one."""
+    """No job is available at this revision of the shard. ``is_locked`` means that a locked job was skipped."""
 
     revision: int
     is_locked: bool = False
 
 
 class FinishedJob(msgspec.Struct, frozen=True, array_like=True, tag="finished"):
-    """Whether a job was removed now, was absent already, or is lost to this worker and still in the queue."""
+    """The result of FinishJob.
+
+    ``state`` is "removed" if the job was removed now, or "absent" if it was already gone. It is "lost" if the job is
+    still in the queue, but no longer belongs to this worker.
+    """
 
     state: Literal["removed", "absent", "lost"]
 
@@ -103,7 +108,7 @@ def job_keys(prefix: str, name: str) -> tuple[str, str, str, str]:
 
 
 def range_of_kind(prefix: str, kind: str) -> tuple[str, str]:
-    """Return the range of one kind of keys of a queue."""
+    """Return the key range that contains a queue's keys of one kind, such as "waiting"."""
     return f"{prefix}{kind}/", f"{prefix}{kind}0"
 
 
@@ -118,7 +123,7 @@ def queue_of(key: str) -> tuple[str, str]:
 
 
 def check_job_change(operation: Operation) -> ErrorOutcome | None:
-    """Return why the change of a job must not be logged, or None if it may."""
+    """Validate a TakeJob or FinishJob operation. Return an error if it must not be logged, and otherwise None."""
     try:
         change = JOB_CHANGES.decode(operation.value)
     except Malformed as error:

@@ -65,7 +65,7 @@ class KeyOrder:
             self._changed += keys
 
     def sort(self) -> Work[None]:
-        """Sort all keys. Others may continue this work, and keys may change, whenever it pauses."""
+        """Bring the index up to date. During a pause, keys may change and another caller may continue the work."""
         # Not ``yield from``, which would close the shared generator together with this one.
         while (amount := next(self._sorting, None)) is not None:
             yield amount
@@ -83,7 +83,7 @@ class KeyOrder:
         return True
 
     def count(self, start: str, end: str | None) -> int:
-        """Return the number of keys from ``start`` on and before ``end``."""
+        """Return the number of keys in the range [start, end)."""
         finish(self.sort())
         last: int = len(self._sorted) if end is None else self._sorted.bisect_left(end)
         return max(0, last - int(self._sorted.bisect_left(start)))
@@ -97,7 +97,7 @@ class KeyOrder:
         return str(self._sorted[position])
 
     def range(self, start: str, end: str | None, reverse: bool = False) -> Iterator[str]:
-        """Yield the keys from ``start`` on and before ``end``; None: to the last one.
+        """Yield the keys in the range [start, end). If ``end`` is None, the range is unbounded.
 
         This finishes any pending sorting first. The keys must not change during the iteration.
         """

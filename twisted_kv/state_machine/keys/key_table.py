@@ -49,7 +49,7 @@ REVISION_ROW: Final = "current"
 
 
 SPLIT_KEYS = 20_000
-"""A table is split into parts at some size between half of this and this.
+"""A table is split into smaller dicts when it has between SPLIT_KEYS / 2 and SPLIT_KEYS keys.
 
 The size varies because shards grow equally fast, and would otherwise all be split at the same moment. Some simulated
 runs lower it.
@@ -62,7 +62,7 @@ T = TypeVar("T")
 
 
 class StoredTable(Protocol):
-    """A table of a shard copy that is stored as rows of its own space."""
+    """A table in a shard, such as its leases or its history, that is stored as named rows in a separate space."""
 
     def __len__(self) -> int:
         """Return the number of rows, without those that describe the table itself."""
@@ -80,7 +80,7 @@ class StoredTable(Protocol):
         """Return the rows that changed since the last call; None: deleted."""
 
     def install(self, rows: Mapping[str, Value | None]) -> None:
-        """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
+        """Store rows received from a shard's source group, for the next checkpoint to write. None deletes a row."""
 
     def load(self, rows: Mapping[str, Value | None]) -> None:
         """Restore stored rows. A value replaces one that was loaded before; None deletes the row."""
@@ -103,8 +103,8 @@ class KeyTable:
         tables: space → the five tables above.
         group_order: the order of all keys that the group serves, if it exists and includes this table.
         bytes: size of all keys and values; text is measured in UTF-8.
-        wide_bytes: the memory that keys beyond ASCII need in addition to their size.
-        databases: the number of keys in each database of Redis.
+        wide_bytes: the memory that non-ASCII keys need in addition to their size in UTF-8.
+        databases: the number of keys in each Redis database.
         may_have_queues: False if the table has never had a queue's key. It is not stored.
     """
 
@@ -176,7 +176,7 @@ class KeyTable:
         return self.records.get(key)
 
     def entry(self, key: str) -> Entry | None:
-        """Return a key with its value and numbers, None if there is no such key."""
+        """Return a key's Entry, with its value and metadata, or None if there is no such key."""
         record = self.record(key)
         return None if record is None else entry_of(key, record, *self.end_of(key))
 
@@ -284,16 +284,17 @@ class KeyTable:
         return chain(some.items(), changes)
 
     def _remove_first_ends(self, ends: Iterator[tuple[str, End]]) -> Work[Iterable[tuple[str, End]]]:
-        """Like ``_delete_first``, for keys that lose their time to live or lease."""
+        """Remove expiries in bulk for the leading keys that lose theirs, and return the remaining items of ``ends``."""
         while (some := dict(islice(ends, DELETED_AT_ONCE))) and all(end is NO_END for end in some.values()):
             self.expiries.remove_all(some)
             yield 2 * KEY_WORK * len(some)
         return chain(some.items(), ends)
 
     def start_history(self) -> int:
-        """Record the changes from now on; return the first recorded revision.
+        """Start recording changes, and return the first recorded revision.
 
-        That revision has no changes. A client that reads the keys now can therefore watch from the current revision.
+        That revision has no changes. It exists so that a client that reads the keys now can watch from the current
+        revision.
         """
         first = self.revision if self.revision == FIRST_REVISION and not len(self) else self.revision + 1
         self.history.start(first - 1)
@@ -330,7 +331,7 @@ class KeyTable:
         return str(self.revision) if space == REVISION_SPACE else self.records.get(name)
 
     def install(self, space: str, rows: Mapping[str, Value | None]) -> None:
-        """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
+        """Store rows received from a shard's source group, for the next checkpoint to write. None deletes a row."""
         table = self.tables.get(space)
         if table is not None:
             table.install(rows)
@@ -378,7 +379,10 @@ class KeyTable:
         self._count_rows(present, 1)
 
     def _as_in_memory(self, rows: Rows) -> Rows:
-        """Return rows with packed records. Keys and records that other tables also have are shared with them."""
+        """Convert loaded records to their in-memory form (state_machine/packed_records).
+
+        To save memory, keys and records reuse the equal objects in the expiry table and the history.
+        """
         if [record for record in rows.values() if type(record) is str and not record.isascii()]:
             rows = {key: pack(record) for key, record in rows.items()}
         if self.history.is_kept:
@@ -388,7 +392,7 @@ class KeyTable:
         return rows
 
     def _count_rows(self, records: Mapping[str, Value], sign: int) -> None:
-        """Add the size of keys and values (1), or subtract it (-1)."""
+        """Add these records to the table's size and key counters if ``sign`` is 1, or subtract them if it is -1."""
         names, values = "".join(records), records.values()
         self.bytes += sign * (size_of(names) + sum(map(len, values)) - sum(map(line_length, values)))
         if not names.isascii():
@@ -416,7 +420,7 @@ class KeyTable:
         return self.expiries.free(keys_max) or self.history.free(keys_max) or len(self) > 0
 
     def keys_between(self, start: str, end: str) -> Iterable[str]:
-        """Return the keys from ``start`` on and before ``end``, in ascending order. Run ``order.sort`` first."""
+        """Return the keys in the range [start, end), in ascending order. Run ``order.sort`` first."""
         return self.order.range(start, end)
 
     def find_expiring(self, footprint: Footprint, find: Callable[[str], T | None]) -> Work[list[T]]:
@@ -439,7 +443,7 @@ class KeyTable:
         return found
 
     def _maybe_expiring(self, start: str, end: str | None) -> Work[Iterator[str]]:
-        """Return the keys of a range in ascending order; only those that expire, if that is less work."""
+        """Return the keys of a range in ascending order. Keys that never expire are omitted if that is less work."""
         if self.order.count(start, end) <= 2 * len(self.expiries):
             return self.order.range(start, end)
         keys: list[str] = []

@@ -48,7 +48,7 @@ class End(NamedTuple):
 
 
 def check_lease_change(operation: Operation) -> ErrorOutcome | None:
-    """Return why the change of a lease must not be logged, or None if it may."""
+    """Validate a LeaseChange operation. Return an error if it must not be logged, and otherwise None."""
     try:
         change = LEASE_CHANGES.decode(operation.value)
     except Malformed as error:

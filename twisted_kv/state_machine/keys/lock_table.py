@@ -74,7 +74,7 @@ class TransactionRows(Generic[R]):
         return {name: self.row_value(name) for name in map(_name_of, changed)}
 
     def install(self, rows: Mapping[str, Value | None]) -> None:
-        """Store rows of another group; a value of None deletes the row. The next checkpoint writes them."""
+        """Store rows received from a shard's source group, for the next checkpoint to write. None deletes a row."""
         self._changed.update(dict.fromkeys(map(_id_of, rows), True))
         self.load(rows)
 
@@ -115,7 +115,7 @@ class LockTable(TransactionRows[LockedPart]):
         return bool(self.rows) and self._accesses.excludes(access)
 
     def part_of(self, id_: TransactionId) -> tuple[Transaction, Access]:
-        """Return the conditions and steps of a lock, and what it covers."""
+        """Return the conditions and steps for which a transaction holds its lock, and the keys that the lock covers."""
         return self._decoded[id_]
 
     def _replace(self, id_: TransactionId, row: LockedPart | None) -> None:

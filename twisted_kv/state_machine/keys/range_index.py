@@ -14,9 +14,9 @@ T = TypeVar("T")
 class RangeIndex(Generic[T]):
     """An index of items by key range.
 
-    A range is stored with the longest prefix that all of its keys have. So a search looks only at the prefixes of the
-    key. Ranges with the same prefix are compared one by one; two different prefix ranges or single-key ranges never
-    share one.
+    Each range is stored under the longest prefix that all its keys share, so a search examines only the prefixes of the
+    key. Ranges that are stored under the same prefix are compared one by one. Ranges for different prefixes, or for
+    different single keys, are always stored separately.
     """
 
     def __init__(self) -> None:

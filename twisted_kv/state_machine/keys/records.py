@@ -3,7 +3,8 @@
 The numbers are the revision of the last change, the revision of the creation, and the number of changes since then.
 They are stored as a prefix of the value because a separate object for each key would need several times as much memory.
 
-A record with text beyond ASCII is made in its packed form (state_machine/packed_records). Most functions take both.
+A record with non-ASCII text is created in a more compact, *packed* form (state_machine/packed_records). Most
+functions here accept both forms.
 
 >>> record = next_record(None, "a", 17)
 >>> record
@@ -45,7 +46,7 @@ def next_record(old: Value | None, value: Value, revision: int) -> Value:
 
 
 def make_record(value: Value, revision: int, created: int, version: int) -> Value:
-    """Return a record."""
+    """Return a record with this value, last revision, creation revision and version."""
     line = f"{revision} {created} {version}\n"
     record: Value = pack(line + value) if isinstance(value, str) else line.encode() + value
     return record
@@ -79,12 +80,12 @@ def value_sizes(records: Sequence[Any]) -> Iterable[int]:
 
 
 def numbers_of(record: Value) -> tuple[int, int, int]:
-    """Return revision, created and version."""
+    """Return a record's last revision, creation revision and version."""
     line = record[: line_length(record)]
     revision, created, version = line.split(" ") if isinstance(line, str) else line.split()
     return int(revision), int(created), int(version)
 
 
 def entry_of(key: str, record: Value, ttl_ms: int | None = None, lease: int = 0) -> Entry:
-    """Return a key with its value and numbers; ``ttl_ms``: the time until it expires."""
+    """Return the Entry for a key and its record. ``ttl_ms`` is the time until the key expires."""
     return Entry(key, value_in(record), *numbers_of(record), None if ttl_ms is None else ttl_ms / 1000, lease)

@@ -1,6 +1,6 @@
-"""The checks of a write and of a transaction before it is logged. Clients make some of them before they send it.
+"""Validates writes and transactions before they are logged. Clients also run some of these checks before sending.
 
-A transaction can be large, so its check is work in slices (state_machine/slices).
+A transaction can be large, so its validation can pause (state_machine/slices).
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _TOO_NEW: Final = ErrorOutcome("Unavailable", Reason.OLD_SERVERS.value)
 _TOO_DEEP: Final = ErrorOutcome("BadRequest", f"at most {DEPTH_MAX} transactions can stand within each other")
 _TOO_MANY: Final = ErrorOutcome("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
 _DECODED_AT_ONCE_BYTES: Final = 256 * KIB
-"""The parts of a longer transaction are counted before it is decoded: it could have millions."""
+"""Above this size, a transaction's conditions and steps are counted before it is decoded: it could have millions."""
 _CHECKED_AT_ONCE = 500
 
 _Parts = Sequence[Condition | Step]
@@ -119,9 +119,9 @@ def check_steps(
 def check_cross_shard_limits(
     transaction: Transaction, size: int, shards: int, level: int = FEATURE_LEVEL
 ) -> Work[ErrorOutcome | None]:
-    """Return which limit for keys of several shards a transaction of this encoded size exceeds, or None.
+    """Return an error if a transaction of this encoded size breaks a limit for cross-shard transactions, or None.
 
-    The limits also hold while one group has all the shards, so that a program still works when another group joins.
+    The limits also apply while one group has all the shards, so that a program still works when another group joins.
     """
     parts = transaction.when + transaction.then + transaction.otherwise
     if not parts:
@@ -171,9 +171,9 @@ def check_parts(transaction: Transaction, value_bytes_max: int) -> ErrorOutcome 
 
 
 def _flatten(transaction: Transaction, parts: list[Condition | Step], depth: int) -> int:
-    """Append a transaction's parts to a list. Return its longest list's length, or -1 if it is nested too deeply.
+    """Append all of a transaction's conditions and steps, including nested ones, to ``parts``.
 
-    Return the length of its longest branch, or -1 if it is nested too deeply.
+    Return the length of the longest list of conditions or steps at any depth, or -1 if the nesting is too deep.
     """
     if depth > DEPTH_MAX:
         return -1

@@ -75,7 +75,7 @@ class _Branch(NamedTuple):
 
 
 class _Entries:
-    """The entries of a range. They are encoded one by one: a million objects take long to encode and to free."""
+    """The entries of a range, encoded as they are added, because a million objects take long to encode and free."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -107,7 +107,11 @@ def _results_too_large() -> _StepRefused:
 def execute_transaction(
     transaction: Transaction, keys: KeyTable, value_bytes_max: int, caller: str = "", level: int = 0
 ) -> Work[Effect]:
-    """Return the effect of a transaction by this caller. A decided part is executed with level 0."""
+    """Return the effect of a transaction by this caller, without applying it.
+
+    The locked part of an already decided transaction is executed with ``level`` 0, so that the rules of later feature
+    levels cannot refuse it.
+    """
     execution = _Execution(keys, value_bytes_max, caller, level)
     try:
         branch = yield from execution.choose(transaction)
@@ -123,7 +127,7 @@ def execute_transaction(
 def execute_cross_shard(
     transaction: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str, level: int
 ) -> Work[Effect]:
-    """Return the effect of a transaction in several shards. ``tables``: the table of each of its keys."""
+    """Return the effect of a cross-shard transaction. ``tables`` maps each of its keys to that key's KeyTable."""
     execution = _Execution(next(iter(tables.values())), value_bytes_max, caller, level)
     holds = yield from execution.hold_in(tables, transaction.when)
     steps = transaction.then if holds else transaction.otherwise
@@ -135,9 +139,10 @@ def execute_cross_shard(
 def try_part(
     part: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str, level: int
 ) -> Work[tuple[bool, list[BranchResults]]]:
-    """Return whether the conditions of a part hold, and what each branch would return if all parts chose it.
+    """Evaluate one group's part of a transaction for its vote, without changing anything.
 
-    One response carries the results of both branches, so they share the size limit.
+    Return whether the part's conditions hold, and the results that each branch would have if it were chosen. One
+    response carries the results of both branches, so they share the size limit.
     """
     keys = next(iter(tables.values()))
     holds = yield from _Execution(keys, value_bytes_max, caller, level).hold_in(tables, part.when)
@@ -155,7 +160,10 @@ def try_part(
 def execute_last_part(
     part: Transaction, others_hold: bool, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str, level: int
 ) -> Work[tuple[bool, BranchResults, Effect]]:
-    """Return whether all parts' conditions hold, and this part's results and changes in the chosen branch."""
+    """Evaluate the last part of a transaction, given whether the conditions of all the other parts hold.
+
+    Return whether the whole transaction's conditions hold, and this part's results and changes in the chosen branch.
+    """
     execution = _Execution(next(iter(tables.values())), value_bytes_max, caller, level)
     holds = False
     if others_hold:
@@ -177,7 +185,7 @@ def cross_shard_too_large(level: int) -> ErrorOutcome:
 
 
 class _Execution:
-    """The keys of a shard, with the changes of a transaction that is being executed.
+    """A transaction in progress: a view of a shard's keys that includes the transaction's changes so far.
 
     Attributes:
         changed, ends: as in Effect.
@@ -350,7 +358,7 @@ class _Execution:
         return entry_of(key, record, self._keys.leases.remaining_ms(str(lease)) if lease else ttl_ms or None, lease)
 
     def _range(self, start: str, end: str) -> Work[Iterable[str]]:
-        """Return the keys from ``start`` on and before ``end``, in ascending order, including deleted ones."""
+        """Return the keys in [start, end) in ascending order, including any that this transaction has deleted."""
         yield from self._keys.order.sort()
         yield len(self._created) * KEY_WORK // 8
         stored = self._keys.keys_between(start, end)
@@ -358,7 +366,7 @@ class _Execution:
         return merge(stored, created) if created else stored
 
     def _range_by_age(self, start: str, end: str, created_below: int) -> Work[Iterable[str]]:
-        """As ``_range``, in the order of ByAge."""
+        """Return the same keys as ``_range``, in order of creation. ``created_below`` is as in ByAge."""
         new: set[str] = set()
         for key, record in self.changed.items():
             if record is not None and start <= key < end and numbers_of(record)[1] == self._revision:
@@ -371,7 +379,7 @@ class _Execution:
         return chain(sorted(new, reverse=True), older) if self._revision < created_below else older
 
     def _count(self, start: str, end: str) -> Work[int]:
-        """Return the number of keys in a range whose table is sorted."""
+        """Return the number of keys in a range after this transaction's changes. The keys must already be sorted."""
         count = self._keys.order.count(start, end)
         for key, record in self.changed.items():
             if start <= key < end:
@@ -419,7 +427,7 @@ class _Execution:
             raise _results_too_large()
 
     def _holds(self, condition: Condition) -> Work[bool]:
-        """Return whether a condition holds. No step was executed yet."""
+        """Return whether a condition holds. This must be called before any step is executed."""
         keys: Iterable[str] = (condition.key,)
         if condition.end is not None:
             keys = yield from self._range(condition.key, condition.end)

@@ -1,5 +1,5 @@
-"""A group's copies of shards, and the states through which a copy goes when it moves to another group.
+"""The shards that a group stores, and the states through which a shard goes when it moves to another group.
 
-Start with ``shard``, which executes each write exactly once. Then read the transition table in ``migration``, and
-``shard_table``, which keeps all copies of a group.
+The data that one group stores for one shard is called a *copy*. Start with ``shard``, which executes each write exactly
+once. Then read the transition table in ``migration``, and ``shard_table``, which keeps all of a group's copies.
 """

@@ -57,7 +57,10 @@ class ChangeLog:
             self._file_recent()
 
     def clear(self, count: int) -> None:
-        """Forget all changes, which no checkpoint has written, and continue after this number."""
+        """Discard all changes, and number later changes from ``count + 1``.
+
+        No stored rows are deleted, so the caller must delete any that a checkpoint has written.
+        """
         self.count = count
         discard(self._pages.values())
         self._numbers, self._pages, self._changed, self._recent = {}, defaultdict(dict), {}, {}

@@ -1,11 +1,11 @@
-"""Hashes the keys and values of each shard copy, so that replicas can be compared as of one log index.
+"""Hashes the keys and values of each shard, so that replicas can be compared as of one log index.
 
-Hashing all keys takes long, so it is done in slices; hashes that are complete or half done are updated by every write.
-They are computed only on request and forgotten afterwards, since each update costs two hashes. They are not part of the
-replicated state.
+Hashing all keys takes a long time, so it is done in slices, and every write updates the complete or partial hash. Each
+update costs two hash computations, so hashes are computed only on request and discarded afterward. They are not part of
+the replicated state.
 
-Replicas apply an entry at different times. So a comparison names a future log index, and each replica stores its hashes
-when it applies the first command after that entry (docs/internals/consensus.md, "Consistency checks").
+Replicas apply an entry at different times. A comparison therefore names a future log index, and each replica stores its
+hashes when it applies the first command after that entry (docs/internals/consensus.md, "Consistency checks").
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ IDLE_TICKS_MAX: Final = 1200
 
 
 class ContentHash(NamedTuple):
-    """Number of keys and hash (``content``) of one copy.
+    """The number of keys in the shard copy (shard, num), and their hash (``content``).
 
-    ``owned``: the copy is served or parked here, so its keys belong to the contents of the store.
+    ``owned`` is whether the copy is served or parked here. Only then do its keys count as the store's contents.
     """
 
     shard: int
@@ -39,7 +39,7 @@ class ContentHash(NamedTuple):
 
 
 class HashJob:
-    """Hashes one copy in slices, while its keys change.
+    """Computes the hash of one shard's keys and values in slices, while the keys continue to change.
 
     Args:
         keys: the copy's live key table.
@@ -94,7 +94,7 @@ class HashJob:
         self._content = total & MASK
 
     def _begin_next(self) -> None:
-        """Move on to the next nonempty part of the table if the current one is done."""
+        """If the current internal dict of the key table is fully hashed, move on to the next one that is not empty."""
         while not self._remaining and self._begun < self._parts:
             # Copying dicts is much faster than a set of keys.
             self._remaining = self._keys.records.parts[self._begun].copy()

@@ -51,5 +51,5 @@ def sessions_need(contents: Shard) -> int:
 
 
 def index_need(contents: Shard) -> int:
-    """Return the part of the estimate for the indexes of queues and locks, which appears with their first request."""
+    """Return the memory needed by the indexes of queues and locks. Each index is built by its first request."""
     return AGED_KEY_BYTES * contents.keys.creation_orders.key_count

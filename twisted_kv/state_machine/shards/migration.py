@@ -45,7 +45,7 @@ class Absent(msgspec.Struct, frozen=True, tag="absent", tag_field="phase"):
 
 
 class Pulling(msgspec.Struct, frozen=True, tag="pulling", tag_field="phase"):
-    """The destination: rows are being copied from another group; not served.
+    """The state of the destination while it copies a shard's rows from the source group. The shard is not served here.
 
     Attributes:
         source: the group that has the data, in its copy (shard, source.num).
@@ -69,7 +69,7 @@ class Pulling(msgspec.Struct, frozen=True, tag="pulling", tag_field="phase"):
 
     @property
     def needs_freeze(self) -> bool:
-        """Whether the source must freeze its copy: nothing else is left to copy, or changes come too fast."""
+        """Whether the source must stop serving the shard now, because all rows are copied or they change too fast."""
         rounds_max = ROUNDS_MAX + ROUNDS_PER_CHUNK * self.total_bytes // ROWS_CHUNK_BYTES
         return self.cursor.walked and (self.caught_up or self.rounds >= rounds_max)
 
@@ -79,16 +79,16 @@ class Serving(msgspec.Struct, frozen=True, tag="serving", tag_field="phase"):
 
 
 class Handing(msgspec.Struct, frozen=True, tag="handing", tag_field="phase"):
-    """The source: the group ``destination`` copies the shard, which is still served here."""
+    """The state of the source while the group ``destination`` copies the shard. The shard is still served here."""
 
     destination: ShardOwner = msgspec.field(name="taker")
 
 
 class Leaving(msgspec.Struct, frozen=True, tag="leaving", tag_field="phase", omit_defaults=True):
-    """The source after the freeze: not served, and kept until the group ``destination`` has stored all rows.
+    """The state of the source after it has stopped serving the shard, until ``destination`` has stored all rows.
 
-    ``is_offered`` means that the copy stopped being served without a freeze, so the move may still be canceled. That
-    happens if it was already unserved when the move began, or if its group was recovered.
+    ``is_offered`` means that the shard stopped being served without a freeze, so the move may still be canceled. That
+    happens if the shard was already unserved when the move began, or if its group was recovered.
     """
 
     destination: ShardOwner = msgspec.field(name="taker")
@@ -96,7 +96,7 @@ class Leaving(msgspec.Struct, frozen=True, tag="leaving", tag_field="phase", omi
 
 
 class Parked(msgspec.Struct, frozen=True, tag="parked", tag_field="phase"):
-    """The shard has no owner, because the last group left. Kept until a group gets the shard."""
+    """The shard has no owner, because the last group has left. Its data is kept until it is assigned to a group."""
 
 
 State = Absent | Pulling | Serving | Handing | Leaving | Parked
@@ -129,7 +129,7 @@ class Gained(msgspec.Struct, frozen=True):
 
 
 class Regained(msgspec.Struct, frozen=True):
-    """A configuration gives the shard to this group, which already has the data; the copy gets the number ``num``."""
+    """Configuration ``num`` assigns the shard to this group, which already has its data."""
 
     num: int
 
@@ -164,7 +164,10 @@ class LastChunkReceived(msgspec.Struct, frozen=True):
 
 
 class Frozen(msgspec.Struct, frozen=True):
-    """The move is committed. ``destination``, if given, may replace an abandoned one."""
+    """The move is committed, so the source stops serving the shard for good.
+
+    If ``destination`` is given, it may replace a destination that was abandoned.
+    """
 
     destination: ShardOwner | None = None
 
@@ -203,7 +206,8 @@ EVENTS: Final[tuple[type[Event], ...]] = (
 def event_for(configuration: Configuration, shard: int, ours: bool, num: int, state: State) -> Event:
     """Return the event that a new configuration causes for one shard.
 
-    Whether this group already has the data is decided by the number of its copy, never by gid or address.
+    To decide whether this group already has the data, the configuration number of its copy is compared. The gid and the
+    address are never used for this.
 
     Args:
         ours: whether the configuration gives the shard to this group, and not to other servers with the same gid.
@@ -230,10 +234,12 @@ def event_for(configuration: Configuration, shard: int, ours: bool, num: int, st
 def event_in_move(
     configuration: Configuration, shard: int, ours: bool, num: int, state: Pulling | Handing | Leaving
 ) -> Event | Literal["continues", "blocks"]:
-    """Return what a new configuration means for a moving copy. The arguments are those of ``event_for``.
+    """Return the event that a new configuration causes for a moving shard. The arguments are as for ``event_for``.
 
-    After a cancellation, the configuration names the source's copy and not the destination's. A move that the
-    configuration treats as committed must end first, so that a shard never takes part in two moves at once.
+    The result is "continues" if the move is unaffected. It is "blocks" if the configuration treats the move as
+    committed, in which case the move must end first, so that a shard never takes part in two moves at once.
+
+    A canceled move is recognized by the configuration referring to the source's copy, but not to the destination's.
     """
     holder, source = configuration.holders[shard], configuration.sources[shard]
     assert holder is not None, "a moving shard has a holder"
@@ -295,10 +301,10 @@ def _to_absent(state: State, event: Event) -> State:
 
 
 def _release(state: Leaving, event: Released) -> State:
-    """Delete a frozen copy, but keep an offered one.
+    """Delete a frozen copy, but keep a copy whose move can still be canceled (``is_offered``).
 
-    A recovered group can be asked to delete a copy that its lost servers handed over in a later move. It still needs
-    the copy for the configurations in between, which may cancel the current move.
+    A recovered group can be asked to delete a copy that its lost servers handed over in a later move. The group still
+    needs the copy for the configurations in between, which may cancel the current move.
     """
     return Absent() if is_frozen(state) else state
 
@@ -382,9 +388,10 @@ TRANSITIONS: Final[Mapping[tuple[type[State], type[Event]], _Transition | None]]
 
 
 class CopyRow(msgspec.Struct, frozen=True):
-    """Value of the row in which number, state and revision of a copy are stored, as JSON.
+    """The stored JSON record of a shard copy: its configuration number, its state and its revision.
 
-    ``twisted-kv backup`` reads it too, including rows from older servers, which may omit the revision or the state.
+    ``twisted-kv backup`` reads these records too, including those from older servers, which may omit the revision or
+    the state.
     """
 
     num: int

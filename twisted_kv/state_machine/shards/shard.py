@@ -132,13 +132,16 @@ class Shard:
                 table.set_listener(None)
 
     def number_changes_after(self, first: int) -> None:
-        """Make the current or next change log continue after this number."""
+        """Ensure that the change log, now or when it is created, numbers new changes above ``first``."""
         self.first_change = first
         if self._change_log is not None:
             self._change_log.count = max(self._change_log.count, first)
 
     def forget_changes(self) -> None:
-        """Empty the change log, for a discarded copy or after an old command (state_machine/group/older_commands)."""
+        """Empty the change log. This is done when the shard is discarded, and after a command of the old format.
+
+        See state_machine/group/older_commands.
+        """
         if self._change_log is not None:
             self._change_log.clear(self.first_change)
 
@@ -156,10 +159,11 @@ class Shard:
                 self._change_log.record(REVISION_SPACE, REVISION_ROW)
 
     def put_new(self, operation: Operation, caller: str = "") -> bool:
-        """Execute a put that is certainly not a retry, by the fast path. Return False if ``execute`` is needed.
+        """Execute a put by a fast path if it is certainly not a retry. Return False if ``execute`` must be used.
 
-        The value's size is limited, since the session refers to it until the client has the result. The change log
-        gets the same numbers as from ``execute``, which members of older versions use for a moving shard.
+        Large values are excluded, because the session keeps a reference to the value until the client has the result.
+        This path must number the entries in the change log exactly as ``execute`` does, because members of older
+        versions use ``execute`` for a moving shard.
 
         Args:
             caller: the user, who must have permission to write the key.
@@ -221,14 +225,18 @@ class Shard:
         return outcome
 
     def recall(self, operation: Operation, digest: int, caller: str) -> Outcome | None:
-        """Return the outcome that an operation's session dictates, such as a stored result, or None to execute it."""
+        """Return the outcome of an operation that must not be executed, such as a retry's stored result, or None."""
         self.writes += 1
         if not self.sessions.belongs_to(operation.session, caller):
             return Expired()
         return self.sessions.recall(operation.session, operation.sequence, operation.floor, digest)
 
     def finish(self, id_: TransactionId, branch: Branch, value_bytes_max: int) -> Work[None]:
-        """Execute a branch of a locked part, and release the lock. Then delete what is overdue and not locked."""
+        """Execute the chosen branch of a transaction's locked steps in this shard, and release the lock.
+
+        Then delete the keys and leases that expired while they were locked, unless another transaction still locks
+        them.
+        """
         keys = self.keys
         part, (footprint, _) = keys.locks.part_of(id_)
         if branch != "abort":
@@ -311,7 +319,7 @@ class Shard:
         return outcome
 
     def _change_job(self, operation: Operation, caller: str, full: FullGroup | None) -> Work[Outcome]:
-        """Take a job and grant its lease, or finish one and revoke its lease."""
+        """Take a job from a queue and grant its lease, or finish a job and revoke its lease."""
         change, keys = JOB_CHANGES.decode(operation.value), self.keys
         if isinstance(change, FinishJob):
             changed, ends, outcome = finish_job(keys, operation.key, change)
@@ -332,7 +340,7 @@ class Shard:
         return outcome
 
     def advance_clock(self, group: int) -> Work[None]:
-        """Advance the clock to a time of the group's clock, and delete the keys that are due, all in one revision."""
+        """Advance the shard's clock to the group's time ``group``, and delete all expired keys in one revision."""
         locked = self.keys.locks.locked
         due = yield from self.keys.expiries.advance(group, is_locked=lambda key: key in locked)
         leases = yield from self.keys.leases.advance(group, self._size_of_lease, lambda name: int(name) in locked)
@@ -354,7 +362,7 @@ class Shard:
         yield from self._delete_keys(due)
 
     def _sort_leased(self, lease: int) -> Work[list[str]]:
-        """Return the keys of a lease in order. One transaction can give it many more than KEYS_PER_LEASE_MAX."""
+        """Return a lease's keys in order. Sorting can pause, because a transaction can exceed KEYS_PER_LEASE_MAX."""
         unread = yield from in_order(self.keys.expiries.keys_of(lease))
         keys: list[str] = []
         while some := [*islice(unread, key_table.DELETED_AT_ONCE)]:
@@ -393,7 +401,7 @@ class Shard:
             yield from in_larger_steps(self.keys.store_all(changed, ends))
 
     def _record_change(self, key: str, old: Value | None, new: Value | None) -> None:
-        """Update change log and hash, before a key changes."""
+        """Update the change log and the content hash. Call this before a key changes."""
         if self._change_log is not None:
             for space, name in self.keys.rows_of(key):
                 self._change_log.record(space, name)
@@ -482,9 +490,9 @@ class Shard:
         return iter(()) if self._change_log is None else self._change_log.changes_after(number)
 
     def scan(self, after: str | None, bytes_max: int, ranges: Iterable[KeyRange]) -> Scanned:
-        """Return the next keys after ``after``: about ``bytes_max`` with their values, but at least one.
+        """Return the next keys after ``after`` with their values, up to about ``bytes_max`` but at least one key.
 
-        Only keys in ``ranges`` are returned. The ranges must ascend and not overlap.
+        Only keys in ``ranges`` are returned. The ranges must be in ascending order and must not overlap.
         """
         keys: list[str] = []
         values: list[Value] = []

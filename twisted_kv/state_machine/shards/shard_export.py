@@ -28,7 +28,10 @@ _ROW_BYTES: Final = 16
 
 
 class Chunk(NamedTuple):
-    """Some rows, in at most one batch per space, with the next cursor and whether no more rows exist for now."""
+    """One chunk of a moving shard, with at most one batch of rows for each space.
+
+    ``cursor`` is the position after the chunk, and ``caught_up`` is whether there are no more rows for now.
+    """
 
     batches: tuple[Batch, ...]
     cursor: Cursor
@@ -36,7 +39,7 @@ class Chunk(NamedTuple):
 
 
 class ShardExport:
-    """Returns a shard copy in chunks. Each cursor may be used repeatedly, and on every replica of the source group.
+    """Reads an outgoing shard in chunks. A cursor may be used repeatedly, and on any replica of the source group.
 
     Args:
         shard, num: identify the copy; used in the keys of its rows.
@@ -58,7 +61,7 @@ class ShardExport:
         self._sorting = chain.from_iterable([_sort(tables, self._names[space]) for space, tables in unsorted.items()])
 
     def sort_some(self) -> bool:
-        """Sort some more names of rows. Returns whether all are sorted."""
+        """Do the next step of sorting the rows' names. Return whether all are sorted."""
         is_sorted = next(self._sorting, True)
         visit_new_objects()
         return is_sorted
@@ -72,9 +75,9 @@ class ShardExport:
         return any(self._names.values())
 
     def chunk(self, cursor: Cursor, bytes_max: int) -> Chunk:
-        """Return the next rows after a cursor, up to about ``bytes_max``, or a larger one.
+        """Return the next rows after a cursor, up to about ``bytes_max``. A single row may exceed that size.
 
-        ``sort_some`` must have returned True before.
+        ``sort_some`` must already have returned True.
         """
         if cursor.since != NOT_STARTED and cursor.since < self._contents.first_change:
             cursor = BEGINNING  # the cursor came from lost servers or from an old version
@@ -122,7 +125,7 @@ class ShardExport:
 
 
 class _RowCollector:
-    """Rows of a chunk, up to about ``bytes_max`` but at least one."""
+    """Collects the rows of a chunk, up to about ``bytes_max``. The first row is accepted whatever its size."""
 
     def __init__(self, bytes_max: int) -> None:
         self._spaces: dict[str, dict[str, Value | None]] = {}
@@ -147,7 +150,10 @@ class _RowCollector:
 
 
 def _sort(tables: Iterable[Iterable[str]], into: list[tuple[str, ...]]) -> Iterator[bool]:
-    """Sort the names of these tables into parts in ascending order; yields False after each step but the last one."""
+    """Sort the names in these tables, and append them to ``into`` as tuples in ascending order.
+
+    Yield False after each step except the last, so that the caller can pause.
+    """
     runs: list[tuple[str, ...]] = []
     for run in sort_names(tables, RUN_KEYS):
         if run:

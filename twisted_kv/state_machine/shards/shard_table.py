@@ -1,12 +1,14 @@
-"""All shard copies of a group, with their migration states.
+"""All the shard copies that a group stores, with their migration states.
 
-A shard has at most one *current* copy, which configurations refer to. There may also be copies that are LEAVING, for
-example if the shard moved away and came back before the other group confirmed the first move. If a group gets back a
-shard that it had parked, the copy gets a new number, but its rows stay stored under the old one.
+A *copy* is the data that the group stores for one shard, identified by the number of the configuration that assigned
+the shard to the group. A shard has at most one *current* copy, which configurations refer to. It may also have copies
+that are LEAVING, for example if it moved away and came back before the other group confirmed the first move. If a group
+gets back a shard that it had parked, the copy gets a new number, but its rows stay stored under the old number.
 
-This module also enforces the rule for *held* shards. The leader applies a long command alongside later commands, while
-the followers apply all of them in log order (replica/log/proposals). The replicas stay identical only if the long job
-uses no other shards than the ones it holds, and no other job uses those. ``LocalShard.contents`` asserts both.
+This module also enforces the rule for *held* shards, which are reserved for one long-running command. The leader
+applies that command interleaved with later commands, while the followers apply all commands in log order
+(replica/log/proposals). The replicas stay identical only if the long command uses only the held shards, and no other
+command uses them. ``LocalShard.contents`` asserts both conditions.
 """
 
 from __future__ import annotations
@@ -51,10 +53,10 @@ class ShardTable:
 
     Attributes:
         serving: shard → the copy that is served; updated by ``set_state``.
-        held: the shards of a long command, from its proposal until its job ends; not replicated. Earlier commands may
-            still use them until that job begins.
-        forbidden: the shards whose contents the running code must not access. While a long job is paused, these are
-            its shards; while it runs, they are all the others.
+        held: the shards reserved for a long-running command, from when it is proposed until it has been applied.
+            Earlier commands may still use them until the long command starts. This is not replicated.
+        forbidden: the shards whose contents the running code must not access. While a long command is paused, these are
+            the held shards. While it runs, they are all the other shards.
         on_history_growth: the ``on_growth`` callback for each new history.
     """
 
@@ -75,7 +77,10 @@ class ShardTable:
             yield from sorted(copies, key=lambda copy: copy.rows_num)
 
     def as_holder(self, work: Work[T]) -> Work[T]:
-        """Reserve the held shards for this work, from now until it ends. If it fails, they stay reserved."""
+        """Wrap ``work`` so that, from now until it ends, it uses only the held shards and nothing else uses them.
+
+        If the work raises an exception, the shards stay reserved.
+        """
         assert not self.forbidden, "there is one long job at a time"
         self.forbidden = self.held
         return self._release_after(self.forbidding(frozenset(self._by_shard) - self.held, work))
@@ -105,7 +110,11 @@ class ShardTable:
         self._first_change = 0
 
     def number_changes(self, recoveries: int) -> None:
-        """Make the change numbers of all copies reflect this many recoveries of the group (rows.Cursor)."""
+        """Number all later entries in the shards' change logs above those from before the group's last recovery.
+
+        ``recoveries`` is how often the group has been recovered. A destination detects the jump, and copies the shard
+        again (rows.Cursor).
+        """
         self._first_change = recoveries << RECOVERY_BITS
         for copy in self:
             copy.number_changes_after(self._first_change)
@@ -116,7 +125,7 @@ class ShardTable:
             contents.skip_numbers(recoveries)
 
     def begin_generation(self, floor: int) -> None:
-        """Continue revisions and sessions from a number above all that lost servers have given out."""
+        """Raise the shards' revisions and session numbers to ``floor``, above any that lost servers have issued."""
         for contents in self._counting():
             contents.sessions.raise_number(floor)
             contents.raise_revision(floor)
@@ -126,7 +135,10 @@ class ShardTable:
         return [copy.contents for copy in self if not isinstance(copy.state, Leaving | Pulling)]
 
     def free_memory(self) -> bool:
-        """Free some memory of discarded copies; return whether any is left. Freeing it all would block the reactor."""
+        """Free some of the memory of discarded shards, and return whether any remains to be freed.
+
+        Freeing it all at once would block the reactor.
+        """
         left = KEYS_FREED_AT_ONCE
         while self._garbage and left > 0:
             left -= len(self._garbage[-1].unchecked.keys)
@@ -143,14 +155,17 @@ class ShardTable:
         return None
 
     def find(self, shard: int, num: int) -> LocalShard | None:
-        """Return the copy with this number, or None."""
+        """Return the copy of a shard that configuration ``num`` assigned to this group, or None."""
         for copy in self._by_shard.get(shard, ()):
             if copy.num == num:
                 return copy
         return None
 
     def set_state(self, shard: int, copy: LocalShard | None, num: int, state: State) -> None:
-        """Set a copy's number and state, creating it if ``copy`` is None. An ABSENT copy is deleted with its rows."""
+        """Set a copy's configuration number and state, creating the copy if ``copy`` is None.
+
+        If the new state is Absent, the copy is deleted with all its rows.
+        """
         if copy is None:
             copy = self._add(shard, num)
         copy.set_state(num, state)
@@ -192,7 +207,7 @@ class ShardTable:
         return [copy.describe() for copy in self if not isinstance(copy.state, Serving)]
 
     def load_keys(self, batch: Batch) -> None:
-        """Restore stored keys of a copy, or rows of one of their tables."""
+        """Restore a batch of stored keys or expiry times into the shard copy that they belong to."""
         self._get_or_add(batch.shard, batch.num).contents.keys.load(batch.space, batch.values)
 
     def load(self, row: Row, value: Value) -> None:
@@ -208,7 +223,7 @@ class ShardTable:
             self._serve(copy)
 
     def take_changes(self, spaces: dict[SpaceKey, Rows]) -> list[tuple[int, int]]:
-        """Add all changed rows to ``spaces``. Returns (shard, rows_num) of the deleted copies."""
+        """Add all changed rows to ``spaces``. Return the (shard, rows_num) of each copy deleted since the last call."""
         for copies in self._by_shard.values():
             for copy in copies:
                 copy.take_changes(spaces)
@@ -224,7 +239,10 @@ class ShardTable:
             self._reorder(copy, self._order)
 
     def _reorder(self, copy: LocalShard, order: KeyOrder | None) -> None:
-        """Update the order of all served keys when a copy starts being served, or stops (``order`` is None)."""
+        """Update the group's sorted index of keys when a shard starts or stops being served.
+
+        ``order`` is that index if the shard starts being served, and None if it stops.
+        """
         copy.contents.keys.group_order = order
         if self._order is not None:
             self._order.record_all(copy.contents.keys)
@@ -253,8 +271,8 @@ class LocalShard:
     """The data of a shard in this group.
 
     Attributes:
-        shard, num: identify the copy.
-        rows_num: the number under which its rows are stored, which is the first number that it had.
+        shard, num: the shard, and the number of the configuration that assigned it to this group.
+        rows_num: the configuration number under which the rows are stored, which is the first value that ``num`` had.
         state: its migration state.
         unchecked: the same object as ``contents``, without the assertion. A long command may have changed only part of
             it, so use it only for:
@@ -279,7 +297,7 @@ class LocalShard:
 
     @property
     def contents(self) -> Shard:
-        """The keys and sessions. Only the job that holds a shard may access them while that job is in progress."""
+        """The keys and sessions. While a long command that has reserved the shard is running, only it may use them."""
         assert self.shard not in self._table.forbidden, f"shard {self.shard} is accessed by a job that must not use it"
         return self.unchecked
 
@@ -301,7 +319,7 @@ class LocalShard:
 
     @property
     def row_value(self) -> str:
-        """Number, state and revision as JSON text: the value of its row in the space "copy"."""
+        """The copy's configuration number, state and revision as JSON, which is stored in the space "copy"."""
         return msgspec.json.encode(CopyRow(self.num, self.state, self.unchecked.keys.revision)).decode()
 
     def describe(self) -> dict[str, Any]:
@@ -317,12 +335,12 @@ class LocalShard:
         return facts | {"keys": len(contents.keys), "bytes": contents.bytes} | total
 
     def set_state(self, num: int, state: State) -> None:
-        """Set number and state; the next checkpoint writes them."""
+        """Set the configuration number and the state, and mark them to be written by the next checkpoint."""
         self.restore_state(num, state)
         self._is_changed = True
 
     def restore_state(self, num: int, state: State) -> None:
-        """Set number and state without writing them, since they are stored already."""
+        """Set the configuration number and the state, which are already stored and need not be written again."""
         if isinstance(state, Handing | Leaving):
             self.contents.track_changes()
         elif isinstance(self.state, Handing | Leaving) and isinstance(state, Serving | Parked):
@@ -335,7 +353,7 @@ class LocalShard:
         self.contents.keys.revision = self._saved_revision = revision
 
     def number_changes_after(self, first: int) -> None:
-        """Number later changes after ``first``, following a recovery, so that a destination copies all rows again."""
+        """Number later changes above ``first``, so that after a recovery a destination copies all rows again."""
         self.contents.number_changes_after(first)
         self._export = None
 
@@ -354,7 +372,8 @@ class ContentHashes:
     """The hashes of all shard copies of a group.
 
     Attributes:
-        requests: requested log index → the hashes after that entry; None until the next command is applied.
+        requests: maps each requested log index to the hashes as of that entry. The value is None until the next command
+            is applied.
     """
 
     def __init__(self, shard_table: ShardTable) -> None:
@@ -386,7 +405,8 @@ class ContentHashes:
     def current(self) -> tuple[ContentHash, ...] | None:
         """Return the current hashes in ascending order of shard, or None if not all keys are hashed.
 
-        There are also none while shards are held, because the state then corresponds to no log index.
+        The result is also None while a long command has reserved shards, because the state then corresponds to no log
+        index.
         """
         if self.shard_table.held:
             return None
@@ -406,7 +426,7 @@ class ContentHashes:
             del self.requests[min(self.requests)]
 
     def before_apply(self, index: int) -> None:
-        """Store requested hashes before a command of entry ``index`` is applied."""
+        """Save the current hashes for any requested index below ``index``. Call this before applying that entry."""
         for requested in [
             requested for requested, known in self.requests.items() if requested < index and known is None
         ]:

@@ -22,7 +22,7 @@ class ConfigurationApplied(NamedTuple):
 
 
 class PhaseChanged(NamedTuple):
-    """Event: the copies of these shards have entered a phase (shards/migration), at configuration ``num``."""
+    """Event: these shards have entered a migration phase (shards/migration) while configuration ``num`` is applied."""
 
     phase: str
     shards: tuple[int, ...]
@@ -54,7 +54,7 @@ class ShardStats(NamedTuple):
 
 
 def phase_events(transitions: Iterable[tuple[int, State]], num: int) -> list[PhaseChanged]:
-    """Return one event for each phase, since a configuration may move thousands of shards at once."""
+    """Group state transitions into one event for each phase, because a configuration may move thousands of shards."""
     shards: dict[str, list[int]] = {}
     for shard, state in transitions:
         phase = type(state).__struct_config__.tag
@@ -126,7 +126,7 @@ def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) 
 
 
 def shard_statuses(copies: Iterable[LocalShard]) -> list[dict[str, Any]]:
-    """Describe each copy: shard, num, phase with its fields (state_machine/shards/migration), keys, bytes, sessions."""
+    """Return a dict for each shard copy, with its shard, configuration number, migration state and sizes."""
     return [
         {
             "shard": copy.shard,
