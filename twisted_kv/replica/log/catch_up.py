@@ -1,11 +1,11 @@
 """Slows writes down while a member that is catching up from a snapshot falls too far behind.
 
-The log that is kept for such a member is bounded (retention). Near that bound, writes are limited so that the rest
-lasts until the member is expected to have caught up. Small and large commands have separate limits, so that a large
-command does not delay small ones.
+The leader keeps only a limited amount of log for such a member (retention). Near that limit, writes are throttled so
+that the remaining allowance lasts until the member is expected to have caught up. Small and large commands have
+separate rates, so that a large command does not delay small ones.
 
-Writes are slowed down only while the member advances. A member that is stalled, or that restarts its transfer and gets
-no further than before, does not affect them.
+Writes are slowed down only while the member makes progress. A member that is stalled, or that restarts its transfer and
+gets no further than before, does not affect them.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class CatchUpThrottle:
 
 
 def _rate(lag: Lag, now: float) -> float:
-    """Return the bytes per second that are allowed for small commands, and again for large ones."""
+    """Return the allowed write rate in bytes per second. It applies separately to small and to large commands."""
     # The longer it takes beyond the expected time, the slower the writes, until the member is faster than they are.
     seconds = max(lag.expected_at - now, (now - lag.transfer.began_at) / 2, 1.0)
     return max(BYTES_PER_SECOND_MIN, (KEPT_TIMES * lag.budget - lag.size) / seconds / 2)

@@ -5,8 +5,8 @@ blocks the reactor for long. After it commits, the log is compacted, but only up
 follower that is slightly behind needs no snapshot. More of the log is kept for a follower that has fetched a snapshot
 (retention). Finally, the store may merge the rows of earlier checkpoints.
 
-The log keeps growing in memory meanwhile. The slices therefore grow with it, and a merge is suspended until after the
-next checkpoint once another ``log_bytes_max`` have been applied.
+The log keeps growing in memory during this work. To keep up, the slices get larger as the log grows. Once another
+``log_bytes_max`` bytes have been applied, a merge is suspended until after the next checkpoint.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ FOLLOWERS_SECONDS: Final = 1.0
 
 
 class Checkpoints:
-    """Reads and writes ``data.sqlite3`` after the start, one operation at a time.
+    """Runs checkpoints, compactions and snapshot installations on ``data.sqlite3``, one operation at a time.
 
     Args:
         compact: deletes the log up to an index.
@@ -60,7 +60,7 @@ class Checkpoints:
         first_bytes: the initial count of applied bytes, which staggers the checkpoints of a group's members.
 
     Attributes:
-        has_unfinished_merge: whether the last merge or compaction gave way to a checkpoint, or ran out of space.
+        has_unfinished_merge: whether the last merge or compaction was interrupted by a checkpoint or by a full disk.
     """
 
     def __init__(
@@ -120,8 +120,11 @@ class Checkpoints:
         return self._installer.fetched_bytes
 
     def status(self) -> Mapping[str, Any]:
-        """Return the fields of ``status``: checkpoints since the start, size and duration of the last one, and the
-        bytes received of a snapshot that is being installed."""
+        """Return the checkpoint fields for ``twisted-kv status``.
+
+        They are the number of checkpoints since the start, the size and duration of the last one, and the bytes
+        received of a snapshot that is being installed.
+        """
         return {
             "checkpoints": self._written,
             "checkpoint_rows": self._written_rows,
@@ -157,8 +160,9 @@ class Checkpoints:
     def free_disk_space(self) -> Deferred[None]:
         """Write a checkpoint and compact the log up to it, because the disk is full. Fire when that has ended.
 
-        A snapshot installation is canceled, because it would wait for the save that is waiting for space. File
-        maintenance is canceled because it needs space. A snapshot that is still queued starts afterward.
+        A snapshot installation in progress is canceled, because it would wait for the log write that is itself waiting
+        for space. File maintenance is canceled because it needs space. A snapshot that is still queued starts
+        afterward.
         """
         waiting, self._next_snapshot = self._next_snapshot, None
         self._retention.give_up()
@@ -182,7 +186,7 @@ class Checkpoints:
         return self._wait_until_idle() if self._installer.is_installing else succeed(None)
 
     async def write_up_to(self, index: int) -> None:
-        """Return when the data on disk contain this applied index; start a checkpoint if they do not yet.
+        """Wait until a checkpoint on disk includes this applied index, starting a checkpoint if necessary.
 
         Raises:
             SaveRefused: the disk is full.
@@ -353,7 +357,7 @@ class Checkpoints:
         return min(PACE_MAX, 1 + PACE_PER_LOG * self._bytes // max(self.log_bytes_max, MIB))
 
     async def _compact_log(self, index: int, term: int) -> None:
-        """Compact the log up to the previous checkpoint; up to this one if too much would be kept otherwise."""
+        """Compact the log up to the previous checkpoint, or up to this one if too much log would otherwise be kept."""
         if self.log_bytes_max == NEVER and not self._checkpoint_positions:
             return  # the checkpoint was for a backup: the log is never compacted
         self._checkpoint_positions.append((index, term))
@@ -364,7 +368,10 @@ class Checkpoints:
             await self._drop_entries(spared=1)
 
     async def _drop_entries(self, spared: int) -> None:
-        """Compact the log up to the latest checkpoint that no member still needs, but spare the last ``spared``."""
+        """Compact the log up to the latest checkpoint whose entries no member still needs.
+
+        The entries covered by the last ``spared`` checkpoints are always kept.
+        """
         self._kept_bytes = 0
         self._retention.update()
         positions, needed_after, dropped = self._checkpoint_positions, self._retention.needed_after(), None
@@ -380,7 +387,10 @@ class Checkpoints:
             await self._next_iteration()
 
     async def _install(self, source: SnapshotSource, endpoint: str) -> None:
-        """Install a snapshot, and delete the entries that it replaces: an idle group writes no checkpoint."""
+        """Install a snapshot, and delete the log entries that it replaces.
+
+        They are deleted now because an idle group would never write the checkpoint that normally deletes them.
+        """
         if (installed := await self._installer.install(source, endpoint)) is not None:
             with suppress(SaveRefused):
                 await self._trim_log(*installed)

@@ -73,7 +73,10 @@ class DiskPressure(Periodic):
         self._admitted_bytes = max(self._admitted_bytes, self._retention.applied_bytes) + size
 
     def _check_window(self) -> None:
-        """Limit the data that have been admitted but are not in the file yet, since no measurement includes them."""
+        """Raise Overloaded if too much data has been accepted but not yet written to the data file.
+
+        The disk space measurements do not include that data yet.
+        """
         checkpoints = self._checkpoints()
         if self._disk.spare_bytes is None or checkpoints.log_bytes_max == NEVER:
             return

@@ -1,8 +1,9 @@
 """Keeps the entries for one peer in order, and sends each only once, while a large message to it is in transit.
 
-Heartbeats overtake that message, so the core assumes that it was lost and resends it. On a slow link, each duplicate
-would delay the others and cause still more duplicates. Later entries would also overtake it, and be rejected. To the
-core, this module looks like a network that delays and loses messages.
+Heartbeats overtake a large message, so the consensus core assumes that the message was lost and resends it. On a slow
+link, each duplicate would delay the other messages and cause still more duplicates. Later entries would also overtake
+the large message, and the peer would reject them. This module therefore drops the duplicates and delays the later
+entries. To the core, it looks like a network that delays and loses messages.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class EntriesInTransit:
             self._wait_for(arrived, messages)
 
     def _admit(self, message: Any, now: float) -> bool:
-        """Return whether a message with entries may be sent now; otherwise keep or drop it."""
+        """Return whether a message with entries may be sent now. If not, it is either queued or dropped."""
         if not message.entries:  # a probe of the peer's log
             return not self._is_busy
         if now < self._on_the_way.get((message.entries[0].index, message.entries[0].term), -inf):

@@ -1,18 +1,19 @@
 """The queue in which commands wait for the log (docs/internals/design.md, "Request scheduling").
 
-There are three ranks, in order of priority:
+There are three ranks, from the highest priority to the lowest:
 
-1. The group's *system commands*, and commands that reached the front of the queue while they were blocked.
-2. The *pieces* of work that has already started, in order of arrival.
-3. The commands of callers. The caller that has used the least goes first, however many commands the others have sent.
-   This is start-time fair queueing (Goyal, Vin and Cheng, 1996).
+1. The group's own *system commands*, and commands that reached the front of the queue while they were blocked.
+2. *Pieces*, which are the portions of a long operation that has already started. They run in order of arrival.
+3. The commands of callers. The caller that has used the least goes first, however many commands the other callers have
+   sent. This is start-time fair queueing (Goyal, Vin and Cheng, 1996).
 
-Pieces and callers each have a *window*, which limits their bytes in progress. So neither can starve the other, and a
-small command never waits long. The windows do not adapt to the measured delay, because a leader cannot tell a slow link
-from a long queue. The window for pieces is halved while callers are sending commands.
+Pieces and callers' commands each have a *window*, which limits their bytes in progress. So neither kind can starve the
+other, and a small command never waits long. The windows do not adapt to the measured delay, because a leader cannot
+tell a slow link from a long queue. The window for pieces is halved while callers are sending commands.
 
-A system command starts immediately, and so does a small command whose caller has few in progress. A command that is
-*blocked*, for example by a held shard, is skipped and does not count against a window. Reads have a separate queue.
+A system command starts immediately, and so does a small command whose caller has few commands in progress. A command
+that is *blocked*, for example because a long command has reserved its shard, is skipped and does not count against a
+window. Reads have a separate queue.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ Start = Callable[[], "Deferred[Any]"]
 
 
 class _Waiting:
-    """A request that waits. ``start`` is None when it has begun, or was cancelled or refused."""
+    """A request in the queue. ``start`` becomes None once the request has started, or was canceled or refused."""
 
     def __init__(
         self, share: Share | None, cost: int, start: Start, is_blocked: Conflicts, cancel: Callable[[_Waiting], None]
@@ -95,7 +96,7 @@ class FairQueue:
         return self._add(_SYSTEM, None, 0, start, is_blocked).done if is_blocked() else start()
 
     def run_piece(self, size: int, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
-        """Run a piece of work that has already started. A piece of size 0 does not wait for the window."""
+        """Run the next portion of a long operation that has already started. If ``size`` is 0, ignore the window."""
         request = self._add(_PIECE, None, size, start, is_blocked)
         self.advance()
         return request.done
@@ -141,7 +142,7 @@ class FairQueue:
             self._is_advancing = False
 
     def _start_some(self) -> None:
-        """Go through the waiting requests in their order, until something changes."""
+        """Start waiting requests in order of priority, until the callers' window is full or the queue changes."""
         waiting, passed = self._waiting, []
         while waiting and not self._has_changed:
             rank, begins_at, number, count, request = waiting[0]

@@ -87,7 +87,7 @@ class LogWriter:
             self._on_event(self.problem)
 
     def abandon(self) -> None:
-        """Report nothing more about the current save."""
+        """Stop retrying the current save, and ignore its result."""
         self._begun_at = None
         self._retry.stop()
 

@@ -19,7 +19,7 @@ class IReplicaListener(Protocol):
         """Called after these entries were applied."""
 
     def on_released(self) -> None:
-        """Called when a long command has finished and its shards are no longer held."""
+        """Called when a long-running command has finished, and its shards are no longer reserved."""
 
     def on_soft_state(self, soft_state: SoftState) -> None:
         """Called when the role, term or leader has changed."""
@@ -40,10 +40,10 @@ class IReplicaListener(Protocol):
         """
 
     def wait_for_members(self) -> Deferred[None]:
-        """As in the replica."""
+        """Fire when all applied membership changes are on disk."""
 
     def learn_members(self, endpoint: str) -> Deferred[bool]:
-        """As in the replica."""
+        """Fetch and save the membership record of the peer at ``endpoint``. Fire with False on failure."""
 
     def on_failed(self, failure: Failure) -> None:
         """Called when the replica has stopped after an error. It has answered nothing since that error."""

@@ -29,7 +29,8 @@ class PeerMessenger:
     Args:
         me: this node's id, negative for a learner.
         incarnation: random id of this directory.
-        directories: the incarnation of each voter and learner, by its id in the core; updated when learners change.
+        directories: the expected incarnation (data directory ID) of each voter and learner, by its ID in the core. It
+            is updated when the learners change.
         epoch: the core's epoch. Messages from other epochs are dropped.
         on_later_epoch: called for each message of a later epoch.
 
@@ -107,7 +108,7 @@ class PeerMessenger:
         self.send([*self._heartbeats.values()])
 
     def decode(self, body: bytes) -> tuple[Any, ...]:
-        """Return the messages in a request; none if it is for another node, or not from a member.
+        """Return the messages in a request, or an empty tuple if it is for another node or not from a member.
 
         Messages are also dropped while the sender's data would not fit into this member's memory.
 

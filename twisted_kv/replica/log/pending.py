@@ -87,7 +87,7 @@ class PendingCommands:
 
 
 class PendingReads:
-    """Reads that wait first for a quorum's confirmation, and then for their index to be applied."""
+    """Reads that wait first for a quorum to confirm the leader, and then for their log index to be applied."""
 
     def __init__(self) -> None:
         self._tokens = 0
@@ -100,7 +100,7 @@ class PendingReads:
         return len(self._unconfirmed) + len(self._confirmed)
 
     def next_token(self) -> int:
-        """Return a new token."""
+        """Return a new number by which to identify a read."""
         self._tokens += 1
         return self._tokens
 

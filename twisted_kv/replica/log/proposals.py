@@ -1,15 +1,17 @@
-"""Puts the commands of a leader into its log, so that no command delays the others for long.
+"""Puts a leader's commands into its log, so that no command delays the others for long.
 
-All commands wait in one queue (fair_queue). Two kinds of commands also block others:
+All commands wait in one queue (fair_queue). Two kinds of commands get special treatment:
 
-- A large command is logged in *fragments*, between which other commands pass (state_machine/fragments). The state
-  machine collects the fragments of one command at a time.
-- A long command *holds* its shards. The leader applies it alongside later commands, and proposes none that uses these
-  shards until it has finished. Commands on different shards commute, so the followers reach the same state although
-  they apply everything in log order. There is one hold at a time.
+- A large command is logged in *fragments*, and other commands can be logged between them (state_machine/fragments). The
+  state machine collects the fragments of one command at a time, so other large commands must wait.
+- A long-running command reserves its shards. This reservation is called a *hold*, and there is at most one at a time.
+  The leader applies the command interleaved with later commands, and proposes no command that uses the reserved shards
+  until it has finished. Commands on different shards commute, so the followers reach the same state although they apply
+  everything in log order.
 
-Once a command's first fragment is logged, it must not wait for a hold, because all other large commands would wait with
-it. It therefore starts only when no hold conflicts with it, and no conflicting hold starts before its last fragment.
+Once a command's first fragment is logged, the command must not wait for a hold, because all other large commands would
+wait with it. It therefore starts only when no hold conflicts with it, and no conflicting hold starts before its last
+fragment is logged.
 """
 
 from __future__ import annotations
@@ -47,10 +49,11 @@ _SET_MEMBERS: Codec[SetMembers] = Codec(SetMembers)
 
 
 class Hold:
-    """A long command's exclusive claim on its shards.
+    """A long-running command's exclusive reservation of its shards.
 
     Args:
-        then: takes the command's reply, and returns more work on these shards. Its result replaces the reply.
+        then: called with the command's reply. It returns further work to run while the shards are still reserved, and
+            that work's result replaces the reply.
 
     Attributes:
         ticket: the command's position in the log, once it is proposed.
@@ -76,7 +79,7 @@ class _Proposal:
 
     Attributes:
         is_large: whether it needs fragments.
-        shards: the shards that it uses; None until they are first compared with a hold.
+        shards: the shards that the command uses, or None until they are first needed to check for a conflict.
     """
 
     __slots__ = ("command", "has_waited", "hold", "is_large", "shards")
@@ -94,11 +97,11 @@ class Proposals:
 
     Args:
         propose: passes a command to the core; raises NotLeader.
-        on_released: called when shards are no longer held. Its result fires when the calls that waited for them have
-            resumed.
+        on_released: called when a long command releases its shards. It returns a Deferred that fires when the calls
+            that waited for those shards have resumed.
 
     Attributes:
-        hold: the hold of the long command that is in the log, if there is one.
+        hold: the shard reservation of the long command that is in the log, or None.
     """
 
     def __init__(
@@ -130,7 +133,7 @@ class Proposals:
         return self._enqueue(_Proposal(command, is_large, hold), caller, size)
 
     def release(self, hold: Hold) -> None:
-        """End a hold. All calls that waited for its shards resume before a client can start the next hold."""
+        """Release a long command's shards. The calls that waited for them resume before a client can reserve any."""
         if hold is self.hold:
             self.hold, self._is_releasing = None, True
             self._holding_group.hold(frozenset())
@@ -142,7 +145,7 @@ class Proposals:
         self._queue.advance()
 
     def stop(self) -> None:
-        """Fail all waiting commands. The shards stay held, because their command may be only partly applied."""
+        """Fail all waiting commands. Reserved shards stay reserved, because their command may be partly applied."""
         self.hold = None
         self._queue.advance()
 
@@ -167,7 +170,7 @@ class Proposals:
         return self._conflicts(proposal, self.hold)
 
     def _conflicts(self, proposal: _Proposal, hold: Hold | None) -> bool:
-        """Return whether a command must wait for this hold: it uses one of the held shards, or needs a hold itself."""
+        """Return whether a command must wait for ``hold``: it uses a reserved shard, or needs its own reservation."""
         if hold is None or proposal.hold is not None:
             return hold is not None
         if proposal.shards is None:

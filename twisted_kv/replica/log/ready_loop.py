@@ -1,7 +1,8 @@
 """Drives the consensus core of one replica: saves, sends and applies each ``Ready``, then answers waiting calls.
 
-The loop runs at most once per reactor iteration, after all messages of that iteration were stepped. So an iteration
-costs one transaction, one append per peer and one answer per batch, however many commands arrived in it.
+The loop runs at most once per reactor iteration, after all of that iteration's messages have been passed to the core.
+An iteration therefore costs one disk transaction, one append per peer and one response per batch, however many commands
+arrived in it.
 
 Entries are applied and reads are answered by a queue (work_queue), which may need many iterations for them. The loop
 keeps saving and sending meanwhile, so long-running work does not cause an election.
@@ -237,9 +238,9 @@ class Replica:
         """Queue a command for the log (proposals).
 
         Args:
-            caller: the client whose share of the queue it uses; BEGUN_WORK for admitted work; None for a system
-                command.
-            hold: the shards to hold, if the command is long.
+            caller: the client whose share of the queue the command uses. It is BEGUN_WORK for a later step of work that
+                was already admitted, and None for a system command.
+            hold: the shards to reserve while the command is applied, if it is long-running.
             keys: the number of keys that it visits, if its size does not reflect them.
         Returns:
             a Deferred with the machine's reply; fails with Overwritten or LeadershipLost (replica/log/pending), or with
@@ -254,7 +255,10 @@ class Replica:
         return self._proposals.submit(command, caller, hold, keys)
 
     def throttle_write(self, size: int) -> None:
-        """Raise Overloaded if a write of this size must wait. Work in pieces calls this once, before it begins."""
+        """Raise Overloaded if a write of this size must wait.
+
+        An operation that is split into several commands calls this once, before its first command.
+        """
         for throttle in self._throttles:
             throttle.throttle_write(size)
 
@@ -317,10 +321,11 @@ class Replica:
         return self._machine.query_in_slices(query)
 
     def run(self, work: Work[T], conflicts: Conflicts = always) -> Deferred[T]:
-        """Run work on the local state as a job, so that no entry is applied meanwhile.
+        """Run work on the local state in the work queue, so that no entry is applied while it is in progress.
 
         Args:
-            conflicts: returns whether the work uses a held shard, and therefore must wait for the long job.
+            conflicts: returns whether the work uses a shard that a long-running command has reserved, and must
+                therefore wait for that command.
         Returns:
             a Deferred with its result; fails with ReadAbandoned if the replica stops or its state is being replaced.
         """
@@ -332,7 +337,9 @@ class Replica:
         return done
 
     def between_jobs(self, amount: int = 0) -> Deferred[bool]:
-        """Fire with True when the callbacks can safely use the local state, or with False if ``run`` would fail.
+        """Wait until no entry is partly applied, so that the Deferred's callbacks can safely use the local state.
+
+        Fire with True then, or with False if the replica stops or its state is being replaced.
 
         Args:
             amount: how much work the callbacks will do.
@@ -404,7 +411,10 @@ class Replica:
         self._continue()
 
     async def leave_epoch(self) -> None:
-        """Like ``end_epoch``, but also report that there is no leader, because the next epoch may not start soon."""
+        """Stop this core as ``end_epoch`` does, and report that there is no leader.
+
+        The report is needed because the next epoch may not start soon.
+        """
         await self.end_epoch()
         self._on_soft_state(SoftState(Role.FOLLOWER, self._soft_state.term, NOBODY))
 
@@ -523,7 +533,10 @@ class Replica:
         return self._group is not None and self._group.uses_held(query)
 
     def _has_foreign(self, entries: tuple[Entry, ...]) -> bool:
-        """Return whether any of these entries is from another term than the hold, and so may use the held shards."""
+        """Return whether any of these entries is from a different term than the long command in progress.
+
+        Such entries were proposed without regard to that command's reserved shards, and so may use them.
+        """
         hold = self._proposals.hold
         return hold is None or hold.ticket is None or any(entry.term != hold.ticket.term for entry in entries)
 
@@ -580,7 +593,7 @@ class Replica:
         return self.between_jobs()  # a call with a range first orders its keys in a job
 
     def _begin_long(self, work: Work[Any], hold: Hold) -> None:
-        """Start the long job that applies a command alongside later ones."""
+        """Start applying a long-running command in the background, interleaved with later commands."""
 
         def on_end(result: Any) -> None:
             if isinstance(result, Failure):
@@ -604,10 +617,10 @@ class Replica:
         return Done(has_effect)
 
     async def tell_last_index(self, index: int) -> None:
-        """Tell the followers that the last entry of this epoch is committed, waiting only briefly for them.
+        """Notify the followers that the last entry of this epoch is committed, waiting only briefly for them.
 
-        Otherwise they would have to ask for it later, and would join the next epoch late. A leader that learned of the
-        end from its followers sends nothing. Nothing that is sent here is saved.
+        Otherwise they would have to ask for the entry later, and would join the next epoch late. A leader that learned
+        of the epoch's end from its followers sends nothing. The core's state is not saved to disk here.
         """
         deadline = self._clock.seconds() + LAST_ENTRY_SECONDS
         has_all = False

@@ -1,8 +1,8 @@
-"""Keeps the log for members that fetch a snapshot, until they have caught up. Otherwise they would need another one.
+"""Keeps the log entries that a member needs after fetching a snapshot, so that it does not need a second snapshot.
 
-The log is kept on disk and in memory, so its size is bounded, and writes are slowed down near that bound (catch_up).
-It is released if the member falls too far behind or stops making progress, or if the leader's disk is full. The next
-checkpoint then deletes the released entries, and the member needs another snapshot.
+The log is kept on disk and in memory, so its size is limited, and writes are slowed down near that limit (catch_up).
+The entries are released if the member falls too far behind or stops making progress, or if the leader's disk is full.
+The next checkpoint then deletes them, and the member needs another snapshot.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ INSTALLED_BYTES_PER_SECOND: Final = 5 * MIB
 
 @dataclass(frozen=True)
 class SentChunk:
-    """A chunk that was sent of the snapshot with this number and log index.
+    """A record of one chunk that was sent, from the snapshot with the number ``snapshot`` and the log index ``index``.
 
     Attributes:
         node: the receiver. Older versions send 0, which can stand for any member that needs the snapshot.
@@ -61,7 +61,8 @@ class Lag(NamedTuple):
 
     Attributes:
         size: the bytes of the log that are kept for it.
-        budget: the unit, in bytes, of the limits on ``size``.
+        budget: the base amount of log, in bytes. The thresholds for throttling writes and for releasing the log are
+            multiples of it.
         is_advancing: whether it responds and has recently made progress.
         expected_at: when it will probably have installed the snapshot.
     """
@@ -75,12 +76,12 @@ class Lag(NamedTuple):
 
 @dataclass
 class _CatchingUp:
-    """The latest transfer to one member. The entries after ``index`` are kept for it.
+    """The latest snapshot transfer to one member. The log entries after ``index`` are kept for that member.
 
     Attributes:
         best_share: the largest fraction of a snapshot that any transfer to this member has reached.
-        advanced_at: when the member last exceeded that fraction or advanced in the log. During the installation, this
-            is the latest time at which it should end.
+        advanced_at: when the member last exceeded ``best_share`` or advanced in the log. While the member installs the
+            snapshot, this is the latest time at which the installation should end.
         ends_at: when the log is released, unless the member requests another chunk or advances in the log.
         expected_at: when the member will probably have installed the snapshot.
         receivers: the members whose progress in the log counts; empty until the last chunk is sent.
@@ -193,7 +194,7 @@ class LogRetention:
                 del self._transfers[node]
 
     def _budget(self, node: int, now: float) -> int:
-        """Return the unit, in bytes, of the limits on this member's lag."""
+        """Return the base amount of log for this member, in bytes. The limits on its lag are multiples of it."""
         is_late = now > self._behind_since.get(node, inf) + LATE_SECONDS
         return max(self._log_bytes_max, LATE_BUDGET_BYTES_MIN if is_late else 0)
 

@@ -90,7 +90,7 @@ class SnapshotInstaller:
         return self._installing
 
     def give_way(self, reason: str) -> bool:
-        """Abandon the installation for this reason. Return whether the caller must cancel ``install`` now."""
+        """Abandon the installation, for this reason. Return whether the caller must now cancel ``install``."""
         self._reason = reason
         self._cancelled = self._installing
         return self._installing and self._transaction_open

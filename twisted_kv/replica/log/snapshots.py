@@ -1,9 +1,13 @@
-"""Sends the newest checkpoint in chunks: to a peer that is too far behind for the log, or to a backup.
+"""Sends the newest checkpoint in chunks, to a peer that is too far behind for the log, or to a backup.
 
-A peer receives runs (state_machine/runs) as they are stored on disk, and a backup receives individual rows. A snapshot
-is a read-only SQLite transaction, which prevents the write-ahead log from being truncated. It is therefore closed when
-it is idle, or when the disk is full. The next chunk is read while the previous one is being sent. While the replica
-serves clients, each chunk is delayed for as long as it took to read, which leaves them at least half of the time.
+A peer receives encoded batches of rows (state_machine/runs) as they are stored on disk, and a backup receives
+individual rows.
+
+A snapshot is a read-only SQLite transaction, which prevents the write-ahead log from being truncated. It is therefore
+closed when it is idle, or when the disk is full.
+
+The next chunk is read while the previous one is being sent. While the replica is serving clients, each chunk is delayed
+for as long as it took to read, which leaves at least half of the time for the clients.
 """
 
 from __future__ import annotations
@@ -56,9 +60,9 @@ EXPIRED = Page(0)
 def is_of_later_term(known: int, rows_term: int, sender_term: int) -> bool:
     """Return whether a snapshot is from a later term than the replica's (``known``), and must not be installed yet.
 
-    The leader that the replica follows may lack entries that were committed in a later term, yet after the installation
-    it would consider the two logs equal. Raft's InstallSnapshot carries its sender's term for this reason (Figure 13).
-    Here the replica waits until it has learned of that term.
+    The replica's current leader may lack entries that were committed in a later term. After the installation, that
+    leader would wrongly consider the two logs equal. Raft's InstallSnapshot carries its sender's term for this reason
+    (Figure 13). Here, the replica waits until it has learned of the later term.
     """
     return max(rows_term, sender_term) > known
 
@@ -245,7 +249,7 @@ def _encode_runs(page: Page) -> bytes:
 
 
 def _is_valid(at: At) -> bool:
-    """Return False for a negative number of a run, and for integers that SQLite cannot store."""
+    """Return False if a chunk starts at a negative run number, or at a key whose integers SQLite cannot store."""
     if isinstance(at, int):
         return at >= 0
     return at is None or max(at.shard, at.num) < 1 << 63

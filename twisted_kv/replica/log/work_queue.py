@@ -1,10 +1,11 @@
-"""Runs the work on the state machine of one replica, in slices (state_machine/slices).
+"""Runs the work on one replica's state machine in slices (state_machine/slices).
 
-One job runs at a time, and the next one begins when it has ended. So no job sees a partly applied entry, and no entry
-changes the data under a read that is in progress. Between two slices the reactor serves the consensus core.
+A *job* is one such unit of work, such as applying entries or answering a read. One job runs at a time, and the next
+begins when it has ended. So no job sees a partly applied entry, and no entry changes the data during a read. Between
+two slices, the reactor serves the consensus core.
 
-The exception is one *long* job, whose shards the leader holds (proposals). Its slices alternate with the jobs that do
-not use these shards. All other jobs wait until it ends.
+The exception is a single *long* job, for which the leader has reserved some shards (proposals). Its slices alternate
+with the jobs that do not use those shards. All other jobs wait until it ends.
 """
 
 from __future__ import annotations
@@ -41,12 +42,12 @@ Conflicts = Callable[[], bool]
 
 
 def always() -> bool:
-    """The ``Conflicts`` of a job that may use any shard."""
+    """Return True. Pass this as ``conflicts`` for a job that may use any shard, and so must wait for the long job."""
     return True
 
 
 def never() -> bool:
-    """The ``Conflicts`` of a job that can run alongside the long job."""
+    """Return False. Pass this as ``conflicts`` for a job that can run alongside the long job."""
     return False
 
 
