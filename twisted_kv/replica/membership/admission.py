@@ -1,12 +1,12 @@
-"""Admits a directory to a group: it waits until a membership record names it, and saves that record.
+"""Admits a data directory to a group: waits until a membership record lists the directory, and saves that record.
 
-The server polls the peers in its options. If all of them are waiting too, with the same list, the one with the lowest
-number founds the group: it writes the first record, which the others receive at their next handshake. Otherwise the
-group's leader adds the directory, to replace a lost one or at an administrator's request, and sends it the record
-(replica/membership/member_changes).
+The server polls the peers that its options list. If all of them are also waiting, with the same list, the server with
+the lowest node number founds the group. It writes the first record, which the other servers receive at their next
+handshake. If the group already exists, its leader adds the directory, either to replace a lost one or at an
+administrator's request, and sends it the record (replica/membership/member_changes).
 
-The founder of a replica group first asks the controllers. If other servers have claimed its gid, the empty directories
-are probably replacements for lost ones, and no group is founded.
+The founder of a replica group first asks the controllers. If other servers are registered as the owners of its gid, the
+empty directories are probably replacements for lost ones, and no group is founded.
 """
 
 from __future__ import annotations
@@ -127,9 +127,9 @@ class Admission:
                 await deferLater(self._parts.clock, MEMBER_ASK_SECONDS if has_group else ASK_SECONDS)
 
     async def _wait_until_unclaimed(self, ask_controllers: AskControllers) -> None:
-        """Allow the group to be founded once its gid is not known to be claimed.
+        """Poll the controllers until no other group is known to own this gid, and then allow the group to be founded.
 
-        The controllers need not be running.
+        The controllers need not be running: if they have never responded, the gid is assumed to be free.
         """
         parts, is_claimed = self._parts, False
         query = CONFIGURATION_QUERIES.encode(QueryConfiguration(-1, parts.gid))

@@ -1,13 +1,13 @@
-"""Checks at startup whether a directory lacks entries that its group has committed.
+"""Checks at startup whether a data directory lacks entries that its group has committed.
 
-The leader of a group reports its last committed entry to the controllers (replica/tasks/reporter). A server reads that
+A group's leader reports its last committed entry to the controllers (replica/tasks/reporter). A server reads that
 report when it starts, because its directory may have been replaced by an older copy, and it does not lead until it has
-that entry (consensus/types.Restored). If the controllers are unavailable, it asks the leader of its group. If there is
-none, it waits.
+that entry (consensus/types.Restored). If the controllers are unavailable, the server asks its group's leader. If there
+is no leader either, the server waits.
 
-That wait has no limit: after a power failure the machines start in any order, so a timeout would skip the check just
-when it is needed. The check cannot be made later either, because each election adds an entry and so hides the missing
-ones.
+That wait has no time limit. After a power failure, the machines start in any order, so a timeout would skip the check
+just when it is needed. The check cannot be made later either, because each election adds an entry to the log, which
+would hide the fact that entries are missing.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ class ReportCheck:
         """Return the last entry that the group has reported; Position() if there is none, None after ``stop``.
 
         Raises:
-            StartRefused: a copy of the directory of the only voter runs where clients look for it, or the group was
-                abandoned.
+            StartRefused: the group was abandoned, or this is its only voter and a copy of its directory is running at
+                the address that clients use.
         """
         parts, restored = self._parts, self._restored
         if parts.ask_controllers is None or not restored.hard_state.term:  # nothing can be missing in a new directory
@@ -122,7 +122,10 @@ class ReportCheck:
         return None
 
     async def _is_leader(self, endpoint: str) -> bool:
-        """Return whether a majority confirms that a server leads this group; an unconfirmed leader may be outdated."""
+        """Return whether a majority confirms that the server at ``endpoint`` leads this group.
+
+        A leader without that confirmation may be outdated.
+        """
         body = INDEX_REQUESTS.encode(IndexRequest(self._parts.gid, self._record.members.identity))
         try:
             answer = await self._parts.network.call(endpoint, PEER_INDEX, body, READ_SECONDS)

@@ -1,7 +1,8 @@
-"""Computes from its log how one voter of two would end their epoch alone (replica/membership/pair).
+"""Computes how one of two voters would end their epoch and continue alone (replica/membership/pair).
 
-Both voters are needed for a majority, so each log has every entry that was committed in this epoch. The whole log then
-counts as committed, up to the first gap: no server can have applied a later slot.
+A majority requires both voters, so each voter's log has every entry that was committed in this epoch. The surviving
+voter therefore treats its whole log as committed, up to the first gap. No server can have applied an entry after that
+gap.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class EpochEnd(NamedTuple):
 def end_alone(
     own: GroupMember, members: Members, start: Position, restored: Restored, is_paxos: bool
 ) -> EpochEnd | None:
-    """Return how a voter would end an epoch; None if it must not.
+    """Return the membership and log with which the voter ``own`` would continue alone, or None if it must not.
 
     Args:
         members, start: the members of this epoch, and the entry that began it.

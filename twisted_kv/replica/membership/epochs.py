@@ -1,11 +1,11 @@
-"""Keeps the record of a running member up to date, and starts a new consensus core in each epoch.
+"""Keeps a running member's membership record up to date, and starts a new consensus core in each epoch.
 
 A member changes its record when it applies a membership command, or when a peer responds with a later record. A member
 that learns of an epoch from a peer may vote immediately. To campaign, it needs the entry that began the epoch, or with
-Paxos the entry that began the previous one. Messages from other epochs are dropped.
+Paxos the entry that began the previous epoch. Messages from other epochs are dropped.
 
-One of two voters can also leave an epoch before it has ended (replica/membership/pair). Its core gets no message from
-then on.
+In a group with two voters, a voter can also leave an epoch before it has ended (replica/membership/pair). Its core
+receives no messages from then on.
 """
 
 from __future__ import annotations
@@ -90,11 +90,14 @@ class Epochs:
 
     @property
     def heard(self) -> tuple[int, int]:
-        """A value that changes with each message of a voter, and with each epoch."""
+        """A value that changes whenever a message arrives from a voter, or a new epoch begins."""
         return self._record.members.epoch, self._messenger.from_voters
 
     def change(self, proposed: Members, position: Position) -> bool:
-        """Apply a membership command, and return whether it took effect. The record may be ahead of the log."""
+        """Apply a membership command, and return whether it took effect.
+
+        It has no effect if the membership record is already ahead of the log, or if the command is outdated.
+        """
         present, start = self._record.members, self._record.start
         following = present.followed_by(proposed) if position.index > start.index else None
         if following is not None:
@@ -116,7 +119,7 @@ class Epochs:
             self._on_changed()
 
     def own_end(self) -> EpochEnd | None:
-        """Return how this voter of two would end the current epoch alone; None if it must not."""
+        """Return the membership and log with which this voter would continue alone, or None if it must not."""
         record, is_paxos = self._record, self._parts.consensus == "paxos"
         own = record.members.find(self._parts.node)
         assert own is not None
@@ -209,5 +212,5 @@ class Epochs:
 
 
 def _directories(members: Members) -> dict[NodeID, str]:
-    """Return the incarnation of each member, by its id in the core."""
+    """Return each member's data directory ID, by the member's ID in the core, which is negative for a learner."""
     return {**members.incarnations, **{-learner.node: learner.incarnation for learner in members.learners}}

@@ -1,9 +1,11 @@
-"""Decides whether a server must stop, based on other servers' responses to its handshakes and on its stored facts.
+"""Decides whether a server must stop, based on the responses to its handshakes and on the facts in its directory.
 
-Directories can be copied, and a group can be recovered while its old servers still exist. Two servers then believe that
-they have the same slot, and one of them must stop before it acknowledges writes. ``RULES`` lists which checks apply at
-which moment; the moment matters, because otherwise the wrong one of the two would stop. ``REFUSALS`` lists the stored
-facts that also refuse every later start.
+Directories can be copied, and a group can be recovered while its old servers still exist. Two servers then both act as
+the same member, and one of them must stop before it acknowledges writes.
+
+``RULES`` lists which checks apply at which moment. The moment matters, because a check at another moment could stop the
+wrong server. A check can store a *fact*, a named value in the directory. ``REFUSALS`` lists the facts that also prevent
+every later start.
 """
 
 from __future__ import annotations
@@ -86,7 +88,7 @@ class Moment(Enum):
 
 
 class StopReason(NamedTuple):
-    """Why a server must stop, and the facts that its directory stores about that."""
+    """Why a server must stop, and any values to store in its directory so that later starts are refused too."""
 
     message: str
     facts: Mapping[str, str] = {}
@@ -107,7 +109,7 @@ class Evidence(NamedTuple):
 
     @property
     def records(self) -> list[tuple[str, int, Members]]:
-        """Endpoint, node number and record of each server that has sent its record."""
+        """The endpoint, node number and membership of each server whose response included its membership record."""
         return [(at, hello.node, hello.membership.members) for at, hello in self.answers.items() if hello.membership]
 
 
@@ -128,14 +130,17 @@ def _is_excluded(seen: Evidence) -> StopReason | None:
 
 
 def _is_of_other_group(seen: Evidence) -> StopReason | None:
-    """Stop if a majority of the voters' slots belongs to one unrelated group."""
+    """Stop if a majority of this group's voters respond as members of the same unrelated group."""
     voters = [found for _, node, found in seen.records if node in seen.members.incarnations]
     foreign = Counter(found.identity for found in voters if seen.members.relation_of(found) is Relation.OTHER)
     return StopReason(OTHER_GROUP) if 2 * max(foreign.values(), default=0) > len(seen.members.voters) else None
 
 
 def _has_other_recovery(seen: Evidence) -> StopReason | None:
-    """Stop if the group was also recovered from another directory. No fact is stored, as that one may be given up."""
+    """Stop if the group was also recovered from another directory.
+
+    Later starts are not refused, because the administrator may give up the other recovery.
+    """
     for endpoint, _, found in seen.records:
         if seen.members.is_other_recovery(found):
             return StopReason(OTHER_RECOVERY.format(endpoint))
@@ -180,8 +185,8 @@ def refusal_of(facts: Mapping[str, str], identity: str = "", is_node: bool = Fal
     """Return why a directory with these facts cannot be started; None if it can.
 
     Args:
-        identity: the group's identity, if it was recovered. A refused recovery does not prevent a start after a later
-            one.
+        identity: the group's identity, if it was recovered. A recovery that was refused does not prevent a start after
+            a later recovery.
         is_node: whether it is started as a part of a kv-node.
     """
     applies = {REFUSED_FACT: facts.get(REFUSED_FACT) == identity, GROWN_FACT: is_node}

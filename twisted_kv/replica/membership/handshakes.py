@@ -1,7 +1,7 @@
 """The handshake (PEER_HELLO) by which the servers of a group exchange their membership records.
 
-A server trusts only responses, because they come from an address that it chose. An incoming request merely prompts it
-to send a handshake itself.
+A server trusts only responses, because they come from an address that it chose. An incoming request merely prompts the
+server to send its own handshake.
 """
 
 from __future__ import annotations

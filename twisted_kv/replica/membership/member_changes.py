@@ -1,9 +1,11 @@
 """A running member's periodic checks of the other members.
 
-A member without a leader asks the others for their records, because it may have been removed, or cut off while the
-voters changed. The leader sends its record to unresponsive members. If a new directory responds at such a member's
-address, the leader gives it that slot as a learner, and promotes it when it has caught up. If the member stays
-unresponsive, its slot goes to a spare. Each step is derived from the record, so a new leader needs no handover.
+A member without a leader asks the other members for their membership records, because it may have been removed, or cut
+off while the voters changed.
+
+The leader sends its record to unresponsive members. If a server with a new data directory responds at such a member's
+address, the leader makes it a learner in that member's place, and promotes it when it has caught up. If the member
+stays unresponsive, a spare replaces it. Each step is derived from the record, so a new leader needs no handover.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ class MemberChanges:
     """Detects and makes membership changes on behalf of one running member.
 
     Args:
-        may_act: returns False while the group is recovered but has not yet claimed its gid.
+        may_act: returns False while the group has been recovered but is not yet registered as the owner of its gid.
         stop_server: stops this server permanently.
     """
 
@@ -128,7 +130,7 @@ class MemberChanges:
             self._run(self._ask_members)
 
     def _run(self, work: Callable[..., Coroutine[Any, Any, None]], *arguments: Any, key: object = None) -> None:
-        """Start some work, unless it is still running with this key."""
+        """Start ``work(*arguments)``, unless the same function is already running with the same ``key``."""
         if (work, key) not in self._busy and not self._stopped:
             self._busy.add((work, key))
             ensureDeferred(work(*arguments)).addBoth(self._on_done, (work, key))
@@ -149,7 +151,10 @@ class MemberChanges:
             self._stop_server(stop_reason)
 
     async def _may_have_claim(self) -> bool:
-        """Return whether the controllers may rely on this group's data. If so, it must not yield to another group."""
+        """Return whether this group may be the registered owner of its gid, so that the cluster relies on its data.
+
+        If so, this server must not stop in favor of another group with the same gid.
+        """
         parts, answer = self._parts, None
         if parts.ask_controllers is None:
             return False
@@ -172,7 +177,11 @@ class MemberChanges:
         self._propose(self._next_change(members, silent))
 
     async def _ask_silent(self, node: NodeID) -> None:
-        """Contact an unresponsive member. Resume replication to a learner, or give the slot to a new directory."""
+        """Contact an unresponsive member, and act on its response.
+
+        If it is a known learner, resume replication to it. If it has a new data directory, propose that directory as
+        the member's replacement.
+        """
         members = self._record.members
         hello = await self.ask(self._parts.peers.get(node, ""))
         if hello is None or hello.node != node or self._record.members is not members or self._stopped:
@@ -226,9 +235,10 @@ ADDRESS_CHECK_SECONDS: Final = 5.0
 class Addresses:
     """Detects that members have moved to new addresses.
 
-    The log contains each member's address. After a move or a renumbering of the network, the current addresses are in
-    the servers' options (``--peer``). A new address is used if the same directory responds there and not at the old
-    one. If it responds at both, it was copied, and the server that is not at the logged address stops.
+    The log contains each member's address. After a server is moved or the network is renumbered, the current addresses
+    are in the servers' options (``--peer``). A new address is used if the member's data directory responds there and
+    not at the old address. If the directory responds at both, it was copied, and the server that is not at the logged
+    address stops.
 
     Args:
         ask: returns the handshake of the server at an endpoint; None if there is none.
@@ -243,7 +253,7 @@ class Addresses:
         self._next_check = 0.0
 
     async def check_listed(self) -> None:
-        """Check the listed addresses that the group does not know, but not too often."""
+        """Check the addresses in this server's options that differ from the known ones, at most every few seconds."""
         now = self._parts.clock.seconds()
         if now >= self._next_check:
             self._next_check = now + ADDRESS_CHECK_SECONDS

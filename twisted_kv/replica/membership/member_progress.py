@@ -45,14 +45,14 @@ class MemberProgress:
 
     @property
     def are_voters_known(self) -> bool:
-        """Whether each voter is known to be inactive or caught up.
+        """Whether each voter is known to be either unresponsive or caught up.
 
-        A new leader assumes at first that all are active.
+        This is false just after an election, because a new leader assumes at first that all voters are responsive.
         """
         return all(self._matched.get(node, self._needed) >= self._needed for node in self._members.incarnations)
 
     def refuse_promotion(self, following: Members) -> ErrorOutcome | None:
-        """Return an error if, after a promotion, too few of the voters would have the start of the current epoch."""
+        """Return an error if, after a promotion, no majority of the voters would have the epoch's first entry."""
         return self._refuse(self._leader, following, self._start)
 
     def refuse_removal(self, node: NodeID, following: Members) -> ErrorOutcome | None:

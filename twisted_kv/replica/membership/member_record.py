@@ -1,10 +1,10 @@
-"""The membership record that each directory stores, together with its node number and its random id.
+"""The membership record that each data directory stores, together with its node number and its random ID.
 
-These are stored in the log file as *facts*: named values alongside the entries.
+These are stored in the log file as *facts*, which are named values kept alongside the entries.
 
-The state machine has no copy of the record, because either copy could be the newer one after a crash. The record must
-not fall behind the data, so a checkpoint waits until it is saved, and a snapshot is installed only after its sender's
-record.
+The state machine has no second copy of the record, because after a crash either copy could be the newer one. The record
+must never be older than the data. A checkpoint therefore waits until the record is saved, and a snapshot is installed
+only after its sender's record has been saved.
 """
 
 from __future__ import annotations
@@ -28,13 +28,15 @@ from twisted_kv.transport.protocol import Phase
 
 _log: Final = Logger("twisted_kv.replica.member_record.MemberRecord")
 LEFT: Final = "left"
-"""Name of the fact with the last epoch that this directory has left, to end it alone (replica/membership/pair)."""
+"""The fact that stores the last epoch that this server left in order to continue alone (replica/membership/pair)."""
 CLUSTER: Final = "cluster"
 """Name of the fact with the id of the cluster: a restarted server needs it before it applies its log."""
 
 
 class MemberRecord:
-    """The record of one directory. A new directory is first bound to this node and group.
+    """The membership record of one data directory.
+
+    If the directory is new, the constructor first marks it as belonging to this node and group.
 
     Attributes:
         incarnation: random id of the directory.
@@ -84,7 +86,7 @@ class MemberRecord:
 
     @property
     def core_id(self) -> NodeID:
-        """The id of this member for its core: negative for a learner."""
+        """This member's ID in the consensus core: its node number if it is a voter, or the negated number otherwise."""
         node = self._parts.node
         return node if self.members.incarnations.get(node) == self.incarnation else -node
 
@@ -127,7 +129,10 @@ class MemberRecord:
         self.use(membership)
 
     async def leave_epoch(self, restored: Restored) -> None:
-        """Save that this directory has left the current epoch, with a log that does not change until the next one."""
+        """Record on disk that this member has left the current epoch, and save its log as ``restored``.
+
+        The log does not change again until the next epoch begins.
+        """
         epoch = str(self.members.epoch)
         await self._save_with_log({LEFT: epoch}, restored)
         self._left = epoch
@@ -145,7 +150,7 @@ class MemberRecord:
             await self._parts.log_disk.run(partial(self._parts.directory.log.bind, facts))
 
     async def stop_for_good(self, stop_reason: StopReason) -> NoReturn:
-        """Save the facts of the reason, and raise StartRefused."""
+        """Store the facts in ``stop_reason``, which prevent later starts, and raise StartRefused."""
         await self.mark(stop_reason.facts)
         raise StartRefused(stop_reason.message)
 
@@ -179,7 +184,10 @@ class MemberRecord:
 
 
 def _bind(parts: MemberParts) -> Mapping[str, str]:
-    """Return a directory's facts, binding it to this member if it is new. Raise StartRefused if it cannot be used."""
+    """Return a directory's stored facts, first marking the directory as this member's if it is new.
+
+    Raise StartRefused if the directory cannot be used.
+    """
     log = parts.directory.log
     facts = dict(log.identity())
     if refusal := refusal_of(facts):

@@ -200,7 +200,10 @@ class MemberRequests(Handlers):
         )
 
     async def _has_outdated_address(self, members: Members) -> bool:
-        """Return whether this server is not at its recorded address, and nothing else shows that it can be reached."""
+        """Return whether this server is the only voter, and a new server would be unable to reach it.
+
+        That is the case if it does not respond at its recorded address, and its options give no other address for it.
+        """
         if len(members.voters) > 1 or self._node in self._record.listed:
             return False
         hello = await self._handshakes.ask(members.endpoints[self._node])
@@ -216,7 +219,11 @@ class MemberRequests(Handlers):
         return members.with_replicas(replicas)
 
     async def _refuse_silent(self, endpoint: str) -> ErrorOutcome:
-        """Return why a server does not answer a handshake. With certificates, only its own group may send one."""
+        """Return an error that explains why the server at ``endpoint`` did not answer a handshake.
+
+        With certificates, a server accepts handshakes only from its own group, so it is asked to identify itself
+        instead.
+        """
         try:
             answer = await self._parts.network.call(endpoint, WHO, WHO_REQUEST.encode(Who()), CALL_SECONDS)
             server = IAM.decode(answer)
@@ -252,7 +259,11 @@ class MemberRequests(Handlers):
     async def _check_removal(
         self, replica: Replica, node: NodeID, following: Members
     ) -> ErrorOutcome | NotLeading | None:
-        """Wait until it is known which voters respond, then return why a voter cannot be removed, or None if it can."""
+        """Return an error if a voter cannot be removed now, or None if it can.
+
+        This first waits until it is known which voters respond. A leader that is to be removed transfers its leadership
+        and returns NotLeading.
+        """
         clock = self._parts.clock
         deadline = clock.seconds() + ANSWERS_SECONDS_MAX
         while clock.seconds() < deadline and not self._seen(replica).are_voters_known:

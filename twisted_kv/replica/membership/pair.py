@@ -1,13 +1,15 @@
-"""Lets a group of two survive the loss of either server: primary and backup, with the controllers as view service.
+"""Lets a group of two survive the loss of either server, with the controllers deciding which server continues.
 
-A voter that has not heard from the other one for an election timeout
+A voter that has not heard from the other voter for an election timeout takes three steps:
 
-1. asks the controllers whether it could continue alone. If not, or without an answer, it changes nothing;
-2. saves that it has left the epoch, in which it never votes, acknowledges or confirms a read again;
-3. asks them to end the epoch, until they answer. The first server that asks wins, and the other one becomes a learner.
+1. It asks the controllers whether it could continue alone. If they refuse or do not answer, it changes nothing.
+2. It records on disk that it has left the epoch. It never again votes, acknowledges an entry or confirms a read in that
+   epoch.
+3. It asks the controllers to end the epoch, and retries until they answer. The first server that asks wins, and the
+   other server becomes a learner.
 
-Without step 2, the other server could still commit entries beyond the requested end. Only a group whose setting
-``replicas`` is 2 does this, since a group of three also has two voters while a server is replaced.
+Without step 2, the other server could still commit entries beyond the requested end of the epoch. Only a group whose
+``replicas`` setting is 2 does this, because a group of three also has two voters while a server is being replaced.
 """
 
 from __future__ import annotations

@@ -1,17 +1,17 @@
-"""Computes how a group of one voter continues the log of a group that has lost its majority.
+"""Computes how a single surviving server continues the log of a group that has lost its majority.
 
-With Raft, the log with the highest last term, then index, contains each entry that any of the directories knows to be
-committed (Raft §5.4.1). With Paxos, a slot may have been decided by one surviving server together with lost ones. So
-the directories are combined like the promises of phase 1: the accepted value with the highest ballot is the only one
-that can have been decided (Lamport, Paxos Made Simple §2.2).
+With Raft, the log with the highest last term, and then the highest index, contains every entry that any of the
+surviving directories knows to be committed (Raft §5.4.1). With Paxos, a log slot may have been decided by one surviving
+server together with lost servers. The directories are therefore combined like the promises of phase 1: the accepted
+value with the highest ballot is the only one that can have been decided (Lamport, Paxos Made Simple §2.2).
 
 The recovered group gets a new identity. Otherwise the controllers could not distinguish it from lost servers that
-return. Both would fetch the same shards, and the first to finish would cause the source to delete a shard that the
-other still needs.
+return. Both groups would fetch the same shards, and the first to finish would cause the source to delete a shard that
+the other still needs.
 
-The lost servers may have continued counting, so epochs, revisions, session numbers, the numbers in change logs and the
-versions of the controllers' lists all jump ahead. Otherwise a client's condition could match a write that it never
-read.
+The lost servers may have advanced their counters further than the survivors know. So epochs, revisions, session
+numbers, the numbers in change logs and the versions of the controllers' lists all jump ahead. Otherwise a client's
+condition could match a write that the client never read.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Survivor:
 
     Args:
         path: its path, for error messages.
-        facts: the identity of the directory.
+        facts: the named values in the directory's log file, which identify the directory and its group.
         restored: its log.
         position: the last log entry that its data file contains.
 
@@ -86,7 +86,10 @@ class Survivor:
         return self.last.index >= start.index and not (is_raft and is_other)
 
     def log_epoch(self, survivors: Sequence[Survivor]) -> int:
-        """Return the epoch of its last entry, as far as these directories show. Its record may be ahead of its log."""
+        """Return the epoch of this directory's last log entry, as far as it can be determined from ``survivors``.
+
+        This can be earlier than ``epoch``, because the membership record may be ahead of the log.
+        """
         starts = {epoch: start for each in survivors for epoch, start in each.starts.items() if epoch <= self.epoch}
         begun = [epoch for epoch, start in starts.items() if self.has_entry(start)]
         logged = [members.epoch for entry in self.entries[:-1] for members in _members_in(entry)]
@@ -113,7 +116,7 @@ def until_epoch_ends(entries: Sequence[Entry], recorded: Members, start: Positio
 
 
 def read_survivor(path: str, log: ILogStore, data: IDataStore) -> Survivor:
-    """Read what recovery needs of an open directory. Raises StartRefused."""
+    """Read the data that a recovery needs from an open directory. Raise StartRefused if it is unusable."""
     return Survivor(path, log.identity(), log.restore(), Position(*data.position()))
 
 
@@ -187,7 +190,7 @@ def check_survivors(survivors: Sequence[Survivor], again: bool = False) -> None:
 
 
 def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> Recovery:
-    """Return how the group continues with the most advanced directory.
+    """Return the log changes that make the most advanced directory the only voter of the recovered group.
 
     Args:
         survivors: the directories of one group.
@@ -226,7 +229,7 @@ def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> R
 
 
 def last_entry(following: Members, start: Position, is_paxos: bool) -> tuple[HardState, Entry]:
-    """Return hard state and entry with which one server ends an epoch, in a new term."""
+    """Return the hard state and the log entry with which a single server ends an epoch, in a new term."""
     # With Paxos, the vote field counts the decided slots. A member can lead only if these reach the start of its epoch.
     hard_state = HardState(start.term, start.index if is_paxos else NOBODY)
     return hard_state, Entry(start.index, start.term, (GROUP_COMMANDS.encode(SetMembers(following)),))
@@ -257,9 +260,10 @@ def _has_slots_up_to(last: int, chosen: Survivor, survivors: Sequence[Survivor])
 
 
 def _with_slots_for(chosen: Survivor, survivors: Sequence[Survivor]) -> Sequence[Survivor]:
-    """Return the directories whose slots count if the group continues with this one.
+    """Return the directories whose Paxos slots are used if the group continues with ``chosen``.
 
-    A server may begin an epoch without all slots of the previous one, so directories of that epoch count too.
+    A server may begin an epoch without all the slots of the previous epoch, so directories that are still in the
+    previous epoch are included.
     """
     epoch = chosen.log_epoch(survivors)
     return [each for each in survivors if epoch - each.log_epoch(survivors) <= 1]

@@ -1,7 +1,7 @@
 """The last phase of a server that was removed from its group.
 
-The server keeps answering handshakes with its record until a majority of the remaining voters has begun the new epoch.
-Otherwise, if the first voter to begin it were lost, no other server would know of that epoch.
+The server keeps answering handshakes with its membership record until a majority of the remaining voters has begun the
+new epoch. Otherwise, if the first voter to begin that epoch were lost, no other server would know of it.
 """
 
 from __future__ import annotations
@@ -80,9 +80,9 @@ class Removal:
         await self._record.mark(self._record.membership.facts | {REMOVED_FACT: KNOWN})
 
     async def _is_known(self) -> bool:
-        """Return whether a majority has begun the epoch without this server.
+        """Return whether a majority of the remaining voters has begun the epoch that excludes this server.
 
-        The handshake prompts each voter to fetch its record.
+        The handshake that this sends also prompts each voter to fetch the new membership record.
         """
         members = self._record.members
         epochs = {
