@@ -1,8 +1,9 @@
-"""Checks whether a group owns the claim to its gid (state_machine/claims).
+"""Checks whether the controllers have registered this group as the owner of its gid (state_machine/claims).
 
-A recovered group (replica/membership/recovery) may be missing writes that other servers still have. It therefore serves
-neither clients nor other groups until an administrator has given it the previous group's claim. After that, any servers
-of the previous group that come back must stop, which they detect here.
+That registration is called the *claim*. A recovered group (replica/membership/recovery) may be missing writes that
+other servers still have. It therefore serves neither clients nor other groups until an administrator has transferred
+the previous group's claim to it. After that, any servers of the previous group that come back must stop, which they
+detect here.
 """
 
 from __future__ import annotations
@@ -25,14 +26,15 @@ _log: Final = Logger("twisted_kv.replica.claim_check.ClaimCheck")
 
 
 class ClaimCheck:
-    """Compares the claims recorded by the controllers with this group's identity.
+    """Compares the gid's owner, as registered at the controllers, with this group's identity.
 
     Args:
         members: the group's members according to this server's record, which shows a recovery before the log is
             applied.
-        fetch: returns the configuration with the given number (-1 for the newest), and the owner of the claim in it.
-        claim: claims the gid for this group, given its entry and the cluster. It returns the identity of the claim's
-            owner.
+        fetch: returns the configuration with the given number (-1 for the newest), and the identity of the gid's owner
+            in it.
+        claim: asks to register this group as the gid's owner, given its configuration entry and the cluster ID. It
+            returns the identity of the actual owner.
         on_failed: called if the server must stop, because the group was recovered without it.
     """
 
@@ -57,7 +59,7 @@ class ClaimCheck:
 
     @property
     def state(self) -> ClaimState:
-        """What this server knows about the claim."""
+        """What this server knows about whether its group owns the gid."""
         if self._is_confirmed:
             return ClaimState.CONFIRMED
         identity = self._recovered_identity or self._machine.recoveries.identity
@@ -72,7 +74,9 @@ class ClaimCheck:
         return {"recovering": True} if needs_claim and self.state is not ClaimState.MISSING else {}
 
     async def is_mine(self, answer: ConfigurationAnswer) -> bool:
-        """Return whether this gid refers to this group in a configuration. An unclaimed gid is claimed first.
+        """Return whether a configuration's entry for this gid refers to this group.
+
+        If the gid has no owner yet, this group first tries to claim it.
 
         Raises:
             NotReady: as for ``confirm``.
@@ -92,10 +96,10 @@ class ClaimCheck:
         return claimed_by == self._identity
 
     async def confirm(self) -> None:
-        """Check that no other group owns a claim under which this group has served.
+        """Check that this group still owns its gid in each configuration entry under which it has served.
 
         Raises:
-            NotReady: the previous group still owns the claim, or this server must stop.
+            NotReady: this group was recovered and the previous group still owns the gid, or this server must stop.
         """
         known = [self._machine.applied.configuration, (await self._fetch(-1)).configuration]
         members = {each.joined: each for one in known for each in one.former + one.members if each.gid == self._gid}
@@ -124,7 +128,7 @@ class ClaimCheck:
             raise NotReady
 
     def _has_served_as(self, member: GroupEntry) -> bool:
-        """Return whether this group once owned the claim for this configuration entry."""
+        """Return whether this group was once the owner of the gid for this configuration entry."""
         applied = self._machine.applied
         present = applied.configuration.member(member.gid)
         is_present = applied.mine and present is not None and present.joined == member.joined

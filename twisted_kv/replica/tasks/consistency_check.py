@@ -140,7 +140,7 @@ def next_index(applied: Mapping[NodeID, int], attempt: int) -> int:
 
 
 class ConsistencyCheck(Handlers):
-    """One member's part in the comparisons.
+    """Compares the members' data while this member is the leader, and checks its own data against the result.
 
     Args:
         hashes: computes this member's hashes.

@@ -1,10 +1,12 @@
 """Advances a group's clock while the group has sessions or expiring keys (state_machine/keys/expiry).
 
-The leader logs the clock's new value: its last value, plus the time that this member has seen pass since that was
-logged. A new leader therefore also counts the time before its election, and the clock never runs ahead of real time.
-The clock counts whole milliseconds, and the remainder carries over to the next entry, so that it does not drift.
+The leader logs the clock's new value, which is the previous value plus the time that this member has measured since
+that value was logged. A new leader therefore also counts the time before its election, and the clock never runs ahead
+of real time. The clock counts whole milliseconds, and the remainder carries over to the next entry, so that it does not
+drift.
 
-If many keys are due, each entry advances only some of the shards, in rotation. The others catch up at later entries.
+If many keys expire at once, each entry advances only some of the shards, in rotation. The remaining shards catch up in
+later entries.
 """
 
 from __future__ import annotations
@@ -53,7 +55,10 @@ class ExpiryClock(Periodic):
         self._next_shard = {False: 0, True: 0}
 
     def check(self) -> None:
-        """Log the time if that is due. This is also called when a hold ends, because the clock skips held shards."""
+        """Log an advance of the clock if one is due.
+
+        This is also called when a long-running command releases its shards, because the clock skips reserved shards.
+        """
         if self._machine.clock != self._time:
             self._time, self._reached = self._machine.clock, self._clock.seconds()
         if not self._replica.is_leader:
@@ -72,9 +77,10 @@ class ExpiryClock(Periodic):
         return self._time + int(1000 * (self._clock.seconds() - self._reached))
 
     def _next_piece(self, now: int) -> tuple[list[int], bool]:
-        """Return the shards that the next entry advances, and whether more can follow immediately.
+        """Return the shards that the next clock entry advances, and whether another entry can follow immediately.
 
-        During a hold, the shards that would need their own hold are skipped.
+        While a long-running command has reserved shards, any shard with so many expired keys that it would need its own
+        reservation is skipped.
         """
         machine, is_held = self._machine, bool(self._machine.held)
         if machine.level < PIECES_LEVEL:

@@ -1,9 +1,11 @@
-"""Postpones a new group's first freeze until the group has copied all the shards that it receives.
+"""Postpones a new group's first freeze until the group has copied all the shards that it is receiving.
 
-A frozen shard depends on its destination. Without the barrier, a new group that died halfway through its join would
-take half of its shards with it. With it, the sources serve all of them until a short final phase.
+Once a shard is frozen, its source no longer serves it, so it depends on its destination. Without this barrier, a new
+group that died halfway through its join would make half of its shards unavailable. With the barrier, the sources serve
+all the shards until a short final phase.
 
-A shard whose source has left does not wait, because it may be parked, or its source may be failing.
+A shard whose source has left the cluster does not wait, because it may already be unserved, or its source may be
+failing.
 
 The barrier is only the current leader's policy. It is not replicated, and no safety rule relies on it.
 """
@@ -41,7 +43,7 @@ class FreezeBarrier:
         self._exempt: set[tuple[int, int]] = set()
 
     def is_closed(self, task: Pull) -> bool:
-        """Return whether a shard should not be frozen yet, because others are being copied."""
+        """Return whether this shard should not be frozen yet, because other shards are still being copied."""
         self._update()
         machine, is_last = self._machine, len(self._uncopied) == (task.shard in self._uncopied)
         if is_last or machine.level < MOVES_LEVEL or machine.shard_table.serving:
@@ -54,11 +56,11 @@ class FreezeBarrier:
         return self._clock.seconds() - self._progress_at < STALLED_SECONDS
 
     def exempt(self, blocking: Iterable[tuple[int, int]]) -> None:
-        """Exempt the copies that block the next configuration. Their moves can no longer be canceled anyway."""
+        """Let the shards that block the next configuration pass the barrier. Their moves can no longer be canceled."""
         self._exempt = {*blocking}
 
     def on_progress(self) -> None:
-        """Record that the copies are not stalled."""
+        """Record that copying has made progress, which restarts the barrier's timeout."""
         self._progress_at = self._clock.seconds()
 
     def on_caught_up(self, task: Pull) -> None:
@@ -71,7 +73,10 @@ class FreezeBarrier:
         return task.freeze and (task.shard, task.num) in self._delayed and self.is_closed(task)
 
     def release(self, task: Pull) -> bool:
-        """Return whether a task may request the freeze immediately. If it has waited, it must catch up first."""
+        """Stop delaying a shard, and return whether its task may request the freeze immediately.
+
+        A shard that has waited at the barrier must first catch up with the changes made in the meantime.
+        """
         has_waited = (task.shard, task.num) in self._delayed
         self._delayed.discard((task.shard, task.num))
         return task.freeze and not has_waited and not self.is_closed(task)

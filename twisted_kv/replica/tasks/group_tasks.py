@@ -169,7 +169,7 @@ class GroupTasks(Tasks):
         return {name: value for name, value in found.items() if value} | self._memory_watch.status()
 
     async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
-        """Execute a task. A recovered group executes none until it owns the claim to its gid."""
+        """Execute a task. In a recovered group, first confirm that the group is registered as its gid's owner."""
         if self.claim is ClaimState.MISSING:
             await self._replica.read(Read(()))
             await self._claim.confirm()
@@ -197,7 +197,9 @@ class GroupTasks(Tasks):
             raise NotReady
 
     async def _poll(self, task: NextConfiguration) -> ConfigurationAnswer:
-        """Wait for a configuration. The polls also deliver new permissions, so there is normally no pause between them.
+        """Long-poll the controllers until the task's configuration exists, and return their answer.
+
+        The polls also deliver new permissions, so there is normally no pause between them.
 
         Raises:
             NotReady: the controllers keep answering immediately instead of holding the poll.
@@ -239,8 +241,8 @@ class GroupTasks(Tasks):
     async def follow_users(self, task: FollowUsers) -> None:
         """Fetch a newer user table, and append it to the log.
 
-        The group applies no configuration meanwhile, so only this task can detect that it was recovered without these
-        servers.
+        This task also checks whether the group was recovered without these servers. No other task can detect that while
+        a move keeps the group from applying configurations.
         """
         await self._replica.read(Read(()))
         await self._claim.confirm()
@@ -293,7 +295,10 @@ class GroupTasks(Tasks):
         return str(granted.value)
 
     async def _find_blocking(self) -> list[tuple[int, int]]:
-        """Return the copies that block the next configuration, or an empty list if there is none."""
+        """Return the moving shards that block the next configuration, as (shard, configuration number) pairs.
+
+        The list is empty if there is no next configuration.
+        """
         num = self._machine.configuration.num + 1
         answer = await self._configuration(num, self._gid)
         if not answer.configuration.num == num == self._machine.configuration.num + 1:
@@ -329,7 +334,7 @@ class GroupTasks(Tasks):
             await self._replica.submit(GROUP_COMMANDS.encode(Freeze(each.shard, each.num, destination=destination)))
 
     async def _find_overdue(self, gid: int, silent_seconds: float) -> list[HandOver]:
-        """Return the blocking moves to a group that has been silent for too long, or was abandoned."""
+        """Return the moves to group ``gid`` that block a configuration, if it is unresponsive or was abandoned."""
         if silent_seconds < NEWEST_SECONDS:
             return []
         is_late = silent_seconds >= NEW_OWNER_TIMEOUT_SECONDS

@@ -1,7 +1,8 @@
-"""The queues in which a coordinator's transactions wait for a contended key of another group.
+"""The queues in which a coordinator's transactions wait for a contended key in another group.
 
-Such transactions can only run one at a time. A few of them ask for the lock, so that it is never idle. The others wait
-here, where they hold no lock, send no request and are not aborted. So additional callers cost almost nothing.
+Transactions on the same key can only run one at a time. The first few in the queue ask for the lock, so that it is
+never idle. The rest wait here, where they hold no lock, send no request and are not aborted. Additional callers
+therefore cost almost nothing.
 """
 
 from __future__ import annotations
@@ -54,7 +55,10 @@ class KeyQueues:
         return self._keys.get(id_)
 
     def join(self, id_: TransactionId, key: str) -> Deferred[None]:
-        """Append a transaction that is in no queue. Fires when it may proceed, or has left."""
+        """Add a transaction, which must not already be queued, to a key's queue.
+
+        The Deferred fires when the transaction may proceed, or when it is removed from the queue.
+        """
         queue = self._queues.setdefault(key, {})
         queue[id_], self._keys[id_] = Deferred(), key
         if len(queue) <= self._active_max:
@@ -62,7 +66,7 @@ class KeyQueues:
         return queue[id_]
 
     def leave(self, id_: TransactionId, was_served: bool = False) -> None:
-        """Remove a transaction from its queue, if any. It counts toward the rate only if ``was_served``."""
+        """Remove a transaction from its queue, if any. It counts toward ``seconds_each`` only if ``was_served``."""
         if (key := self._keys.pop(id_, None)) is None:
             return
         queue = self._queues[key]

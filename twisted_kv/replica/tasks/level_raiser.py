@@ -68,9 +68,10 @@ class LevelRaiser:
 
     @property
     def delays_tasks(self) -> bool:
-        """Whether this is the leader of a new group that is about to raise its level.
+        """Whether background tasks must wait, because this is a new group's leader that is about to raise the level.
 
-        Until then the group looks like one of an old version, whose shard moves could not be canceled.
+        Until the level is raised, the group looks like one that runs an old version, so its shard moves could not be
+        canceled.
         """
         due = self._first_raise_due
         return due is not None and self._level() == 0 < self._supported and self._clock.seconds() < due

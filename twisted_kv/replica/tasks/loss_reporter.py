@@ -26,9 +26,9 @@ DELAY_SECONDS: Final = 0.1
 
 
 class LossReporter:
-    """Reports finished moves and unexpectedly high revisions while its replica is the leader.
+    """Reports finished moves and unexpectedly high revisions to the controllers while its replica is the leader.
 
-    Both are derived from the state, so the first report after an upgrade covers what older versions have done.
+    Both are derived from the state, so the first report after an upgrade also covers what older versions did.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Traces a shard's holders past the groups that an administrator has abandoned (``twisted-kv abandon``)."""
+"""Finds the groups that stored a shard before or after a group that was abandoned (``twisted-kv abandon``)."""
 
 from __future__ import annotations
 
@@ -43,9 +43,10 @@ class LostGroups:
         return is_lost
 
     async def find_source(self, shard: int, source: ShardOwner) -> ShardOwner | None:
-        """Return ``source``, or the last earlier holder that was not abandoned, or None if no such holder has a copy.
+        """Return the group from which to copy a shard: ``source``, or if that was abandoned, an earlier holder.
 
-        A holder that is known to have deleted its copy is not returned, because it may have been shut down.
+        Return None if no remaining group has a copy. A holder that is known to have deleted its copy is not returned,
+        because it may have been shut down.
         """
         found: ShardOwner | None = source
         while found is not None and await self.is_lost(found):
@@ -54,7 +55,10 @@ class LostGroups:
         return found
 
     async def find_successor(self, shard: int, lost: ShardOwner, holder: ShardOwner | None) -> ShardOwner | None:
-        """Return the first holder after ``lost``, up to ``holder``, that was not abandoned, or None."""
+        """Return the first group that was assigned the shard after ``lost`` and was not abandoned, or None.
+
+        The search goes no further than ``holder``.
+        """
         found = None
         while holder is not None and holder.num > lost.num:
             found = found if await self.is_lost(holder) else holder

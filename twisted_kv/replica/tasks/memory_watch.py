@@ -49,7 +49,7 @@ Copy = tuple[int, int]
 
 
 class MemoryWatch:
-    """The memory watch of one member. It does nothing if the server has no memory limit."""
+    """Monitors one member's memory and disk space. It does nothing if the server has no memory limit."""
 
     def __init__(self, parts: MemberParts, replica: Replica, machine: GroupMachine) -> None:
         self._parts = parts
@@ -79,9 +79,9 @@ class MemoryWatch:
         self._checks.stop()
 
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
-        """Check if the data may have grown a lot.
+        """Check the memory use if these entries may have added a lot of data.
 
-        A full group always checks, so that a write after a deletion succeeds.
+        The leader of a full group always checks, so that a write that follows a deletion succeeds.
         """
         if not self._is_watching:
             return
@@ -93,7 +93,7 @@ class MemoryWatch:
             self._decide()
 
     def on_role_change(self) -> None:
-        """Forget the plans and memory demands from the previous leadership."""
+        """Discard the space reserved for incoming shards, and the capacity figures, from the previous leadership."""
         self._memory.demanded_bytes, self._memory.group = 0, self._memory.own
         self._memory.disk_spare_bytes = UNLIMITED
         if self._replica.soft_state.leader:
@@ -123,9 +123,9 @@ class MemoryWatch:
         return found
 
     def report(self) -> tuple[int, tuple[tuple[int, int], ...]]:
-        """Return the capacity and shard sizes for a QueryConfiguration, which has room only for the largest shards.
+        """Return the group's capacity and its shards' sizes, to send in a QueryConfiguration.
 
-        Their sizes are scaled up so that they add up to the total size.
+        The query has room only for the largest shards, so their sizes are scaled up to add up to the total size.
         """
         if not self._memory.is_limited:
             return 0, ()
@@ -136,9 +136,10 @@ class MemoryWatch:
         return self._memory.storable_bytes(total), tuple([(shard, ceil(factor * need)) for need, shard in largest])
 
     def admits(self, copy: Copy, need_bytes: int, has_begun: bool) -> bool:
-        """Return whether a shard that needs ``need_bytes`` may be copied. If so, reserve that space for it.
+        """Return whether an incoming shard that needs ``need_bytes`` fits. If it does, reserve that space for it.
 
-        A copy that ``has_begun`` may use half of the reserve, because clients may have filled the rest of the group.
+        If copying has already begun, the shard may also use half of the memory that is kept in reserve for locks and
+        queues, because clients may have filled the rest of the group.
         """
         self._expected.pop(copy, None)
         missing, capacity = need_bytes - self._arrived().get(copy, 0), self._memory.group.data_bytes
@@ -158,7 +159,7 @@ class MemoryWatch:
         return {(copy.shard, copy.num): memory_need(copy.unchecked) for copy in arriving}
 
     def _planned_bytes(self) -> int:
-        """Return the size that the data will have once the admitted copies are complete."""
+        """Return the size that the data will have once the incoming shards that ``admits`` accepted are complete."""
         planned = self._machine.memory_need()
         if self._expected or self._waiting:
             arrived = self._arrived()
@@ -193,10 +194,11 @@ class MemoryWatch:
             self._replica.transfer_leadership()
 
     def _wanted_state(self, planned_bytes: int) -> SetFull:
-        """Return the SetFull command that matches this data size.
+        """Return the SetFull command that describes the group's state at this data size.
 
-        The reserve is counted from the size at which the data stopped growing. That may be far above the capacity,
-        because the limit may have been lowered, and writes were still on their way into the log.
+        The extra memory for locks and queues (the reserve) is measured from the size at which the data stopped growing.
+        That size may be far above the capacity, because the limit may have been lowered, and because writes were still
+        on their way into the log.
         """
         capacity, present = self._memory.group, self._machine.full
         if planned_bytes >= capacity.data_bytes:

@@ -1,6 +1,7 @@
 """Sends requests to the old owners of moving shards, even if their addresses have changed.
 
-A shard that is being copied blocks the configuration that would contain its old owner's new address.
+The applied configuration may have an outdated address, because a shard that is being copied blocks the configuration
+that contains its old owner's new address.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ SOURCE_TIMEOUT_SECONDS = 1.0
 
 
 FetchConfiguration = Callable[[int, int], Awaitable[ConfigurationAnswer]]
-"""Returns a configuration by number (-1 for the newest), and the owner of a gid's claim in it."""
+"""Returns a configuration by number (-1 for the newest), and the identity of a gid's owner in it."""
 
 
 class OldOwners:
-    """The old owners of all shards that a group receives.
+    """Locates and contacts the old owners of the shards that this group is receiving.
 
     Args:
         ask: sends a request to the leader among the given endpoints.

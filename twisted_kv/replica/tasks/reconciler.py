@@ -135,18 +135,21 @@ class Reconciler:
 
 
 def task_key(task: Any) -> Any:
-    """Return a running task's identity. One task copies all of a shard's chunks, and one waits for each new owner."""
+    """Return the key that identifies a running task.
+
+    All the chunks of one incoming shard share a key, and so do all HandOver tasks for the same destination.
+    """
     if isinstance(task, HandOver):
         return HandOver, task.destination.gid
     return (task.shard, task.num) if isinstance(task, Pull) else task
 
 
 class ClaimState(Enum):
-    """What a server knows about the claim to its group's gid (replica/tasks/claim_check).
+    """What a server knows about whether its group is the registered owner of its gid (replica/tasks/claim_check).
 
     Attributes:
-        CONFIRMED: no other group owns the claim. This always applies to the controllers, which need no claim.
-        ASSUMED: the controllers have not confirmed the claim since this server started.
+        CONFIRMED: no other group owns the gid. This always applies to the controllers, which need no registration.
+        ASSUMED: the controllers have not confirmed the ownership since this server started.
         MISSING: the group was recovered and may be missing writes, so it serves neither clients nor other groups.
     """
 
@@ -167,7 +170,7 @@ class Tasks:
         """Start the work that is not derived from the state."""
 
     def stop(self) -> None:
-        """Stop that work."""
+        """Stop the work that ``start`` began."""
 
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
         """Called after these entries were applied."""
@@ -180,7 +183,7 @@ class Tasks:
 
     @property
     def claim(self) -> ClaimState:
-        """What the tasks have learned about the claim."""
+        """What the tasks have learned about whether this group owns its gid."""
         return ClaimState.CONFIRMED
 
     def status(self, role_since: float) -> dict[str, Any]:

@@ -1,7 +1,7 @@
-"""Handles the shard moves that a recovered group missed while the directory that it was recovered from was offline.
+"""Handles shard moves that a group's lost servers carried out, but that the recovered group has no record of.
 
-The lost servers may have taken over a shard, which is then gone from its old owner. They may also have handed one over,
-in which case no group will ask this one to delete its copy again.
+The lost servers may have taken over a shard, which its old owner has then deleted. They may also have handed a shard
+over, in which case no group will ask again for this group's copy to be deleted.
 """
 
 from __future__ import annotations
@@ -83,13 +83,14 @@ class RecoveredShards:
         self._gone_since.pop((task.shard, task.num), None)
 
     async def on_gone(self, task: Pull, gone: PullAnswer) -> PullAnswer:
-        """Return a chunk of this group's older copy of a shard, in place of the copy that only the lost servers had.
+        """Handle a shard that its old owner has deleted because this group's lost servers had taken it over.
 
-        Without completing the shard, a recovered group could never apply another configuration.
+        Return the next chunk of this group's older copy of the shard as a substitute, or an empty last chunk if there
+        is no such copy. Without completing the shard, a recovered group could never apply another configuration.
 
         Raises:
-            NotReady: no lost server can have taken it over, it is too early, the answer is not from the old owner, or
-                the rows of the older copy are not sorted yet.
+            NotReady: no lost server can have taken the shard over, LOST_SHARD_SECONDS have not passed yet, the answer
+                is not from the old owner, or the rows of the older copy are not sorted yet.
         """
         copy, now = (task.shard, task.num), self._clock.seconds()
         if copy not in self._gone_since:
@@ -125,16 +126,19 @@ class RecoveredShards:
         return await self._stale_copies.rewrite(task, answer)
 
     async def _is_kept(self, shard: int, source_num: int, destination: ShardOwner | None) -> bool:
-        """Return whether a move was not canceled, which would be another reason for a missing copy."""
+        """Commit a move at the controllers, and return False if it was canceled.
+
+        A cancellation would be another explanation for a missing shard copy.
+        """
         if destination is None or self._machine.level < MOVES_LEVEL:
             return True
         return await self._commit(CommitMove(shard, source_num, destination), self._replica.members.identity)
 
     async def delete_taken(self, task: DropTaken) -> None:
-        """Delete the copies that their destinations say they have received.
+        """Delete this group's copies of the outgoing shards that their destinations confirm they have received.
 
-        Usually, the destination requests the deletion. However, the lost servers may have received that request, or may
-        have been the ones to send it.
+        Usually the destination requests the deletion. However, lost servers may have received that request, or may have
+        been responsible for sending it.
         """
         if not any(self._machine.may_be_lost(copy.destination.num) for copy in task.copies):
             await deferLater(self._clock, TAKEN_SECONDS)
@@ -154,7 +158,7 @@ class RecoveredShards:
         await deferLater(self._clock, TAKEN_SECONDS)
 
     async def _find_silent_destination(self, copy: TakenCopy, newest: Configuration) -> ShardOwner | None:
-        """Return the group that receives a copy's data if it may never request the deletion, or None otherwise."""
+        """Return the group that receives this shard if it may never request the deletion, and otherwise None."""
         if self._machine.level >= MOVES_LEVEL and await self._lost_groups.check(copy.destination):
             return await self._lost_groups.find_successor(copy.shard, copy.destination, newest.holders[copy.shard])
         return copy.destination if self._machine.may_be_lost(copy.destination.num) else None

@@ -63,7 +63,7 @@ class Reporter:
         self._watching.cancel()
 
     async def report(self, answer: ConfigurationAnswer, at_once: bool = False) -> None:
-        """Report what this answer shows the controllers to be missing: the voters, the level or a committed entry."""
+        """Send the controllers whatever ``answer`` shows that they lack: the voters, the level or a committed entry."""
         members, member = self._replica.members, answer.configuration.member(self._gid)
         lacks_level = answer.lacks_level and self._replica.level >= MOVES_LEVEL
         is_due = at_once or answer.lacks_voters or lacks_level or self._clock.seconds() >= self._next_report

@@ -1,9 +1,11 @@
 """Evicts the sessions of clients that exited without closing them.
 
-The leader evicts a session that is old by the group's clock (state_machine/group/group_state), unless it belongs to an
-older client, which would keep writing in it. If sessions take up much of the free memory, the leader also evicts the
-least recently used ones. A client that is still running opens a new session. Only a write whose answer it has not yet
-received fails with OutcomeUnknown.
+The leader evicts a session that has been idle for long enough by the group's clock (state_machine/group/group_state).
+That rule does not apply to older client versions, which would keep writing in an evicted session. If sessions take up
+much of the free memory, the leader also evicts the least recently used sessions of any client.
+
+A client that is still running opens a new session. Only a write whose response it has not yet received fails, with
+OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -79,7 +81,10 @@ class SessionEviction(Periodic):
         return need > max(capacity // CAPACITY_DIVISOR, capacity - self._machine.memory_need())
 
     def _unused_since(self, mark: Mapping[int, int], nonce_start: bytes = b"") -> tuple[tuple[int, int, int], ...]:
-        """Return the sessions to evict in one command. Sessions with an open transaction are idle, but still needed."""
+        """Return a batch of sessions to evict that have not been used since the use counters in ``mark``.
+
+        A session with an open transaction is skipped, because it looks idle but is still needed.
+        """
         found: list[tuple[int, int, int]] = []
         objects = 0
         for copy in self._machine.served_copies:

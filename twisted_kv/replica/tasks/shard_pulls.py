@@ -127,7 +127,7 @@ class ShardPulls:
         return self._machine.level >= MOVES_LEVEL and await self._lost_groups.check(owner)
 
     async def _replace_lost_source(self, task: Pull) -> None:
-        """Continue with the copy that was frozen for the abandoned source."""
+        """Switch a move whose source was abandoned to an earlier holder's frozen copy, or start the shard empty."""
         source = await self._lost_groups.find_source(task.shard, task.source)
         newest = await self._require_not_cancelled(task)  # a canceled move would get an empty shard
         for present in self._pulls_like(task):
@@ -195,7 +195,8 @@ class ShardPulls:
     async def _require_room(self, task: Pull, answer: Any) -> None:
         """Raise NotReady unless a shard of the size in this answer fits in memory.
 
-        The source then continues to serve it. A frozen shard is always completed, because nothing serves it meanwhile.
+        If it does not fit, the source continues to serve it. A frozen shard is always copied completely, because no
+        group serves it in the meantime.
         """
         if not isinstance(answer, PullAnswer) or answer.state != "ahead" or not self._has_limit:
             return
@@ -205,7 +206,10 @@ class ShardPulls:
             raise NotReady
 
     def _announce_waiting(self) -> None:
-        """Every WAITING_SECONDS, send a no-op request to the old owners that have been waiting since the last time."""
+        """Send an empty request to each old owner whose shards have been waiting to be copied since the last check.
+
+        This runs at most every WAITING_SECONDS, and keeps those groups from treating this one as unresponsive.
+        """
         if self._clock.seconds() < self._next_check:
             return
         self._next_check = self._clock.seconds() + WAITING_SECONDS
@@ -233,7 +237,7 @@ class ShardPulls:
         return any(each.freeze for each in self._pulls_like(task))
 
     def _pulls_like(self, task: Pull) -> list[Pull]:
-        """Return the current task for the same copy, if there still is one."""
+        """Return a list with the state machine's current Pull task for the same move, or an empty list."""
         return [each for each in self._machine.tasks() if isinstance(each, Pull) and task_key(each) == task_key(task)]
 
     async def _log_chunk(self, task: Pull, answer: PullAnswer, rescue: Rescue | None = None) -> bool:
@@ -276,7 +280,7 @@ class ShardPulls:
         return answer
 
     async def _rescue(self, task: Pull, answer: PullAnswer) -> PullAnswer:
-        """Return what to log for a chunk of the copy that replaces an abandoned group's."""
+        """Rewrite a chunk of the older copy that replaces an abandoned group's shard, so that it can be logged."""
         answer = await self._stale_copies.rewrite(task, answer)
         if answer.last:
             text = "Shard {shard}: its group was abandoned, so the older copy of group {gid} is used"

@@ -1,7 +1,8 @@
-"""Rewrites the chunks of a stale shard copy, which replaces the newer copy of lost servers.
+"""Rewrites the chunks of a stale shard copy that must replace the newer copy on lost servers.
 
-The lost servers may have served the shard, and clients and other groups remember what they did. The stale copy must not
-repeat any of it (docs/internals/moving-shards.md).
+The lost servers may have served the shard, and clients and other groups remember the results. The stale copy must
+therefore not reuse their revisions or session numbers, or run their transactions again
+(docs/internals/moving-shards.md).
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ class StaleCopies:
         self._configuration = configuration
 
     async def rewrite(self, task: Pull, answer: PullAnswer) -> PullAnswer:
-        """Return a chunk without sessions and open transactions. The last chunk also sets new counters."""
+        """Return the chunk without its sessions and open transactions.
+
+        The last chunk also raises the shard's revision and session numbers above any that the lost servers used.
+        """
         runs = [*chain.from_iterable(map(_without_retries, answer.runs))]
         if answer.last:
             floor = await self._find_floor(task, runs)
@@ -62,8 +66,8 @@ class StaleCopies:
 def _without_retries(run: Run) -> Iterator[Run]:
     """Remove the rows that would let a transaction run again after the lost servers have decided it.
 
-    The coordinator would resume an open transaction, and a session would accept a client's retry as a new request.
-    Without them, the transaction's remaining locks are released, and the client gets OutcomeUnknown.
+    The coordinator would resume an open transaction, and a session would accept a client's retry as a new request. Once
+    these rows are removed, the transaction's remaining locks are released, and the client gets OutcomeUnknown.
     """
     if run.space == COORDINATOR_SPACE:
         batch = decode_run(run)

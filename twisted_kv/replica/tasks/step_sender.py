@@ -90,7 +90,7 @@ class StepSender:
         self.silent: set[int] = set()
 
     def seconds_for(self, size: int) -> float:
-        """Return how much longer a vote on ``size`` bytes may take than a vote on a small part in a fast cluster."""
+        """Return the extra time to allow for a vote on ``size`` bytes, given that size and the network's latency."""
         return self._extra_seconds + min(size / LOCKED_BYTES_PER_SECOND, LARGE_SECONDS_MAX)
 
     def gid_of(self, shard: int) -> int:
@@ -226,7 +226,10 @@ class StepSender:
                 self._requests.start(self._ask_source(gid, shards))
 
     async def _ask_source(self, gid: int, shards: Sequence[int]) -> None:
-        """Find the shards that a silent group has not taken over yet, by asking the source a dummy question."""
+        """Find out which of these shards the source ``gid`` still serves, because their new owner is unresponsive.
+
+        The source is sent a dummy AskHome for each shard, and later steps are routed to it if it answers.
+        """
         steps, num = tuple([AskHome((shard, 0, 0), shard, 0) for shard in shards]), self._configuration.num
         self._asked_sources.add(gid)
         try:

@@ -22,25 +22,27 @@ class Voting:
     """The progress of an open transaction.
 
     Attributes:
-        shards: key → shard.
-        extra_seconds: the time that its size and ``--round-trip-ms`` add to each limit.
-        written: the keys that it may write; empty unless it is small.
-        blind: the ``blind_writes`` among these.
-        concludes: whether the coordinating group reserves its part instead of locking it.
+        shards: the shard of each key.
+        extra_seconds: the time added to each timeout for the transaction's size and for ``--round-trip-ms``.
+        written: the keys that the transaction may write. This is filled in only for a small transaction.
+        blind: those of the ``written`` keys that have no equality condition (see ``blind_writes``).
+        concludes: whether the coordinating group reserves its own keys in memory and executes its steps with the
+            decision (Conclude), instead of logging a lock.
         reserved, reserved_keys: the shards of that reservation, and the number of keys that it visits.
         advanced_at: when it last made progress.
         deadline: the last moment at which an abort still reaches its client in time.
-        votes: shard → the vote of its group.
-        parts: the shards of one group → their part.
-        waits_for: each group that is asked → why it has not voted.
+        votes: for each shard, the vote of the group that serves it.
+        parts: each group's conditions and steps, by the tuple of that group's shards.
+        waits_for: for each group that has been asked, the reason why it has not voted yet.
         locked_key: the last key for which it had to wait.
         contenders: how many transactions have ``blind_writes`` to that key, according to its group.
         is_queued: whether it waits in the queue of that key.
         abort_text: the reason for its abort if it has given up in that queue; otherwise "".
-        queues_left: how many more times it may wait in a queue. Otherwise it could alternate between two keys.
+        queues_left: how many more times the transaction may wait in a queue. Without this limit, it could alternate
+            between two keys forever.
         probed: the groups whose probe has succeeded.
         vote_seconds: the duration of each vote that did not wait in a queue.
-        waited: gid → the total time for which it has waited for that group.
+        waited: the total time that the transaction has waited for each group, by gid.
         on_end: the functions that respond to the requests for its result.
     """
 
@@ -80,7 +82,7 @@ class Voting:
 
     @property
     def holds_keys(self) -> bool:
-        """Whether others may be waiting for it."""
+        """Whether the transaction has locked or reserved keys, so that other calls may be waiting for it."""
         return bool(self.votes or self.reserved)
 
     @property
@@ -92,7 +94,7 @@ class Voting:
         self.advanced_at, self.abort_at = now, now + seconds + self.extra_seconds
 
     def divide(self, groups: Sequence[tuple[int, ...]]) -> Work[None]:
-        """Make the parts for these groups of shards."""
+        """Split the transaction into one part for each of these sets of shards, and prepare their LockPart steps."""
         row = self.row
         if len(groups) == 1 and not self.holds_keys:
             self.parts = {groups[0]: self.transaction}
@@ -112,6 +114,9 @@ class Voting:
         return self._steps[shards]
 
     def is_slow_in_order(self, groups_left: int, seconds_max: float) -> bool:
-        """Return whether to ask the remaining groups in parallel. The estimate uses the second-fastest vote."""
+        """Return whether asking the remaining groups one at a time would take longer than ``seconds_max``.
+
+        The estimate uses the second-fastest vote so far.
+        """
         seconds = sorted(self.vote_seconds)
         return len(seconds) > 2 and groups_left > 1 and groups_left * seconds[1] > seconds_max
