@@ -2,7 +2,8 @@
 
 Once every group has been free of locks, each transaction is either complete or absent in all groups. That stays true
 until a lock is taken or a shard arrives. The leader counts both events, and the backup compares the counts before and
-after its snapshots. A pause only makes equal counts more likely, so it need not be logged.
+after its snapshots. Correctness depends only on that comparison. A pause merely makes equal counts more likely, so it
+need not be logged.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class BackupPauses:
 
     @contextmanager
     def copying(self) -> Iterator[None]:
-        """Make a new pause wait for a chunk that is being copied, which may be the last one of its shard."""
+        """Mark a shard chunk as being copied. A new pause waits for it, because it may complete its shard."""
         self.copying_count += 1
         try:
             yield

@@ -150,7 +150,8 @@ class Handlers:
     def _checked(self, codec: Codec[Any], answering: RequestFunction, needs_leader: bool = False) -> AnswerFunction:
         """Return a function that decodes a request, and calls ``answering`` if the request is for this server.
 
-        The request must name a cluster, and it may name a group. A handler that pauses must check for leadership again.
+        The request must have a ``cluster`` field, and may have a ``gid``. ``needs_leader`` is checked only when the
+        request arrives, so a handler that pauses must check for leadership again.
         """
 
         def answer(body: bytes) -> Deferred[Any]:
@@ -260,9 +261,9 @@ class Handlers:
         return self._on_overloaded(failure)
 
     def _refuse_if_overloaded(self, size: int) -> Deferred[Any] | None:
-        """Return a Busy answer if the replica is overloaded.
+        """Return a Busy answer if a write of this size must be throttled, and otherwise None.
 
-        Long work checks this first: its pieces are not throttled.
+        Work that is split into several commands calls this first, because its individual commands are not throttled.
         """
         try:
             if (replica := self._replica()) is not None:

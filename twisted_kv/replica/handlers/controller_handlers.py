@@ -261,12 +261,11 @@ class ControllerHandlers(Handlers):
         return self._read(query, unchanged)
 
     def _when_changed(self, ask: Handler, body: bytes) -> Deferred[bytes]:
-        """Handle CTL_NEXT, a long-poll CTL_QUERY that waits for that configuration, newer users or new controllers.
+        """Handle CTL_NEXT, which is a long-poll version of CTL_QUERY.
 
-        It is also answered if the controllers need the group to report its voters or feature level.
-
-        It waits at most CONFIGURATION_POLL_SECONDS. A controller that knows no leader answers immediately, because
-        another one may have the answer.
+        The request is answered when the requested configuration exists, when the users or the controllers have changed,
+        or when the group should report its voters or feature level. It waits at most CONFIGURATION_POLL_SECONDS. A
+        controller that knows no leader answers immediately, because another controller may have the answer.
         """
         try:
             query = CONFIGURATION_QUERIES.decode(body)

@@ -1,4 +1,4 @@
-"""Determines how many keys an operation deleted, and under which prefix, for deletion_log."""
+"""Determines how many keys an operation deleted, and under which prefix, for the log of mass deletions."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ MASS_KEYS: Final = 100
 
 
 class DeletedKeys(NamedTuple):
-    """A count of deleted keys between ``first`` and ``last``. For a range deletion, both are the range's prefix.
+    """The number of keys that were deleted between ``first`` and ``last``.
 
-    ``lease`` is the lease whose revocation deleted them, or 0. The names of such keys are unknown.
+    For a range deletion, ``first`` and ``last`` are both the range's prefix. ``lease`` is the lease whose revocation
+    deleted the keys, or 0. The names of a revoked lease's keys are unknown.
     """
 
     number: int
@@ -35,7 +36,7 @@ class DeletedKeys(NamedTuple):
 
     @property
     def prefix(self) -> str:
-        """A prefix of all the keys. The last level of a named key is omitted, because it may be a secret."""
+        """A prefix that all the keys share. A key's last segment is omitted, because it may be a secret."""
         return self.first if self.is_range else whole_levels(common_prefix(self.first, self.last + "\0"))
 
 

@@ -1,10 +1,12 @@
 """Logs mass deletions and restores, so that an operator can choose a backup (docs/operate/backup.md).
 
-The leader counts the results of its clients' writes. The state machine cannot do this, because it would log deletions
-again after a restart, with the wrong time. A leader that crashes loses the lines that it has not written yet.
+The leader counts the deleted keys in the results of its clients' writes. The state machine cannot do this, because it
+would log the deletions again after a restart, with the wrong time. A leader that crashes loses the lines that it has
+not written yet.
 
-One call becomes many operations, so their counts are summed by user and prefix until the deletions pause. When the rate
-limit is reached, the largest sums are logged first, so that routine deletions cannot hide a large one.
+One client call can become many operations, so their counts are summed by user and prefix until the deletions pause.
+When the rate limit for log lines is reached, the largest sums are logged first, so that routine deletions cannot hide a
+large one.
 """
 
 from __future__ import annotations

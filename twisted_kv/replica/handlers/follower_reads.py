@@ -1,10 +1,11 @@
 """Lets followers answer reads linearizably (ReadIndex for followers, Ongaro's thesis §6.4).
 
-The follower asks the leader for a read index, which a quorum confirms as for the leader's own reads, and answers once
-it has applied the entries up to that index. Its state then also has the group's current shards and user permissions.
+The follower asks the leader for a read index, which a quorum confirms as it does for the leader's own reads. The
+follower answers once it has applied the entries up to that index. Its state then also has the group's current shards
+and user permissions.
 
-Followers answer the later, longer pages of a scan. For a short page, the index would cost the leader more than the
-page.
+Followers answer only the later, longer pages of a scan. For a short page, confirming the index would cost the leader
+more than reading the page itself.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class FollowerReads(Handlers):
     def _confirmed_index(self) -> Deferred[int | None]:
         """Fire with an index that the leader confirmed after this call, or with None if it did not confirm one.
 
-        All reads that arrive during a request share the next one.
+        All reads that arrive while a request to the leader is in flight share the next request.
         """
         index: Deferred[int | None] = Deferred()
         self._waiting.append(index)

@@ -93,7 +93,7 @@ SIZES_SORT_SECONDS = 0.25
 It then gets an empty page and is resent, so that sorting a large group cannot time it out. Tests lower this value.
 """
 NOTHING: Final = GROUP_COMMANDS.encode(KeepHistory(()))
-"""A no-op command. A long read holds its shards from this command's position in the log."""
+"""A no-op command. A long read logs it to reserve its shards from that position in the log."""
 
 
 ScanQuery = Scan | ReadRange | ReadSteps | ReadAt
@@ -103,8 +103,8 @@ class GroupHandlers(GroupWrites):
     """Request handlers of one member of a group.
 
     Args:
-        asked_at: when each destination group last asked for a shard, by gid. The handover task adds and removes the
-            keys.
+        asked_at: when each destination group last asked for a shard, by gid. The HandOver task adds and removes the
+            entries, and these handlers update the times.
         follower_reads: serves scan pages while this member is a follower. If None, only the leader serves them.
         queue: the lock queue, or None if no call waits for keys.
         capacity: returns how much data the group can hold, or 0 if there is no limit.
@@ -148,7 +148,10 @@ class GroupHandlers(GroupWrites):
         }
 
     def _measure(self, verb: str, read: Handler, body: bytes) -> Deferred[bytes]:
-        """Handle a read and record its size. The size is known only afterwards, so the next read is charged for it."""
+        """Handle a read, and record its size for fair queueing.
+
+        The size is known only afterward, so it is charged to the caller's next read.
+        """
         return read(body).addCallback(self._note_size, verb, CALLER.get(), len(body))
 
     def _note_size(self, answer: bytes, verb: str, caller: Caller | None, request_bytes: int) -> bytes:
@@ -192,7 +195,7 @@ class GroupHandlers(GroupWrites):
         return self._outcomes((Done(sorted(self._machine.serving)), Done(writable)))
 
     def _read_keys(self, query: Read) -> Deferred[Any]:
-        """Read keys. Keys in held shards get LOCKED, so that they do not delay the others."""
+        """Read keys. A key in a shard that a long command has reserved gets LOCKED, so the other keys need not wait."""
         held = self._machine.held
         if not held:
             return self._read(query, self._outcomes)
@@ -201,7 +204,11 @@ class GroupHandlers(GroupWrites):
         return self._read(free, lambda found: self._outcomes(with_locked(found, is_free)))
 
     def open(self, command: Open) -> Deferred[Any]:
-        """Handle KV_OPEN. Held shards get LOCKED. If all are held, the request first waits for one to be released."""
+        """Handle KV_OPEN, which opens a session in each of the requested shards.
+
+        A shard that a long-running command has reserved gets LOCKED. If all the shards are reserved, the request first
+        waits for one of them to be released.
+        """
         if len(command.nonce) != 16:
             return self._reject("not a request for sessions")
         if command.shards and self._machine.held.issuperset(command.shards):
@@ -217,16 +224,16 @@ class GroupHandlers(GroupWrites):
         return self._submit(free, lambda opened: Outcomes(self._node, with_locked(opened, is_free), OPENED_LEVEL))
 
     def scan(self, body: bytes) -> Deferred[Any]:
-        """Handle KV_SCAN: keys and values in key order, a part at a time."""
+        """Handle KV_SCAN, which returns keys and values in key order, one page at a time."""
         query = SCANS.decode(body)
         return self.with_permit_if_long(query, partial(self.read_part, query), WaitBudget())
 
     def with_permit_if_long(
         self, query: ScanQuery, read: Callable[[bool], Deferred[Any]], budget: WaitBudget
     ) -> Deferred[Any]:
-        """Answer a KV_SCAN query with ``read``, getting a permit first if the query is long.
+        """Answer a KV_SCAN query by calling ``read``. If the query visits many keys, first get a permit (long_work).
 
-        ``read`` is passed whether it has a permit, and may raise NeedsPermit to ask for one.
+        ``read`` is called with whether it has a permit, and may raise NeedsPermit to ask for one.
         """
         if (foreign := self._wrong_cluster(query.cluster)) or not isinstance(query, ReadSteps):
             return foreign or read(False)
@@ -249,7 +256,7 @@ class GroupHandlers(GroupWrites):
         return ensureDeferred(answer(query.transaction))
 
     def read_part(self, query: ScanQuery, has_permit: bool) -> Deferred[Any]:
-        """Answer a query of KV_SCAN. Fails with NeedsPermit if it is long and lacks a permit."""
+        """Answer a KV_SCAN query. Fail with NeedsPermit if it visits many keys and ``has_permit`` is false."""
         return ensureDeferred(self._scan(query, has_permit))
 
     async def _scan(self, query: ScanQuery, has_permit: bool) -> Any:
@@ -320,7 +327,10 @@ class GroupHandlers(GroupWrites):
         await self._between_entries(lambda: self._machine.sort_some(shards), may_read or self._is_leader)
 
     def pull(self, body: bytes) -> Deferred[Any]:
-        """Handle SHARD_PULL. Any replica may send a frozen shard, which never changes. Only the leader sends others."""
+        """Handle SHARD_PULL, which requests a chunk of an outgoing shard.
+
+        Any replica may send a frozen shard, because it never changes. Only the leader sends a shard that is not frozen.
+        """
         query = PULLS.decode(body)
         wrong = self._wrong_server(query.gid or self._gid) or self._wrong_cluster(query.cluster)
         if not wrong and RECEIVED_PULLS.decode(body).format < PULL_FORMAT:
@@ -362,7 +372,8 @@ class GroupHandlers(GroupWrites):
     async def _may_be_for_cancelled_move(self, query: PullRows) -> bool:
         """Return whether a pull may belong to a canceled move, which would make its cursor useless.
 
-        An older destination does not identify its copy, so the controllers must be asked.
+        A destination that runs an older version does not state which move its request is for, so the controllers must
+        be asked.
         """
         if query.holder is not None or not query.bytes_max or self._machine.level < MOVES_LEVEL:
             return False
@@ -396,7 +407,7 @@ class GroupHandlers(GroupWrites):
         return self._refer_to_leader() or ensureDeferred(self._drop(command, body))
 
     async def _drop(self, command: Drop, body: bytes) -> Any:
-        """Delete a frozen copy, unless its destination was abandoned, which makes it the only copy."""
+        """Delete an outgoing shard, unless its destination was abandoned, in which case this is the only copy."""
         destination = self._machine.destination_of(command.shard, command.num)
         is_frozen = self._machine.is_frozen(command.shard, command.num)
         if is_frozen and not await self._is_committed(command, destination, is_unconfirmed=False):

@@ -1,6 +1,6 @@
-"""Tracks the groups at the leading controller, using their continual polls for the next configuration.
+"""Tracks the state of the groups at the controllers' leader, using their continual polls for the next configuration.
 
-This lets the controller reject changes that would harm a group, whichever program requests them.
+This lets the leader reject changes that would harm a group, whichever program requests them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
-"""Handles the writes of clients to a group.
+"""Handles clients' writes to a group.
 
 A write is validated and then appended to the log unchanged. Permissions are checked when it is applied
-(state_machine/users), so that all members decide alike. ``write_plan`` classifies each operation, and
-``GroupWrites._execute`` carries out the plan: get a permit (long_work), wait for the keys (lock_queue), and log it.
+(state_machine/users), so that all members make the same decision.
+
+``write_plan`` classifies each operation as *short* or *long*, where long means that it has many keys or many bytes.
+``GroupWrites._execute`` then carries out the plan. A long operation first gets a *permit*, which limits how much long
+work runs at once (long_work). The operation then waits for its keys (lock_queue), and is logged.
 """
 
 from __future__ import annotations
@@ -81,7 +84,8 @@ class CheckedWrite(NamedTuple):
 
     Attributes:
         body: the encoded command.
-        extents: the extent of each operation, by index, unless it changes only one key.
+        extents: the estimated work of each operation, by its index in the batch. Operations on a single key are
+            omitted.
         deletions: for each operation that may delete many keys, by index, its decoded value or its lease's key count.
         has_delete: whether the batch may contain the deletion of a single key.
     """
@@ -98,7 +102,7 @@ class CheckedWrite(NamedTuple):
         return self.extents[index].keys if index in self.extents else 0
 
     def part(self, is_kept: Iterable[bool]) -> CheckedWrite:
-        """Return a batch with some of the operations, and without extents or deletions."""
+        """Return a batch of the operations for which ``is_kept`` is true, without ``extents`` or ``deletions``."""
         command = replace(self.command, operations=tuple(compress(self.command.operations, is_kept)))
         is_whole = len(command.operations) == len(self.command.operations)
         body = self.body if is_whole else GROUP_COMMANDS.encode(command)
@@ -170,10 +174,12 @@ class GroupWrites(Handlers):
         return self.admit_write(command, body)
 
     def admit_write(self, command: Write, body: bytes, poll: WaitBudget | None = None) -> Deferred[Any]:
-        """Validate and execute a batch of writes. Operations that must wait get LOCKED, and are resent in a long poll.
+        """Validate and execute a batch of writes.
+
+        An operation that must wait gets LOCKED, and the client resends it in a long poll.
 
         Args:
-            poll: the limits of that long poll, or None in a first attempt.
+            poll: the time limits if this request is such a long poll, or None if it is a first attempt.
         """
         if foreign := self._wrong_cluster(command.cluster):
             return foreign
@@ -198,7 +204,7 @@ class GroupWrites(Handlers):
         return ensureDeferred(self._execute(write, budget))
 
     async def _execute(self, batch: CheckedWrite, budget: WaitBudget) -> Any:
-        """Execute the short operations of a batch, or if none of them can run, its oldest long operation."""
+        """Execute a batch's short operations. If none of them can run, execute its oldest long operation instead."""
         sizes = [self._size_of(operation, batch.caller) for operation in batch.command.operations]
         is_short = [plan is SHORT for plan in map(self._plan, batch.command.operations, sizes)]
         if any(is_short):
@@ -243,8 +249,9 @@ class GroupWrites(Handlers):
     def _choose_long(self, batch: CheckedWrite, sizes: Sequence[WriteSize]) -> int | None:
         """Return the index of the long operation that has waited longest, or None if there is none.
 
-        Only that one waits in this attempt, but the others keep their positions ahead of later calls. An operation that
-        has had a permit and then met a lock counts as a new arrival, so that it does not delay the others.
+        Only that operation waits for a permit in this attempt, but the batch's other long operations keep their
+        positions ahead of later calls. An operation that had a permit and then found a key locked counts as a new
+        arrival, so that it does not delay other operations.
         """
         arrivals = [
             (self.long_work.note_arrival(batch.caller, self._id_of(operation), plan.keys), index)
@@ -293,10 +300,11 @@ class GroupWrites(Handlers):
             budget = budget._replace(blocks_locks=budget.blocks_locks or bool(calls and calls[0].is_admitted))
 
     def _may_keep_permit(self, plan: WritePlan, calls: Sequence[QueuedCall]) -> bool:
-        """Return whether a long write keeps its permit while it waits for its keys.
+        """Return whether a long write may keep its permit while it waits for its keys.
 
-        It does so only if it has many keys and waits for a transaction that makes progress. Otherwise the next write
-        would begin and wait for the same keys, and unfinished writes would pile up.
+        It may if its keys are already available, or if it has many keys and waits for a transaction that is making
+        progress. Without the permit, the next long write would begin and wait for the same keys, and unfinished writes
+        would pile up.
         """
         if not calls or self._queue is None:
             return True
@@ -314,7 +322,10 @@ class GroupWrites(Handlers):
     def _enter_queue(
         self, write: CheckedWrite, budget: WaitBudget, stack: ExitStack
     ) -> tuple[Sequence[QueuedCall], Deferred[Any]]:
-        """Queue a long poll's operations until the stack closes. Return their calls and a Deferred to wait on."""
+        """Add a long poll's operations to the lock queue until ``stack`` closes.
+
+        Return their queue entries, and a Deferred that fires when the wait ends. A first attempt is not queued.
+        """
         if budget.seconds_left is None or self._queue is None:
             return (), succeed(None)
         calls = [self._call_of(operation) for operation in write.command.operations]
@@ -333,7 +344,7 @@ class GroupWrites(Handlers):
         return await run_in_slices(self._check_composite(write), self._clock)
 
     def _check_composite(self, write: CheckedWrite) -> Work[ErrorOutcome | None]:
-        """Validate the composite operations, and fill in the extents and deletions."""
+        """Validate the operations that can affect several keys, and fill in ``extents`` and ``deletions``."""
         (value_bytes_max, shards), level = self._limits(), self._machine.level
         for index, operation in enumerate(write.command.operations):
             if operation.verb == CHANGE_JOB:
@@ -401,7 +412,7 @@ class GroupWrites(Handlers):
         return self._count_deletions(self._submit(logged.body, answer, None, write.caller, keys), write)
 
     def _call_of_turn(self, operation: Operation) -> QueuedCall:
-        """Return a call that is compared with the turns, but does not enter the queue."""
+        """Describe an operation so that it can be checked for conflicts with turns, without adding it to the queue."""
         return QueuedCall(CallKind.WRITE, access_of_write(operation), turn=_turn_of(operation))
 
     def _must_wait(self, call: QueuedCall, has_admitted: bool = False) -> bool:
@@ -413,9 +424,10 @@ class GroupWrites(Handlers):
     def _log_long(
         self, write: CheckedWrite, plan: WritePlan, lane: Lane | None, calls: Sequence[QueuedCall]
     ) -> Deferred[Any]:
-        """Log an operation that has a permit in this lane.
+        """Log a long operation that has a permit in ``lane``.
 
-        Work on many keys holds its shard. A cross-shard transaction may instead be only begun here (long_parts).
+        An operation on many keys reserves its shard while it is applied. A cross-shard transaction may instead be
+        logged as a Begin, so that two-phase commit executes it a few shards at a time (long_parts).
         """
         (operation,), body, hold, machine = write.command.operations, write.body, None, self._machine
         if (misrouted := machine.wrong_group_outcomes(write.command)) is not None:
@@ -438,7 +450,10 @@ class GroupWrites(Handlers):
     def _merge_outcomes(
         self, calls: Sequence[QueuedCall], is_logged: Sequence[bool], executed: Sequence[Outcome]
     ) -> Outcomes:
-        """End the turns of the commits, and answer LOCKED for the operations that were left out."""
+        """Return a batch's answer, with LOCKED for the operations that were not logged.
+
+        This also ends the turn of each logged transaction that has a result.
+        """
         for call, outcome in zip(compress(calls, is_logged), executed, strict=False):
             if call.turn and self._queue is not None and isinstance(outcome, Done | ErrorOutcome):
                 self._queue.end_turn(call.turn)
@@ -484,7 +499,9 @@ def _answer_with_locked(answer: Any, is_executed: Iterable[bool]) -> Any:
 
 
 def with_locked(outcomes: Iterable[Outcome], is_executed: Iterable[bool]) -> tuple[Outcome, ...]:
-    """Return a request's outcomes, with LOCKED for skipped operations. Truncate it where ``outcomes`` runs out.
+    """Return a request's outcomes, with LOCKED inserted for each operation that was not executed.
+
+    The result ends at the first executed operation for which ``outcomes`` has no outcome.
 
     >>> with_locked([Done(1), Done(2)], [True, False, True, True, False]) == (Done(1), LOCKED, Done(2))
     True

@@ -1,12 +1,12 @@
 """Limits the histories of one member's shards by age and by size (state_machine/keys/history).
 
 Each member does this using its own clock and options, without a log entry. After a restart, the age of the stored
-changes is counted from the restart.
+changes is counted from the restart. The size is also checked after each MiB of new changes, because one command can
+record any amount.
 
-The size is also checked after each MiB of new changes, because one command can record any amount.
-
-In addition to the size limit, a member keeps the common part of each history, the largest revision of the last second,
-and the old values of the few ranges that etcd clients are reading.
+Three things do not count toward the size limit: each history's *common* part, which is the most recent changes that all
+members keep; the largest revision of the last second; and the old values of the few ranges that etcd clients are
+reading.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ After a restart, they all expire at the same time, and dropping them in one job 
 
 
 class HistoryLimits(NamedTuple):
-    """How much history a member keeps in addition to each history's common part.
+    """How much history a member keeps in addition to the most recent changes, which all members keep.
 
     Attributes:
         seconds: how long changes are kept.
@@ -114,7 +114,7 @@ class HistoryTrimmer:
 
 
 def _reduce(histories: Mapping[int, History], extra_bytes: int, last: Mapping[int, int]) -> Work[None]:
-    """Limit the common parts, and reduce the rest of the histories to a total of ``extra_bytes``.
+    """Shorten each history's common part to its share of COMMON_BYTES_MAX, and the rest to ``extra_bytes`` in total.
 
     Only histories that exceed their share lose changes, starting with the least recently changed.
 

@@ -1,10 +1,10 @@
-"""Answers FIND_LEADER, the probe of a client's monitor (client/routing/leader_monitor).
+"""Answers FIND_LEADER, the probe with which a client's monitor looks for the leader (client/routing/leader_monitor).
 
-A follower remembers a dead leader for some time, so it names a leader only after that leader has answered a call. All
+A follower remembers a dead leader for some time, so it reports a leader only after that leader has answered a call. All
 waiting probes share one such call, so the traffic between members does not grow with the number of clients.
 
-A probe that names the current leader is held until this member loses its leader or gets a new one
-(client/routing/leader_change).
+If a probe already names the current leader, the response is delayed until this member loses its leader or gets a new
+one (client/routing/leader_change).
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Tracks, in memory only, how long the leader has known each two-phase commit lock.
+"""Tracks how long the leader has known about each two-phase commit lock. This is kept only in memory.
 
-Most locks last for a few commits. An *old* lock may remain for a long time, because its coordinator shard is down. The
-leader therefore asks the coordinator shard about it, and does not let calls that wait for it delay other calls.
+Most locks last for only a few commits. A lock that has lasted longer is *old*, and may remain for a long time because
+its coordinator shard is down. The leader therefore asks the coordinator shard about an old lock, and does not let the
+calls that wait for that lock delay other calls.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ class SeenLock:
 
     Attributes:
         access: the keys that the lock covers, or None until it is old.
-        answered_at: when its coordinator shard last answered. It is initially ``since``.
+        answered_at: when the lock's coordinator shard last answered. It is initially ``since``, the time when the lock
+            was first seen.
         is_coordinator_silent: whether its coordinator shard was silent at the last update.
     """
 

@@ -1,12 +1,14 @@
-"""Locks and finishes the parts of long transactions a few shards at a time, so that other calls can run in between.
+"""Locks and executes large transactions a few shards at a time, so that other calls can run in between.
 
-The protocol is unchanged (docs/internals/two-phase-commit.md). Each shard has its own lock anyway, and a part can
-already be locked or finished in only some of its shards while others are moving. A shard whose own work is long is
-held.
+A *part* is this group's share of a transaction, and a *piece* is the work for a few of the part's shards, which goes
+into one log entry. The protocol is unchanged (docs/internals/two-phase-commit.md): each shard has its own lock anyway,
+and a part can already be locked or finished in only some of its shards while other shards are moving. If the work for a
+single shard is long, that shard is reserved while the work is applied.
 
-A request locks pieces only for a short time, and then answers UNDECIDED for the incomplete parts. The coordinator shard
-repeats the request if the transaction is still open, so it sees the progress, and the work for an aborted transaction
-stops. Between requests, the leader keeps the decoded part and its shards' votes, so that no work is repeated.
+A request takes locks only for a short time, and then answers UNDECIDED for the parts that are incomplete. The
+coordinator repeats the request if the transaction is still open. This way the coordinator sees progress, and the work
+for an aborted transaction stops. Between requests, the leader keeps the decoded part and its shards' votes, so that no
+work is repeated.
 """
 
 from __future__ import annotations
@@ -61,8 +63,8 @@ class CheckedPart:
     Attributes:
         call: its keys and shards for the lock queue.
         shards: the shard of each key. It is empty until the part is divided.
-        left: the steps and extent of each shard that has not voted yet.
-        votes: the votes of the other shards. They stay valid, because locked keys do not change.
+        left: the steps and the estimated work for each shard that has not voted yet.
+        votes: the votes of the shards that have voted. They stay valid, because locked keys do not change.
     """
 
     def __init__(self, step: LockPart, transaction: Transaction, call: QueuedCall, level: int) -> None:
@@ -94,7 +96,10 @@ class LongParts(Handlers):
         return self._machine.servers_num, self._machine.level
 
     def take_unfinished(self, step: LockPart) -> CheckedPart | None:
-        """Remove and return the unfinished part that a repeated step continues, if any. Only one request gets it."""
+        """Remove and return the partly locked part that this repeated step continues, or None if there is none.
+
+        Removing it ensures that only one request continues the work.
+        """
         part = self._unfinished.pop(step.id, None)
         return part if part is not None and part.step == step else None
 
@@ -104,10 +109,10 @@ class LongParts(Handlers):
                 del self._unfinished[id_]
 
     async def lock(self, parts: Sequence[CheckedPart], refused: Mapping[int, Outcome], needed: Sequence[bool]) -> Any:
-        """Lock parts, and answer with their votes. A part stops when one of its shards cannot be locked.
+        """Lock transaction parts a few shards at a time, and answer with their votes.
 
-        Its other locks then stay until the request is repeated, or until its coordinator shard says that they are not
-        needed.
+        Work on a part stops when one of its shards cannot be locked. The locks already taken then stay until the
+        request is repeated, or until the coordinator shard reports that they are not needed.
 
         Args:
             refused: the outcome of each part that the lock queue did not admit, by position.
@@ -180,7 +185,11 @@ class LongParts(Handlers):
         ]
 
     async def finish(self, steps: Sequence[Any], work: Sequence[ShardWork]) -> Any:
-        """Execute FinishParts or Decides, which may be long. A long Decide leaves its locks to FinishParts."""
+        """Execute FinishPart or Decide steps that may involve many keys.
+
+        Long FinishParts are split across several log entries. A long Decide records only the decision, and leaves its
+        locks to later FinishParts.
+        """
         await self._keys.prepare([each.extent for each in work])
         is_short = not is_long(sum(map(_count_keys, work)))
         if is_short or type(steps[0]) is Decide:
@@ -206,7 +215,7 @@ class LongParts(Handlers):
     async def _in_pieces(
         self, work: Sequence[ShardWork], execute: Callable[[Sequence[ShardWork]], Deferred[Any]]
     ) -> Any:
-        """Execute all pieces, each of which returns None or an error answer. Return the first error, if any."""
+        """Split the work into pieces and call ``execute`` on each. Return the first error answer, or None."""
         pieces = in_pieces(work, _count_keys)
 
         async def execute_some() -> Any:
@@ -247,5 +256,5 @@ def _count_keys(work: ShardWork) -> int:
 
 
 def _hold_of(piece: Sequence[ShardWork], then: Callable[[Any], Work[Any]] = returning) -> Hold | None:
-    """Return the Hold for a long piece, which has only one shard, or None for a short piece."""
+    """Return the shard reservation for a long piece, which always has one shard, or None for a short piece."""
     return Hold(frozenset([piece[0].shard]), then) if piece[0].extent.is_long else None

@@ -1,15 +1,16 @@
 """Limits how much long work a leader runs at a time (docs/internals/design.md).
 
-A request is long if it has many keys or many bytes. It waits for a *permit* before it is even checked, so waiting costs
-the leader little, and the request has no effect until then. Permits are granted to callers round-robin, and to each
-caller's requests in arrival order.
+A request is long if it has many keys or many bytes. It waits for a *permit* before it is even validated, so waiting
+costs the leader little, and the request has no effect until then. Permits are granted to callers round-robin, and to
+each caller's requests in arrival order.
 
 Requests compete only within their *lane*. Work on many keys uses the CPU, whereas a large value uses links and disks,
-so neither waits for the other. Large values that need other groups have a third lane, since those may be slow.
+so they have separate lanes. Large values in cross-group transactions have a third lane, because other groups may be
+slow.
 
-A transaction that has a permit can be waiting for a request that has none: a large value that gave up its permit while
-its key was locked, or the commit of a function that has a turn. To avoid a deadlock, such requests have a separate
-limit of the same size.
+A transaction that has a permit can be waiting for a request that has none. That request may be a large value that gave
+up its permit while its key was locked, or the commit of a transaction function that has a turn. To avoid a deadlock,
+such requests have a separate limit of the same size.
 
 A client waits in several short attempts, so the leader remembers when each call first arrived.
 """
@@ -54,8 +55,8 @@ class WaitBudget(NamedTuple):
     Attributes:
         until: the time at which the client expects an answer to this attempt.
         deadline: the time at which its call times out.
-        blocks_locks: whether transactions wait for it in the lock queue. They may have permits, so it waits only for
-            other requests of this kind.
+        blocks_locks: whether transactions wait for this request in the lock queue. Those transactions may have permits,
+            so this request competes only with other requests that have this flag.
         seconds_left: for a long poll, the time from its arrival until its first call times out. Otherwise None.
     """
 
@@ -142,7 +143,8 @@ class LongWork:
     def is_hurried(self, keys: int) -> bool:
         """Return whether a transaction should run as one log entry, even though that delays all other calls.
 
-        Running it in pieces doubles the work. While others are waiting, that is worthwhile only if it is very long.
+        Splitting it across several entries doubles the work. While other long requests are waiting for a permit,
+        splitting is worthwhile only for a very long transaction.
         """
         return keys < lane_keys() and any(each.lane is Lane.KEYS for each in self._waiting)
 
@@ -162,7 +164,7 @@ class LongWork:
 
 
 def lane_keys() -> int:
-    """Return the number of keys that fill a lane."""
+    """Return the total number of keys at which a lane grants no more permits."""
     return PIECES_MAX * piece_keys()
 
 

@@ -1,9 +1,11 @@
-"""Reserves the part of a transaction that its coordinating group executes in the decision (Conclude).
+"""Reserves the coordinating group's own keys in a transaction, instead of locking them through the log.
 
-A reservation is taken in the same group order as the lock that it replaces, so it cannot cause a deadlock. It delays
-only locks and turns. Any number of transactions can reserve a key together, and other reads and writes pass.
+The coordinating group executes its steps together with the decision (Conclude). A reservation is taken in the same
+group order as the lock that it replaces, so it cannot cause a deadlock. It delays only locks and turns. Any number of
+transactions can reserve the same key, and ordinary reads and writes do not wait.
 
-Reservations are in the leader's memory only. Correctness does not depend on them: Conclude checks the locks itself.
+Reservations exist only in the leader's memory. Correctness does not depend on them, because Conclude checks the locks
+itself.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class Reservations:
         self._calls: dict[TransactionId, QueuedCall] = {}
 
     async def count_keys(self, part: Transaction) -> int:
-        """Return how many keys a part visits. The ranges of a held shard are not counted."""
+        """Return how many keys these steps visit. Ranges in a shard that a long command has reserved are skipped."""
         extent = extent_of(part)
         await self._keys.prepare([extent])
         return extent.keys
@@ -43,7 +45,7 @@ class Reservations:
     def reserve(
         self, id_: TransactionId, part: Transaction, shards: Collection[int], turn: int, seconds: float, age: float
     ) -> Deferred[Outcome]:
-        """Reserve a part within ``seconds``. Fires with Done, or with the outcome for a locked key."""
+        """Reserve the keys of ``part``, waiting at most ``seconds``. Fire with Done, or a locked key's outcome."""
         access = access_of(part.when + part.then + part.otherwise)
         call = QueuedCall(CallKind.RESERVATION, access, shards, blind=blind_writes(part), turn=turn, age=age)
 

@@ -143,12 +143,15 @@ class TransactionHandlers(Handlers):
         return QueuedCall(CallKind.LOCK, access, call.shards, part.step.id, call.blind, call.turn, age)
 
     def _probe(self, call: QueuedCall) -> Outcome:
-        """Return LOCKED if an old lock blocks a call. LockAges can list released locks, so check the state too."""
+        """Return LOCKED if a long-lived lock blocks a call, and otherwise Done(None).
+
+        LockAges can still list locks that were released, so the state machine is checked too.
+        """
         is_behind = self._ages.is_behind_old_lock(call.access)
         return LOCKED if is_behind and self._machine.cross_shard.is_locked(call.access, call.shards) else Done(None)
 
     async def _lock(self, command: CommitSteps, is_own: bool) -> Any:
-        """Wait until one of the parts can be locked. Log those that can, and answer with their votes."""
+        """Wait until at least one part can be locked, log the locks that are possible, and answer with the votes."""
         steps: Sequence[Any] = command.steps
         checked = await run_in_slices(self._check_parts(steps, is_own), self._clock)
         if isinstance(checked, ErrorOutcome):

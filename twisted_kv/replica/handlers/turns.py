@@ -1,8 +1,8 @@
 """Handles requests for turns, which let transaction functions take turns on keys that many clients change.
 
-While an attempt has its turn, the lock queue delays the writes of others to its keys, so the attempt is likely to
-commit. Turns exist only in the leader's memory, and end after a time. Losing one costs another attempt, but never
-causes a wrong result, because every commit checks what its function has read.
+While an attempt has its turn, the lock queue delays other writes to its keys, so the attempt is likely to commit. Turns
+exist only in the leader's memory, and expire after a while. Losing a turn costs another attempt, but never causes a
+wrong result, because every commit checks what its function has read.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ class TurnHandlers(Handlers):
         return self._machine.servers_num, self._machine.level
 
     async def take(self, request: TakeTurn, caller: str, seconds: float, seconds_left: float) -> Any:
-        """Wait for a turn for at most ``seconds``, or end one. The call stops asking after ``seconds_left``."""
+        """Wait at most ``seconds`` for a turn, or end the turn if ``request.seconds`` is 0.
+
+        ``seconds_left`` is the time until the client stops asking.
+        """
         if referred := self._refer_to_leader():
             return await referred
         if not request.seconds > 0 or not request.age >= 0:
@@ -75,7 +78,7 @@ class TurnHandlers(Handlers):
         )
 
     def _make_turn(self, request: TakeTurn, caller: str) -> Work[QueuedTurn | None]:
-        """Return the queue entry for a request; None if the caller lacks a permission or the group a configuration."""
+        """Return the queue entry for a turn, or None if the caller lacks a permission or the group is unconfigured."""
         users = self._machine.users
         for may, keys, ranges in (
             (users.may_read, request.read, request.read_ranges),

@@ -112,7 +112,8 @@ class _Poll:
 
     Attributes:
         poll_set: the set that contains the request while it waits for changes.
-        ahead: the positions that this member has not reached, because a previous leader may have sent later changes.
+        ahead: the request's positions that this member has not reached yet. They can exist because a previous leader
+            may have sent later changes.
         readable: the caller's permissions when the request started waiting, as in ChangesPage.
     """
 
@@ -251,7 +252,10 @@ class WatchPolls:
             self._send(len(self._unsent) if at_once else ANSWERS_PER_ITERATION)
 
     def _check_shards(self, known: Mapping[int, int]) -> Work[None]:
-        """Answer the watches that have new changes in some shards. ``known`` has the same form as ``_revisions``."""
+        """Answer the watches that have new changes in the shards of ``known``.
+
+        ``known`` maps each shard to the revision up to which its changes have already been checked.
+        """
         yield from self._check_permissions()
         present = self._machine.revisions(known)
         if present != tuple(known.values()):
@@ -329,7 +333,10 @@ class WatchPolls:
             self._sending.start(0, self._send, ANSWERS_PER_ITERATION)
 
     def _read_new(self, poll_set: _PollSet, poll: _Poll) -> Work[ChangesPage | None]:
-        """Read the changes that no request has received yet, so the history need not reach back to the request."""
+        """Read a request's changes, starting after the revisions that have already been checked.
+
+        Starting there, instead of at the request's own positions, means that the history need not go back that far.
+        """
         positions = {shard: ShardPosition(shard, self._revisions[shard] + 1) for shard in poll_set.shards}
         positions |= {at.shard: at for at in self._ahead(poll.ahead)}
         query = poll.query

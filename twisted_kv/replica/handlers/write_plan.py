@@ -15,7 +15,8 @@ class WriteSize(NamedTuple):
 
     Attributes:
         bytes: the size of its value.
-        steps: the number of its steps if they exceed a piece, or of its keys if an earlier attempt has found it long.
+        steps: the number of the operation's steps if there are more than ``piece_keys()``, and otherwise 0. If an
+            earlier attempt found the operation to be long, this is the number of its keys.
         keys: the number of keys that it visits. This is 0 until it is checked, and grows when its ranges are counted.
     """
 
@@ -31,7 +32,8 @@ class WritePlan(NamedTuple):
         lane: the lane in which it needs a permit, or None if it is short.
         keys: the number of keys that make it long, or 0 if only its bytes do.
         weight: its share of the lane, in keys. A large value fills its lane.
-        runs_in_slices: whether it must hold its shard, or be divided, because it would delay other commands.
+        runs_in_slices: whether the operation would delay other commands, so that it must reserve its shard and be
+            applied in slices, or be split across several log entries.
     """
 
     lane: Lane | None = None
@@ -44,10 +46,10 @@ SHORT = WritePlan()
 
 
 def plan_write(size: WriteSize, is_cross_group: bool, is_shard_held: bool) -> WritePlan:
-    """Return the plan for an operation.
+    """Decide whether an operation is long, and if so, in which lane it needs a permit (long_work).
 
-    Two-phase commit takes several times the work of one entry, so fewer steps make a cross-group transaction long. A
-    large value waits in the lane of keys while such work holds its shard.
+    Two-phase commit takes several times the work of one entry, so a cross-group transaction counts as long with fewer
+    steps. A large value waits in Lane.KEYS while work on many keys has reserved its shard.
 
     >>> plan_write(WriteSize(100), False, False) is SHORT, plan_write(WriteSize(1 << 20), False, False).lane
     (True, <Lane.VALUES: 2>)
@@ -64,7 +66,9 @@ def plan_write(size: WriteSize, is_cross_group: bool, is_shard_held: bool) -> Wr
 
 
 def fit_together(key_counts: Iterable[int | None]) -> list[bool]:
-    """Choose operations that are short together, given the number of keys of each, or None for one that must wait.
+    """Return which operations to put into one log entry, so that their total number of keys is not long.
+
+    ``key_counts`` has the number of keys in each operation, or None for an operation that must wait.
 
     >>> fit_together([1500, None, 1500, 5000, 1])
     [True, False, False, False, True]
