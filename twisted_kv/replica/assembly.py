@@ -154,7 +154,7 @@ def assemble_group(
 
 
 class ControllerTasks(Tasks):
-    """The only task of a controller: create the cluster."""
+    """The background task of the controllers' leader, which creates the cluster if it does not exist yet."""
 
     def __init__(
         self, replica: Replica, random: Random, shards: int = SHARDS_DEFAULT, value_bytes_max: int = VALUE_BYTES_DEFAULT
@@ -169,7 +169,7 @@ class ControllerTasks(Tasks):
         return {InitCluster: self.create_cluster}
 
     async def create_cluster(self, _: InitCluster) -> None:
-        """Choose the id of the new cluster."""
+        """Choose a random ID for the new cluster, and log the command that creates it."""
         cluster = f"{self._random.getrandbits(128):032x}"
         await self._replica.submit(
             CONTROLLER_COMMANDS.encode(CreateCluster(cluster, self._shards, self._value_bytes_max))

@@ -20,11 +20,13 @@ class QueueSettings:
     """The settings of the lock queue (replica/handlers/lock_queue).
 
     Attributes:
-        age_seconds_max: a transaction gets credit for up to this much time that it has waited at its coordinator.
-            Otherwise a coordinator with many callers would get a key no more often than a coordinator with one.
-        lock_seconds_left: the assumed remaining time of a lock or reservation, whose client's timeout is not known.
+        age_seconds_max: the most time for which a transaction moves ahead in the queue because it has already waited at
+            its coordinator. Without this credit, a coordinator with many callers would get a key no more often than a
+            coordinator with one caller.
+        lock_seconds_left: the remaining time that is assumed for a lock or reservation, because its client's timeout is
+            not known.
         unpolled_seconds: how long a turn delays a write whose client is too old to wait in the queue.
-        turns_max: the limit of waiting and admitted turns. Further requests get no turn.
+        turns_max: the maximum number of turns that are waiting or granted. Further requests get no turn.
         old_lock_seconds: the age at which a lock is old (replica/handlers/lock_ages).
         silent_seconds: a coordinator is unresponsive if it has not answered about a lock for this long.
     """
@@ -49,15 +51,17 @@ class CoordinatorSettings:
         check_seconds: the interval at which it checks timeouts and old locks.
         retry_seconds: the delay before a step is retried.
         first_vote_seconds: a transaction is aborted if no group has voted or reported progress after this time.
-        other_votes_seconds: it is also aborted this long after each vote, since a group may be down, and a shard move
-            can cause a deadlock.
+        other_votes_seconds: a transaction is also aborted if the next vote does not arrive within this time, because a
+            group may be down, and a shard move can cause a deadlock.
         in_order_seconds_max: if asking the remaining groups one at a time would take longer, they are asked together.
-        suspect_seconds: for this long after a group has not voted in time, transactions probe it before locking others.
+        suspect_seconds: how long a group is suspected after it has failed to vote in time. Transactions probe a
+            suspected group before they lock keys in other groups.
         probe_seconds: the interval between those probes.
         suspect_waiters_max: the limit of transactions that wait for suspected groups.
         queued_max: the limit of transactions that wait for one key.
         active_max: how many transactions at the front of a key's queue ask for its lock.
-        hot_factor: a transaction is redirected to a key with this many times the writers of its local keys.
+        hot_factor: a transaction is redirected to the shard of a key that has this many times as many writers as the
+            transaction's keys in this group.
     """
 
     check_seconds: float = 0.1
@@ -81,7 +85,7 @@ class CoordinatorSettings:
 
 @dataclass(frozen=True)
 class ContentionSettings:
-    """The settings of both mechanisms, which must also fit together."""
+    """The settings of the lock queue and of the coordinator, which are checked for consistency with each other."""
 
     queue: QueueSettings = field(default_factory=QueueSettings)
     coordinator: CoordinatorSettings = field(default_factory=CoordinatorSettings)

@@ -1,10 +1,11 @@
-"""Tracks the memory of a group's members: this member's own, and what the others report in their messages.
+"""Tracks the memory of a group's members: this member's own, and what the other members report in their messages.
 
-The *capacity* of a member is the estimated size of the data that it can hold. The capacity of the group is the largest
-one that a majority of the voters has, so one small member does not make the group full. Such a member *stays out*: it
-drops the leader's messages while the data do not fit, as if they were lost, and catches up when they do.
+A member's *capacity* is the estimated size of the data that it can hold. The group's capacity is the largest size that
+a majority of the voters can hold, so one small member does not make the group full. Instead, that member *stays out*:
+it drops the leader's messages while the data does not fit, as if they were lost, and catches up once it fits.
 
-Disk space follows the same majority rule, but is kept apart from the capacity, which also sizes buffers and sessions.
+Disk space follows the same majority rule. It is tracked separately, because the capacity also determines the limits for
+buffers and sessions.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ UNLIMITED: Final = 1 << 62
 
 
 class Capacity(NamedTuple):
-    """The size of the data that a server or a group can hold, and the memory limit from which that follows."""
+    """The size of the data that a server or group can hold, and the memory limit from which that size is derived."""
 
     data_bytes: int = UNLIMITED
     limit_bytes: int = UNLIMITED
@@ -39,7 +40,8 @@ class GroupMemory:
         group: the capacity of the group, while this member leads.
         disk_spare_bytes: the disk space for new data that a majority of the voters has, while this member leads.
         demanded_bytes: the size of the data that followers must be able to hold; 0 unless this member leads.
-        refused_bytes: the leader's ``demanded_bytes`` while this member stays out, and otherwise 0.
+        refused_bytes: the leader's ``demanded_bytes`` while this member is dropping its messages for lack of memory,
+            and otherwise 0.
     """
 
     def __init__(self, read: Callable[[], MemoryReading] | None = None, now: Callable[[], float] = lambda: 0.0) -> None:
@@ -57,7 +59,7 @@ class GroupMemory:
         return self._read is not None
 
     def group_bytes(self) -> int:
-        """Return the size of the data that the group can hold, while this member leads; 0: it has no limit."""
+        """Return the size of the data that the group can hold, or 0 if it has no limit. Valid only on the leader."""
         return max(1, (self.own if self.group == Capacity() else self.group).data_bytes) if self.is_limited else 0
 
     def storable_bytes(self, need_bytes: int) -> int:
@@ -68,7 +70,7 @@ class GroupMemory:
         return max(1, min(self.group.data_bytes, need_bytes + max(0, self.disk_spare_bytes))) if self.is_limited else 0
 
     def measure(self, need_bytes: int) -> None:
-        """Read the memory of this server, whose data have this estimated size."""
+        """Measure this server's memory and update its capacity. ``need_bytes`` is the estimated size of its data."""
         if self._read is not None:
             self.reading = limit, capacity, spare = self._read()
             self.own = Capacity(max(0, min(capacity, need_bytes + spare)), limit)
@@ -78,7 +80,10 @@ class GroupMemory:
         return can_hold(self.reading.capacity_bytes, data_bytes)
 
     def accepts(self, step: PeerStep) -> bool:
-        """Note the figures in the message of a peer; return False if the message must be dropped."""
+        """Record the capacity that a peer's message reports. Return False if the message must be dropped.
+
+        A message is dropped if it comes from a leader whose data does not fit in this member's memory.
+        """
         if step.limit_bytes:
             self._peers[step.sender] = (self._now(), step.capacity_bytes, step.limit_bytes, step.disk_spare_bytes)
         if not step.demanded_bytes:

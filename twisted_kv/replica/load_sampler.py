@@ -42,11 +42,12 @@ class _Second:
 
 
 class LoadSampler:
-    """The samples of the last WINDOW_SECONDS.
+    """Samples a member's calls, and keeps the samples of the last WINDOW_SECONDS.
 
     Attributes:
-        skip, until: a request needs ``add`` only if it has more than ``skip`` calls, or the time has reached ``until``.
-            Otherwise it is enough to subtract its calls from ``skip``.
+        skip, until: the number of calls before the next sample, and the end of the current second. ``add`` must be
+            called only if a request has more than ``skip`` calls, or the time has reached ``until``. Otherwise the
+            caller can just subtract the request's calls from ``skip``.
     """
 
     def __init__(self) -> None:
@@ -105,17 +106,23 @@ class LoadSampler:
         self.until, self.skip = now + 1.0, self._gap()
 
     def _gap(self) -> int:
-        """Return the number of calls before the next sample. A fixed gap would miss keys in a periodic workload."""
+        """Return a random number of calls to skip before the next sample.
+
+        A fixed gap would miss some keys in a periodic workload.
+        """
         return int(log(1.0 - self._random()) / log1p(-1.0 / self._stride)) if self._stride > 1.0 else 0
 
     def _random(self) -> float:
-        """Step a linear congruential generator. Drawing from the member's generator would affect its elections."""
+        """Return a pseudorandom number in [0, 1) from a private linear congruential generator.
+
+        Using the member's random generator would affect its elections.
+        """
         self._random_state = (self._random_state * 6364136223846793005 + 1442695040888963407) % 2**64
         return (self._random_state >> 32) / 2**32
 
 
 def _merge_queue_keys(keys: dict[str, bool]) -> dict[str, bool]:
-    """Replace the internal keys of each queue with its prefix, which counts as written if any of them is."""
+    """Replace each queue's internal keys with the queue's prefix, which counts as written if any of those keys is."""
     merged: dict[str, bool] = {}
     for key, is_written in keys.items():
         name = f"queue/{{{queue}}}/" if (queue := queue_of(key)[0]) else key

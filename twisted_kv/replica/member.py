@@ -1,9 +1,9 @@
-"""One replica of a controller or a group, from its start to its stop.
+"""One member of a group or of the controllers, from its start to its stop.
 
-After loading its state, a member goes through up to four phases. It waits to be admitted (admission), checks how much
-its group had committed (committed_report), runs (running_member), and finally notifies the others if it is removed
-(removal). The core, state machine, disk, network and clock are passed in (``MemberParts``), so the simulator runs this
-class too.
+After loading its state, a member goes through up to four phases. It waits to be admitted (admission), checks that its
+log contains what its group has committed (committed_report), runs (running_member), and finally notifies the other
+members if it is removed (removal). The core, state machine, disk, network and clock are passed in (``MemberParts``), so
+the simulator can run this class too.
 """
 
 from __future__ import annotations
@@ -197,7 +197,7 @@ class Member:
         return closed
 
     def read_at_once(self, query: Read) -> Sequence[Outcome] | None:
-        """Execute a KV_READ for a listener in this process; None if it would have to wait."""
+        """Execute a KV_READ synchronously for a listener in this process. Return None if it would have to wait."""
         replica = self._answering()
         outcomes: Sequence[Outcome] | None = None if replica is None else replica.read_at_once(query)
         if outcomes is not None:

@@ -58,13 +58,13 @@ class IShardedMachine(IStateMachine, Protocol):
         """The applied configuration."""
 
     def hold(self, shards: frozenset[int]) -> None:
-        """Set the held shards."""
+        """Reserve these shards for a long-running command."""
 
     def as_holder(self, work: Work[Any]) -> Work[Any]:
-        """Reserve the held shards for this work, from now until it ends."""
+        """Wrap ``work`` so that only it may access the reserved shards until it ends."""
 
     def uses_held(self, value: Any) -> bool:
-        """Return whether a command or a query uses a held shard."""
+        """Return whether a command or query uses a shard that is reserved for a long-running command."""
 
     def wrong_group_outcomes(self, command: Write) -> tuple[WrongGroup, ...] | None:
         """Return the outcomes of a write if none of its shards is served here, and otherwise None."""
@@ -76,7 +76,7 @@ class MemberParts:
 
     Attributes:
         peers: node → client endpoint string of every member, this one included. Updated when members change.
-        log_disk: saves the log; calls are answered only after that.
+        log_disk: runs the writes to the log. Calls are answered only after their entries are saved.
         data_disk: writes checkpoints, which may take long.
         read_disk: reads rows, at the start and for peers.
         make_core: (node, voters, restored, applied) → consensus core.
@@ -90,7 +90,8 @@ class MemberParts:
         ask_controllers: sends a request to the leading controller; None: this is a controller. Set by replica/assembly.
         election_ticks: the election timeout, as in the core's settings.
         is_spare: whether a new directory is to be added as a spare.
-        replace_seconds: how long a server may be unresponsive before the leader gives its slot to a spare; -1: never.
+        replace_seconds: how long a server may be unresponsive before the leader replaces it with a spare, or -1 for
+            never.
         memory: the memory limits of this member and its group; by default there are none.
         disk_space: the free space on the directory's disk; by default it is unlimited.
         commits: recent commit indexes, which decide who has caught up. Updated by membership/member_changes.

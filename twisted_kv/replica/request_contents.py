@@ -82,8 +82,8 @@ class RequestContents(NamedTuple):
 
     Attributes:
         kind: a WaitKind, or "open".
-        calls: one for each outcome: a WriteCall, a key to read, a query of KV_SCAN, a TransactionId, a TakeTurn, or the
-            shard of a new session.
+        calls: the request's calls, one for each outcome in the response. Depending on ``kind``, each is a WriteCall, a
+            key to read, a KV_SCAN query, a TransactionId, a TakeTurn, or the shard of a new session.
     """
 
     kind: str
@@ -116,10 +116,11 @@ def _caller_and_calls(kind: str, body: bytes) -> tuple[str, Sequence[Any]]:
 
 
 def keys_in(call: Any, offset: float = 0.0) -> tuple[dict[str, bool], int]:
-    """Return up to KEYS_MAX keys of a call, each with whether it is written, and the call's number of operations.
+    """Return a sample of up to KEYS_MAX of a call's keys, and the number of operations in the call.
 
-    A transaction is one operation. A range counts as its first key, and a page of a Redis collection as that
-    collection. ``offset``, from 0 to below 1, selects among the keys of a large call.
+    Each key is mapped to whether it is written. A transaction counts as one operation. A range is represented by its
+    first key, and a page of a Redis collection by the collection's key. ``offset``, in [0, 1), determines which keys of
+    a large call are sampled.
     """
     found: list[tuple[str, bool]] = []
     operations = 1
@@ -209,5 +210,8 @@ def shards_in(call: Any, shards: int) -> Sequence[int]:
 
 
 def shortened(key: str) -> str:
-    """Return a key for a report. No permission has a longer prefix, so the same users may read the result."""
+    """Truncate a key for a report, keeping as many characters as the longest possible permission prefix.
+
+    The same users may therefore read the truncated key as the original.
+    """
     return key if len(key) <= PREFIX_CHARACTERS_MAX else key[:PREFIX_CHARACTERS_MAX] + "…"

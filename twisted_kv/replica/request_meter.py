@@ -96,7 +96,7 @@ class RequestMeter:
         expected = self._waiting.expected if verb == KV_WRITE else {}
 
         def observe(answer: Any, body: bytes, began: float) -> None:
-            """Do the same as ``_observe``, with less work for a quick and successful request that is not sampled."""
+            """Measure a request as ``_observe`` does, with a fast path for quick, successful, unsampled requests."""
             now = seconds()
             took = now - began
             if type(answer) is Outcomes and took < SLOW_SECONDS and now < sampler.until and not expected:
@@ -124,7 +124,10 @@ class RequestMeter:
             sampler.add(partial(RequestContents, "read", query.caller, query.keys), 0, outcomes, self._seconds())
 
     def on_voted(self, voted: Voted) -> None:
-        """Note what a cross-group transaction waited for. Its client may already have the result, or be gone."""
+        """Record which group and key a cross-group transaction waited for during its vote.
+
+        The transaction's client may already have the result, or may have gone.
+        """
         user, now = shortened(voted.caller), self._seconds()
         id_, vote = (user, voted.id), (voted.gid, voted.locked_key and shortened(voted.locked_key))
         if (call := self._waiting.find(id_) or self._slow.find(id_)) is not None:
@@ -141,7 +144,7 @@ class RequestMeter:
         return [call.to_plain(unix_time - now) for call in self._slow.recent(self._waiting.calls.values())]
 
     def busiest(self) -> dict[str, list[dict[str, Any]]]:
-        """Return ``users`` and ``hot_keys``."""
+        """Return the busiest users and keys with their rates, under ``users`` and ``hot_keys``."""
         return self._sampler.report(self._seconds(), self._shards())
 
     def _observe(self, verb: str, answer: Any, body: bytes, began: float) -> None:
@@ -176,7 +179,10 @@ class RequestMeter:
         return bool(markers) and any(body.find(marker, 0, SEARCHED_BYTES_MAX) >= 0 for marker in markers)
 
     def _link(self, verb: str, body: bytes, outcomes: Sequence[Any], began: float, now: float) -> Sequence[int]:
-        """Record the attempts in a request, and return the indexes of the calls that needed only this one."""
+        """Record each call in a request as an attempt, linking it to earlier attempts of the same call.
+
+        Return the indexes of the calls that finished in a single attempt.
+        """
         request, single, has_retry = contents_of(verb, body), [], False
         for index, (call, outcome) in enumerate(zip(request.calls, outcomes, strict=False)):
             error = None if type(outcome) is Done else _error_of(outcome)
@@ -210,7 +216,7 @@ class RequestMeter:
         self._slow.add(call)
 
     def _key_of(self, call: Any) -> str | None:
-        """Return the key that most likely delays a call: its hottest one, preferring those that are locked."""
+        """Return the key that most likely delays a call: its most frequently used key, preferring locked keys."""
         keys, _ = keys_in(call)
         if len(keys) > 1:
             return shortened(max(keys, key=lambda key: (self._is_locked(key), self._sampler.heat(key))))

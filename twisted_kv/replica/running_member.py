@@ -46,9 +46,9 @@ from twisted_kv.state_machine.members import PAIR, Members
 from twisted_kv.transport.protocol import Hello
 
 CLAIM_SECONDS: Final = 1.0
-"""How long a group that has just started waits for the controllers to confirm its claim."""
+"""How long a group that has just started waits for the controllers to confirm that it still owns its gid."""
 DISK_SPARE_BYTES: Final = 16 * MIB
-"""The reserve is restored only if this much space remains free. Otherwise saves would soon fail again."""
+"""The reserved disk space is restored only if this much remains free. Otherwise saves would soon fail again."""
 
 
 class IServer(Protocol):
@@ -81,7 +81,8 @@ class RunningMember:
     """A running member of a group or of the controllers. It is also the listener of its replica.
 
     Args:
-        restored, applied, reported: see Epochs.
+        restored, applied, reported: the log and the applied index to start from, and the last entry that the group is
+            known to have committed (see Epochs).
     """
 
     def __init__(self, server: IServer, restored: Restored, applied: int, reported: Position) -> None:
@@ -165,10 +166,11 @@ class RunningMember:
 
     @property
     def answering(self) -> Replica | None:
-        """The replica, or None if its group must not serve. Clients then try the other servers.
+        """The replica that answers requests, or None if the group must not serve. Clients then try other servers.
 
-        A recovered group must not serve without the claim of its gid. A group that has just started may have been
-        recovered elsewhere, so its leader waits up to CLAIM_SECONDS for the controllers to confirm the claim.
+        A recovered group must not serve until the controllers have registered it as the owner of its gid. A group that
+        has just started may have been recovered elsewhere, so its leader waits up to CLAIM_SECONDS for the controllers
+        to confirm that it is still the owner.
         """
         claim, replica = self._tasks.claim, self.replica
         if claim is ClaimState.ASSUMED and replica.is_leader and self._led_since is not None:

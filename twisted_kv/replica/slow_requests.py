@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import Any, Final, Literal
 
 SLOW_SECONDS: Final = 0.1
-"""Ten times what a put takes in a healthy cluster at worst."""
+"""Ten times the longest that a put takes in a healthy cluster."""
 KEPT_MAX: Final = 50
 KEPT_PER_SECOND: Final = 3
 """Only the slowest calls of each second are kept, so that a flood of fairly slow ones does not displace them."""
@@ -22,12 +22,12 @@ _SECONDS: Final = attrgetter("seconds")
 
 @dataclass(slots=True, eq=False)
 class TimedCall:
-    """A call with all the attempts that this member saw, or a batch of calls that needed one attempt.
+    """The timing of one call across all the attempts that this member saw, or of a batch of single-attempt calls.
 
     Attributes:
         id: the caller and the call's identity (request_contents); None for a batch.
         ended: when its latest attempt was answered.
-        cause: what it has been waiting for since then.
+        cause: what the call has been waiting for since ``ended``.
         waits: the seconds that it has waited for each cause.
         vote: the group for which its coordinator waited longest, and the key that was locked there.
         retry_id: replaces ``id`` if the transaction is aborted, since its retry has a new sequence number.

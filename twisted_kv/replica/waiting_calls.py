@@ -1,8 +1,11 @@
 """Links the attempts of a call, so that its latency includes lock waits, two-phase commit and retries.
 
-A write is recognized by its session and sequence number, and an aborted transaction by its content. The commit of a
-transaction function is recognized by its turn, whose request also carries the age of the call. Reads have no numbers,
-so a new read restarts the timing of an equal one by the same user. Attempts at other servers are not seen.
+A write's attempts are recognized by their session and sequence number, and the retry of an aborted transaction by its
+content. The commit of a transaction function is recognized by the ID of its turn. The request for that turn also
+carries the age of the call.
+
+Reads have no sequence numbers, so a new read restarts the timing of an identical read by the same user. Attempts at
+other servers are not seen.
 """
 
 from __future__ import annotations
@@ -42,12 +45,12 @@ class WaitingCalls:
     Args:
         shards: returns the number of shards.
         key_of: returns the key to report for a call.
-        on_ended: called when a call ends that had several attempts or a long poll.
+        on_ended: called at the end of each call that had several attempts or a long poll.
 
     Attributes:
         calls: by id, least recently answered first.
-        expected: for a few calls that will return in an ordinary KV_WRITE, some bytes that this request will contain.
-            Searching for them is cheaper than decoding every write.
+        expected: for a few calls that will be resent in an ordinary KV_WRITE, a byte string that the request will
+            contain. Searching for these strings is cheaper than decoding every write.
     """
 
     def __init__(
@@ -61,7 +64,7 @@ class WaitingCalls:
         self._aborted: OrderedDict[Hashable, TimedCall] = OrderedDict()
 
     def find(self, id_: Hashable) -> TimedCall | None:
-        """Return the call of an attempt that is waiting, or was recently aborted."""
+        """Return the waiting or recently aborted call with this ID, or None."""
         return self.calls.get(id_) or self._aborted.get(id_)
 
     def add_attempt(
@@ -74,7 +77,10 @@ class WaitingCalls:
         waits_for: Cause | None,
         error: str | None,
     ) -> bool:
-        """Record an answered attempt; ``waits_for`` is None if it is the last. Return False if it is the only one."""
+        """Record an attempt that has been answered. Return False if the call finished in this single attempt.
+
+        ``waits_for`` is what the call waits for until its next attempt, or None if this attempt was the last.
+        """
         user = shortened(request.caller)
         id_ = user, identity_of(call, self._shards())
         timed, is_turn = self._take(id_), isinstance(call, TakeTurn)
@@ -148,5 +154,5 @@ class WaitingCalls:
 
 
 def first_cause(kind: str) -> Cause:
-    """Return what a request of this kind waits for unless it is a long poll."""
+    """Return the cause to which the time of an ordinary request (not a long poll) of this kind is attributed."""
     return "commit" if kind in ("write", "open") else "read"
