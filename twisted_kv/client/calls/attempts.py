@@ -414,7 +414,7 @@ class Attempts:
             if turn.is_refused:
                 self.timeout()
                 pause = CONFLICT.delay(self._conflicts, None)
-                await self._router.pause_up_to(min(pause, self._latest_start(1) - self._clock.seconds()))
+                await self._router.pause_up_to(min(pause, self._latest_commit(1) - self._clock.seconds()))
             attempt.fetched = await self._read_entries([*last.entries])
         except BaseException:
             turn.end()

@@ -521,7 +521,7 @@ class ControllerMachine:
             self._claims.load(space, name, value)
         elif space in moves.SPACES:
             self._moves.load(space, name, value)
-        elif space == loss_records.SPACE:
+        elif space == loss_records.LOSS_SPACE:
             self._losses.load(name, value)
         elif space in hosts.SPACES:
             self.hosts.load(space, name, value)

@@ -20,7 +20,8 @@ from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.revisions import REVISION_GAP
 from twisted_kv.state_machine.rows import COPY_BITS
 
-SPACE: Final = "loss"  # _FLOOR_ROW → the floor; shard → the number of its newest copy whose move is finished
+LOSS_SPACE: Final = "loss"
+"""_FLOOR_ROW → the floor; shard → the number of its newest copy whose move is finished."""
 _FLOOR_ROW: Final = "revision"
 
 
@@ -61,7 +62,7 @@ class LossRecords:
     def rows(self) -> Iterator[tuple[str, str, str]]:
         """Yield space, name and text of all rows."""
         for name in sorted(self._rows):
-            yield SPACE, name, str(self._rows[name])
+            yield LOSS_SPACE, name, str(self._rows[name])
 
     def load(self, name: str, text: str) -> None:
         """Restore a stored row."""
@@ -70,4 +71,4 @@ class LossRecords:
     def _raise(self, name: str, number: int) -> None:
         if number > self._rows.get(name, 0):
             self._rows[name] = number
-            self._store(SPACE, name, str(number))
+            self._store(LOSS_SPACE, name, str(number))
