@@ -2,12 +2,29 @@
 
 import gc
 import itertools
+import platform
+import subprocess
+import sys
 import weakref
 
 import pytest
 from twisted.internet.task import Clock
 
+from twisted_kv.constants import MIB
 from twisted_kv.server_process import garbage
+
+HASHING_SERVER = """
+from twisted.internet.task import Clock
+from twisted_kv.memory.process_memory import ProcessMemory
+from twisted_kv.server_process.garbage import manage_memory
+from twisted_kv.transport.scram import make_verifier
+
+manage_memory(Clock())
+before = ProcessMemory().private_bytes("self")
+for _ in range(3):
+    make_verifier("password", b"salt")
+print(ProcessMemory().private_bytes("self") - before)
+"""
 
 
 @pytest.mark.slow
@@ -32,6 +49,7 @@ def test_a_quiet_server_frees_old_cycles_less_often_if_that_takes_long(monkeypat
     clock, connection = Clock(), Clock()
     monkeypatch.setattr(garbage, "freeze_gc", lambda: None)
     monkeypatch.setattr(garbage, "use_one_arena", lambda: None)
+    monkeypatch.setattr(garbage, "map_large_blocks", lambda: None)
     garbage.manage_memory(clock)
     clock.advance(garbage.COLLECT_SECONDS)
     connection.itself, closed = connection, weakref.ref(connection)
@@ -41,3 +59,9 @@ def test_a_quiet_server_frees_old_cycles_less_often_if_that_takes_long(monkeypat
         assert closed() is not None
         clock.advance(garbage.COLLECT_SECONDS)
     assert closed() is None
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators are left as they are")
+def test_password_hashes_leave_no_memory_behind():
+    assert int(subprocess.check_output([sys.executable, "-c", HASHING_SERVER])) < 8 * MIB

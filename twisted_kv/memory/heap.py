@@ -10,6 +10,12 @@ import gc
 from collections.abc import Iterable
 from typing import Final
 
+from twisted_kv.constants import MIB
+
+MAPPED_BYTES_MIN: Final = 8 * MIB
+"""Larger than the buffers of requests and log entries, and smaller than the block of a password hash."""
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
 
 
@@ -20,6 +26,16 @@ def use_one_arena() -> None:
     memory.
     """
     _call("mallopt", _M_ARENA_MAX, 1)
+
+
+def map_large_blocks() -> None:
+    """Keep large blocks out of the heap, so that freeing them returns their memory to the system.
+
+    By default, glibc raises its threshold to the size of the largest block that was freed. Every password hash after
+    the first would leave a gap of 16 MiB, and the next hash needs a new block once small objects have moved into it.
+    """
+    _call("mallopt", _M_MMAP_THRESHOLD, MAPPED_BYTES_MIN)
+    _call("mallopt", _M_TRIM_THRESHOLD, 2 * MAPPED_BYTES_MIN)  # the ratio that glibc keeps by default
 
 
 def return_free_memory() -> None:

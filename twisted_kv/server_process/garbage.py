@@ -10,7 +10,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import LoopingCall
 
 from twisted_kv.constants import MIB
-from twisted_kv.memory.heap import return_free_memory, use_one_arena
+from twisted_kv.memory.heap import map_large_blocks, return_free_memory, use_one_arena
 from twisted_kv.memory.process_memory import ProcessMemory
 
 COLLECT_SECONDS: Final = 60.0
@@ -24,6 +24,7 @@ _YOUNG_OBJECTS_MAX: Final = 10_000
 def manage_memory(clock: IReactorTime) -> None:
     """Take over the collector and the heap of a process that runs nothing but a server."""
     use_one_arena()
+    map_large_blocks()
     freeze_gc()
     collections = LoopingCall(Collector().tick)
     collections.clock = clock
