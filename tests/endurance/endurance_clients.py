@@ -228,6 +228,10 @@ def main(rate: float, fills: int, host_directory: str) -> None:
     clerk, (host, port) = Clerk(timeout=LIMIT_SECONDS), kv_hosts.HOSTS[0]
     churn = Churn(clerk, admin, {"host": host, "port": port, **kv_hosts.DISCOVERY})
     insist(churn.fill_page_cache)
+    if fills > 1:
+        for fill in (churn.fill_key_cache, churn.fill_cursors, churn.fill_audit_log):
+            insist(fill)
+    record("caches")
     # The watch also makes all shards keep their histories throughout the run.
     with admin, clerk, clerk.watch(WatchedKeys.PREFIX) as watch:
         watched = WatchedKeys(watch, clerk.put)

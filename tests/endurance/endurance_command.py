@@ -77,6 +77,7 @@ def run(directory: Path, options: argparse.Namespace) -> None:
     with chdir(directory), RealHosts(directory) as hosts, Cluster(hosts, host_options) as cluster:
         record("options", **{name: str(value) for name, value in vars(options).items()})
         cluster.start(options.rate, 1 if options.no_levels else FILLS)
+        wait_until(lambda: cluster.supervise() or read_records(directory)["caches"], "the caches are full")
         wait_until(lambda: cluster.supervise() or read_records(directory)["filled"], "all keys are written")
         with sampling(cluster, options.fault_every / SAMPLES_PER_FAULT):
             inject_faults(cluster, options)
