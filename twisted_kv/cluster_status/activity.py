@@ -29,7 +29,7 @@ Activity = dict[str, list[Any]]
 
 
 async def collect_activity(network: IPlainNetwork, report: ClusterReport) -> Activity:
-    """Ask all group members in a report.
+    """Query all group members in a report for their activity, and merge the results.
 
     Returns:
         ``users`` and ``hot_keys``, busiest first; ``slow``, newest first; and ``unmeasured``, the groups whose leaders

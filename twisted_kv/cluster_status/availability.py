@@ -51,7 +51,7 @@ def find_full_disks(controllers: Members, groups: Groups) -> list[AffectedServer
 
 
 def find_unreached(groups: Mapping[GroupName, Members]) -> list[AffectedServer]:
-    """Return the servers that wait for a leader, although their group has one."""
+    """Return the servers that are still waiting for a leader, although their group has one."""
     return [
         AffectedServer(name, member.node)
         for name, members in groups.items()
@@ -80,7 +80,7 @@ def find_gone_shards(groups: Groups) -> dict[int, list[int]]:
 
 
 def _count_missing(members: Members) -> int:
-    """Return how many committed entries no member has. A member that was paused does not know about them.
+    """Return how many committed entries no member has in its log. A member that was paused is unaware of them.
 
     >>> _count_missing([MemberStatus(last=20, missing=80), MemberStatus(last=70)])
     30
@@ -130,7 +130,7 @@ def _find_outage(name: GroupName, servers: int, members: Members) -> Outage | No
 
 
 def _find_rivals(members: Members) -> list[str]:
-    """Return the endpoints of all leaders if any of them does not have another one among its peers."""
+    """Return the endpoints of all leaders if one does not list another as a peer, or else an empty list."""
     leaders = [member for member in members if member.role == "leader" and "peers" in member.raw]
     are_apart = any(one.node not in other.peers for one in leaders for other in leaders if one is not other)
     return [leader.endpoint for leader in leaders if are_apart]
@@ -147,7 +147,9 @@ def count_voters(members: Members) -> int:
 
 
 def find_missing_addresses(listed: Mapping[int, int], groups: Groups) -> dict[int, int]:
-    """Return the number of potential leaders of each group that has fewer addresses in the configuration, by gid.
+    """Find the groups that have more potential leaders than addresses in the configuration.
+
+    Returns the number of potential leaders of each such group, by gid.
 
     >>> find_missing_addresses({7: 2, 8: 3}, {7: [MemberStatus(voters=3)], 8: [MemberStatus(voters=3)]})
     {7: 3}

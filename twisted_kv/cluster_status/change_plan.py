@@ -84,7 +84,7 @@ def _named(shards: list[int]) -> str:
 
 
 def moving_shards(newest: Configuration, change: ConfigurationChange) -> list[tuple[int, int, int]]:
-    """Return shard, old gid and new gid of each shard that a change reassigns; nothing if it would be refused."""
+    """Return (shard, old gid, new gid) for each shard that a change reassigns, or [] if it would be rejected."""
     if isinstance(after := apply_change(newest, change), ErrorOutcome):
         return []
     owners = enumerate(zip(newest.shards, after.shards, strict=True))
@@ -108,7 +108,7 @@ def _moves(newest: Configuration, next_configuration: Configuration) -> dict[tup
 
 
 def _serving_group(shards: Sequence[int], owner: int, groups: Groups) -> dict[str, int]:
-    """Return the field ``served_by`` if all of these shards are still on their way from one group to their owner."""
+    """Return ``{"served_by": gid}`` if that group is still handing all these shards to ``owner``, or else ``{}``."""
     for gid, members in groups.items():
         pending = representative_member(members).pending
         if {*shards} <= {copy.shard for copy in pending if (copy.phase, copy.gid) == ("handing", owner)}:

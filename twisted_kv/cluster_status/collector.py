@@ -185,7 +185,11 @@ class StatusCollector:
         return report
 
     async def _through_forwarded_port(self, controller: str, statuses: Statuses, cluster: str) -> Statuses:
-        """Return the only group's status, asking at the controller's address in case it is a port-forwarded kv-node."""
+        """Return the statuses of a cluster's only group.
+
+        If its advertised address does not respond as this cluster, try the controller's address: the server may be a
+        kv-node behind a forwarded port.
+        """
         ((advertised, status),) = statuses.items()
         if advertised == controller or (isinstance(status, MemberStatus) and status.cluster == cluster):
             return statuses
@@ -195,7 +199,7 @@ class StatusCollector:
         return statuses
 
     async def _find_moved(self, groups: Groups, asked: Container[str], cluster: str) -> dict[int, list[MemberStatus]]:
-        """Return the voters that respond at a peer address which was not queried yet, by gid."""
+        """Query the peer addresses that have not been asked yet, and return the voters found there, by gid."""
         endpoints = {gid: unqueried_members(members, asked) for gid, members in groups.items()}
         servers = dict.fromkeys(at for gid in groups for at in endpoints[gid])
         statuses = await query_statuses(self._network, list(servers), "group")
@@ -241,7 +245,7 @@ def _is_of(member: MemberStatus, gid: int, cluster: str) -> bool:
 
 
 def _count_controllers(members: Members) -> int:
-    """Return how many controllers vote, according to those that answer; 0 if none answers."""
+    """Return the number of voting controllers according to the ones that responded, or 0 if none did."""
     learners = {learner.node for member in members for learner in member.learners}
     return len({node for member in members for node in member.peers} - learners)
 
