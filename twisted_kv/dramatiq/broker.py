@@ -189,7 +189,7 @@ class Broker(dramatiq.Broker):
         super().emit_after(signal, *args, **kwargs)
 
     def _start(self, delivery: JobDelivery) -> None:
-        """Run the middleware before a task. Raises SkipMessage if the task must not run."""
+        """Run the middleware hooks that precede a task. Raises SkipMessage if the task must not run."""
         _current.set(delivery)
         nested_actors.depth.set(0)  # a time limit can interrupt a task anywhere
         stored, attempt = delivery.stored, delivery.job.attempt
@@ -226,7 +226,7 @@ class Broker(dramatiq.Broker):
             return True
 
     def _before_end(self, delivery: JobDelivery) -> bool:
-        """Prepare an ack or a nack. Return whether the middleware should see it."""
+        """Clean up before a message is acked or nacked. Return whether to call the middleware's hooks."""
         _current.set(None)
         if not delivery.is_alone:
             self._gate.leave(delivery)

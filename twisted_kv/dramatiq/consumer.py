@@ -1,4 +1,4 @@
-"""Takes the jobs of one queue for a worker, and ends them."""
+"""The Dramatiq consumer: takes the jobs of one queue for a worker, and acks or nacks them."""
 
 from __future__ import annotations
 
@@ -23,14 +23,15 @@ from twisted_kv.dramatiq.stored_messages import StoredMessage
 REFUSAL_SECONDS: Final = 3.0
 """A consumer waits this long after an error that a retry does not fix, such as a missing permission."""
 _CONNECTION_ERROR: Final = vars(dramatiq).get("BrokerConnectionError") or vars(dramatiq)["ConnectionError"]
-"""Dramatiq retries an ack or a nack after this error. Version 2.0 has only the second name."""
+"""The exception after which Dramatiq retries an ack or a nack. Dramatiq 2.0 has it only under the second name."""
 
 
 class JobConsumer(dramatiq.Consumer):
     """Takes the jobs of a queue, up to ``prefetch`` at a time.
 
-    One request finishes the jobs acknowledged since the previous one, and takes new ones. The number taken doubles as
-    long as the queue has enough. Otherwise a single take waits, so an empty queue costs only an idle worker's requests.
+    One request finishes the jobs acknowledged since the previous one, and takes new ones. The batch size doubles as
+    long as the queue has enough jobs. Otherwise the consumer waits for a single job, so an empty queue costs no more
+    requests than an idle worker makes.
 
     After a stall, the consumer may take a job again whose task is still running here, or has ended here too late. That
     delivery then continues with the new job. Otherwise workers could take a slow task from each other indefinitely.
@@ -129,7 +130,7 @@ class JobConsumer(dramatiq.Consumer):
         self._wanted = 0 if len(jobs) < count else min(self._wanted + count, self._prefetch)
 
     def _on_finish(self, delivery: JobDelivery, error: BaseException | None) -> None:
-        """Handle the result of a request to finish a job. During an outage, it is repeated in the background."""
+        """Handle the result of a request to finish a job. After a temporary error, retry in the background."""
         if error is None:
             delivery.forget()
         elif isinstance(error, LeaseLost):
@@ -145,8 +146,8 @@ class JobConsumer(dramatiq.Consumer):
         self._on_finish(delivery, finishing.exception() or (None if finishing.result() else LeaseLost()))
 
     def _on_too_late(self, delivery: JobDelivery) -> None:
-        """Keep an outcome that came too late, in case its job comes back to this worker."""
-        if delivery.claim.is_held:  # it has come back already
+        """Keep the outcome of a task that ended after its job was lost, in case this worker retakes the job."""
+        if delivery.claim.is_held:  # # this worker has already taken the job again
             self._store_again(delivery)
             return
         log.warning("Message %r may run again: it has been taken again, cancelled or cleared.", delivery.message_id)
@@ -163,7 +164,10 @@ class JobConsumer(dramatiq.Consumer):
             delivery.close()
 
     def _end_wait(self) -> bool:
-        """Handle the result of the waiting take. Return False if there is none."""
+        """Collect the result of the pending blocking ``take``.
+
+        Return False if there is none, or it has not completed.
+        """
         if (take := self._waiting_take) is None or not take.done():
             return False
         self._waiting_take = None
@@ -178,12 +182,18 @@ class JobConsumer(dramatiq.Consumer):
         return True
 
     def _on_take(self, job: Job) -> None:
-        """Give a retaken job to its delivery. This runs in the Clerk's thread, so ``finish_in`` sees it immediately."""
+        """If a newly taken job already has a delivery in this worker, attach the job to that delivery.
+
+        This runs in the Clerk's thread, so ``finish_in`` sees the new job immediately.
+        """
         if job.attempt > 1 and (delivery := self._deliveries.get(job.wrapped.claim.value_key)) is not None:
             delivery.adopt(job)
 
     def _is_adopted(self, job: Job) -> bool:
-        """Return whether an earlier delivery has adopted this job, and store its outcome if that came too late."""
+        """Return whether this job is attached to an earlier delivery, and so must not run again.
+
+        If that delivery ended after it had lost the job, store its outcome now.
+        """
         if job.attempt == 1:
             return False
         claim = job.wrapped.claim
@@ -193,7 +203,7 @@ class JobConsumer(dramatiq.Consumer):
         return claim.is_released or (delivery is not None and delivery.job is job)
 
     def _receive(self, job: Job) -> JobDelivery | None:
-        """Return the message of a job, if it has one that must run."""
+        """Return the delivery for a newly taken job, or None if the job has no message that must run."""
         if self._is_adopted(job):
             self._free_place()
             return None

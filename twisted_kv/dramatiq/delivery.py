@@ -31,7 +31,7 @@ log: Final = logging.getLogger("twisted_kv.dramatiq")
 
 
 class _Outcome(NamedTuple):
-    """How a job ends: it fails, is retried, or else is finished. ``followers`` are sent in the same transaction."""
+    """How a job ends: failed, retried or finished. ``followers`` are messages to send in the same transaction."""
 
     failure: JobError | None = None
     retry: Outgoing | None = None
@@ -42,7 +42,7 @@ _FINISH: Final = _Outcome()
 
 
 def is_temporary(error: KVError) -> bool:
-    """Return whether a request that can safely be repeated may succeed later."""
+    """Return whether an idempotent request that failed with this error may succeed if it is retried."""
     return error.retryable or not error.definite
 
 
@@ -53,7 +53,7 @@ def announce(broker: dramatiq.Broker, sent: Outgoing) -> None:
 
 
 class JobDelivery(dramatiq.MessageProxy):
-    """A message with its job.
+    """One delivery of a message to a worker, together with the job that stores the message.
 
     Attributes:
         job: the job. It is replaced if this worker takes the job again after the lease has expired.
@@ -106,7 +106,7 @@ class JobDelivery(dramatiq.MessageProxy):
         self.error = None  # the traceback refers to this object
 
     def is_same(self, message: dramatiq.Message[Any]) -> bool:
-        """Return whether a message that is being sent is this one."""
+        """Return whether ``message`` is this delivery's own message, as it is when Dramatiq retries the task."""
         return (message.message_id, message.queue_name) == (self.message_id, self.queue_name)
 
     def adopt(self, job: Job) -> None:
@@ -116,12 +116,12 @@ class JobDelivery(dramatiq.MessageProxy):
             _release(former)
 
     def abandon(self) -> Future[None]:
-        """Return the job without running the task, so that this delivery does not count."""
+        """Put the job back in its queue without running the task, so that this delivery does not count."""
         self.is_abandoned = self._is_void = True
         return self.job.start(lambda: self.job.wrapped.return_unused())
 
     def record_last_delivery(self) -> bool:
-        """Store that the task now starts for the last time. Return False if the worker has lost the job."""
+        """Record in the job that this is its last delivery. Return False if the worker has lost the job."""
         job = self.job
         value = self._pristine().at(job.attempt, is_last=True).encode(self.claim.value_bytes_max)
         if is_stored := job.call(lambda: ensureDeferred(job.wrapped.claim.replace_value(value))):
@@ -129,7 +129,10 @@ class JobDelivery(dramatiq.MessageProxy):
         return is_stored
 
     def job_fence(self) -> JobFence:
-        """Return the fence for ``finish_in``. If the task has follow-ups, the job stays until the ack."""
+        """Return the transaction fence for ``finish_in``, which fails the transaction if the job has been lost.
+
+        If the task has follow-ups, such as a pipeline step, the job is not removed until the ack.
+        """
         stays = has_follow_ups(self.broker, self) or has_foreign_middleware(self.broker)
         value = self._pristine()._replace(is_committed=True).encode(self.claim.value_bytes_max) if stays else None
 
@@ -151,7 +154,7 @@ class JobDelivery(dramatiq.MessageProxy):
         return fence._replace(token=0) if self.is_committed else fence
 
     def send_later(self, message: dramatiq.Message[Any], delay: int | None) -> None:
-        """Keep a message that the middleware sends after the task. If it cannot be encoded, the job will fail."""
+        """Buffer a message that the middleware sends after the task. If it cannot be encoded, the job will fail."""
         try:
             stored = to_store(message, delay)
             if self.is_same(message) and not (self._retry or self.failed):
@@ -168,7 +171,7 @@ class JobDelivery(dramatiq.MessageProxy):
         self._send_error = describe_error(error)
 
     def conclude(self) -> bool:
-        """Determine the outcome. Return True if it just finishes the job, which can wait for the next request."""
+        """Determine the job's outcome. Return True if it only needs finishing, which can wait for the next request."""
         self.is_concluded = True
         if self.error is not None:
             with suppress(KVError):  # the Clerk's thread may still be handling an interrupted commit
@@ -183,7 +186,8 @@ class JobDelivery(dramatiq.MessageProxy):
             failure = describe_error(self.error or "a middleware of Dramatiq has rejected the message")
         retry = None if failure or self.is_committed else self._retry
         self._outcome = _Outcome(failure, retry, tuple(self._followers))
-        # A last delivery finishes immediately. Otherwise the next task could kill the worker, and it would be blamed.
+        # A last delivery finishes immediately. Otherwise the next task could kill the worker, and this message would be
+        # blamed.
         return self._outcome == _FINISH and not (self.is_alone or self._is_removed or self._is_void)
 
     def store_outcome(self) -> bool:
@@ -220,7 +224,7 @@ class JobDelivery(dramatiq.MessageProxy):
         return True
 
     def finish_in_background(self) -> Future[bool]:
-        """Try to finish the job in the background. The result is False if it is too late."""
+        """Finish the job in the background. The result is False if the worker has already lost the job."""
         claim = self.claim
 
         async def finish() -> bool:
@@ -231,7 +235,10 @@ class JobDelivery(dramatiq.MessageProxy):
         return self.job.start(lambda: ensureDeferred(finish()))
 
     def close(self, *, is_removed: bool = False) -> None:
-        """End the claim. Unless the job ``is_removed``, this takes a request, and requeues a running job."""
+        """Release the claim on the job.
+
+        Unless ``is_removed``, this sends a request, which requeues an unfinished job.
+        """
         self._is_void = True
         self.job.start(lambda: maybeDeferred(JobClaim.release_removed if is_removed else _release, self.claim))
 
@@ -240,7 +247,7 @@ class JobDelivery(dramatiq.MessageProxy):
         self._is_void = True
 
     def _execute_in_batches(self, job: Job) -> bool:
-        """Store the outcome. While its transaction is too large, halve the number of messages in each one."""
+        """Store the outcome. While the transaction is too large, halve the number of messages sent per transaction."""
         batch_max = len(self._outcome.followers)
         while True:
             followers = self._outcome.followers
@@ -259,7 +266,7 @@ class JobDelivery(dramatiq.MessageProxy):
         return len(value.encode() if isinstance(value, str) else value) <= self.claim.value_bytes_max
 
     def _send_ahead(self, job: Job, batch: Sequence[Outgoing]) -> bool:
-        """Store the first messages of the outcome, and remove them from it. Return False if the job is lost."""
+        """Enqueue a batch of follow-up messages ahead of the outcome. Return False if the worker has lost the job."""
         sends = [each.job for each in batch]
         if self._is_removed:
             self._clerk.transact(then=sends)

@@ -1,4 +1,4 @@
-"""What Dramatiq's middleware does after a task has succeeded, and whether it can do so without the task's result."""
+"""Finds a task's follow-ups (pipeline steps, callbacks, groups, stored results), and the result that they need."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ def has_follow_ups(broker: dramatiq.Broker, message: Any) -> bool:
 
 
 def has_foreign_middleware(broker: dramatiq.Broker) -> bool:
-    """Return whether middleware of another package runs after each task. It may send messages, too."""
+    """Return whether any middleware from outside Dramatiq runs after each task, since it may send messages too."""
     modules = [getattr(each.after_process_message, "__module__", None) or "" for each in broker.middleware]
     return not all(module.startswith("dramatiq.") for module in modules)
 
 
 def recover_result(broker: dramatiq.Broker, message: Any) -> Any:
-    """Return the result with which the follow-ups of a committed message can continue after its worker has died.
+    """Return the result to pass to the follow-ups of a task that committed before its worker died.
 
     Raises:
-        LookupError: they need the result, and it is gone.
+        LookupError: the follow-ups need the result, and it was not stored.
     """
     actor, results = broker.get_actor(message.actor_name), _results_middleware(broker, message)
     if results is not None:
@@ -55,7 +55,7 @@ def _actor_options(broker: dramatiq.Broker, message: Any) -> dict[str, Any]:
 
 
 def _results_middleware(broker: dramatiq.Broker, message: Any) -> Results | None:
-    """Return the middleware that stores the result of a message."""
+    """Return the Results middleware that stores a message's result, or None if the result is not stored."""
     options = _actor_options(broker, message) | message.options
     found = [each for each in broker.middleware if isinstance(each, Results)]
     return next((each for each in found if options.get("store_results", each.store_results)), None)

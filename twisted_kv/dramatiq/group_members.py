@@ -27,7 +27,7 @@ def is_group_member(delivery: JobDelivery) -> bool:
 
 
 def after_group_member(broker: dramatiq.Broker, delivery: JobDelivery, **outcome: Any) -> None:
-    """Run the middleware after a task that has succeeded, as Dramatiq does, but replace that of GroupCallbacks."""
+    """Run the middleware hooks after a successful task, replacing GroupCallbacks' hook with an idempotent one."""
     for middleware in reversed(broker.middleware):
         after = middleware.after_process_message
         if getattr(after, "__func__", None) is GroupCallbacks.after_process_message:

@@ -13,11 +13,11 @@ from typing import Any, Final
 import dramatiq
 
 depth: Final = ContextVar("twisted_kv.dramatiq.depth", default=0)
-"""The number of actors that have called each other through ``Actor.fn``."""
+"""The nesting depth of the actor calls made through ``Actor.fn``."""
 
 
 def counting_depth(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap the function of an actor. One that is declared again, as for another broker, still counts once."""
+    """Wrap an actor's function so that calls increment ``depth``. A function is never wrapped twice."""
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -31,7 +31,7 @@ def counting_depth(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def is_in_nested_actor(broker: dramatiq.Broker, actor_name: str) -> bool:
-    """Return whether the caller runs in an actor that the task of the named actor has called.
+    """Return whether the current code runs in an actor that the task ``actor_name`` called as a function.
 
     A GenericActor and an actor of Flask-Dramatiq bypass ``Actor.fn`` when they are called, and so does a coroutine that
     awaits the function of an async actor. Only the stack shows these calls.

@@ -1,4 +1,4 @@
-"""The form of a message in its job, which also records what earlier workers have done.
+"""The format in which a message is stored in its job, including a record of earlier delivery attempts.
 
 The record is a part of the job's value, since workers of version 0.3 would not delete an additional key.
 """
@@ -18,19 +18,21 @@ from twisted_kv.client.calls.new_jobs import Receipt, TrackedEnqueue
 ID_OPTION: Final = "job_id"
 """The option of a message that becomes the ``id`` of its job."""
 ETA_OPTION: Final = "job_eta"
-"""A copy of the ``eta`` that the broker has set, which distinguishes it from one that the program has set."""
+"""The option that holds a copy of the ``eta`` set by the broker, to distinguish it from one set by the program."""
 CHECKPOINT_OPTION: Final = "job_checkpoint"
 COMMITTED_SUFFIX: Final = " (committed)"
-"""Follows the actor's name once ``finish_in`` has committed. A worker of version 0.3 does not know such an actor, so it
-marks the job as failed and does not run the task again."""
+"""This suffix is appended to the actor's name once ``finish_in`` has committed. A worker of version 0.3 does not know
+such an actor, so it marks the job as failed and does not run the task again.
+"""
 
 
 class Checkpoint(NamedTuple):
-    """The last attempt at a job that has left a record.
+    """The most recent attempt at a job that was recorded in the job's value.
 
     Attributes:
-        attempt: its number.
-        retries: the message's option of this name. Workers of version 0.3 increase the option but keep the record.
+        attempt: the attempt's number.
+        retries: the value of the message's ``retries`` option. Workers of version 0.3 increase the option but keep the
+            record.
         is_last: whether the attempt began as the message's last delivery. Otherwise it ended with a retry.
     """
 
@@ -40,7 +42,7 @@ class Checkpoint(NamedTuple):
 
 
 class StoredMessage(NamedTuple):
-    """A message as its task sees it, with the record of its job."""
+    """A message as its task sees it, together with the record of earlier attempts."""
 
     message: dramatiq.Message[Any]
     is_committed: bool = False
@@ -61,7 +63,7 @@ class StoredMessage(NamedTuple):
         return cls(message, is_committed, checkpoint)
 
     def encode(self, bytes_max: float = inf) -> str | bytes:
-        """Return the job's value; as text if possible, which the commands and the console can show.
+        """Return the job's value. It is text if possible, so that the command line and the console can show it.
 
         A value of more than ``bytes_max`` omits the message's timestamp, to make room for the record. Dramatiq then
         uses the time of decoding.
@@ -81,21 +83,21 @@ class StoredMessage(NamedTuple):
             return encoded
 
     def at(self, attempt: int, *, is_last: bool) -> StoredMessage:
-        """Return the message with a new checkpoint."""
+        """Return a copy of the message with a checkpoint for the given attempt."""
         return self._replace(checkpoint=Checkpoint(attempt, self._retries(), is_last))
 
     def lost_deliveries(self, attempt: int) -> int:
-        """Return how many deliveries in a row have ended without a result before this attempt."""
+        """Return how many consecutive deliveries before ``attempt`` ended without a result."""
         last = self._checkpoint_before(attempt)
         return max(0, attempt - 1 - last.attempt - (self._retries() - last.retries))
 
     def has_had_last_delivery(self, attempt: int) -> bool:
-        """Return whether its last delivery has begun before this attempt, and has ended without a result."""
+        """Return whether the message's last permitted delivery began before ``attempt`` and ended without a result."""
         last = self._checkpoint_before(attempt)
         return last.is_last and last.retries == self._retries()
 
     def _checkpoint_before(self, attempt: int) -> Checkpoint:
-        # A later one is from before ``JobQueue.retry``, which resets the attempts.
+        # A checkpoint with a higher attempt predates a ``JobQueue.retry``, which resets the attempt count.
         return self.checkpoint if self.checkpoint and self.checkpoint.attempt < attempt else Checkpoint(0, 0, False)
 
     def _retries(self) -> int:
@@ -141,7 +143,7 @@ def to_store(message: dramatiq.Message[Any], delay: int | timedelta | None) -> S
 def outgoing(
     message: dramatiq.Message[Any], delay: int | timedelta | None, stored: StoredMessage, bytes_max: float = inf
 ) -> Outgoing:
-    """Return a message with the step that adds its stored form to its queue."""
+    """Return an Outgoing: the message, and the transaction step that adds its stored form to its queue."""
     id = message.options.get(ID_OPTION)
     job = TrackedEnqueue(message.queue_name, stored.encode(bytes_max), max(0.0, _seconds(delay)), id, receipt=Receipt())
     return Outgoing(message, delay, job)

@@ -7,7 +7,7 @@ import time
 from typing import Final
 
 DRAIN_SECONDS: Final = 5.0
-"""New tasks wait this long for the running ones to end. The time doubles with each unsuccessful attempt."""
+"""How long new tasks are held back while the running ones end. The time doubles after each failed attempt."""
 ALONE_SECONDS: Final = 60.0
 """New tasks wait this long for a task that runs alone."""
 
@@ -28,7 +28,7 @@ class TaskGate:
         """Wait until a task may start."""
         if not alone:
             self._running.add(id(task))
-            if self._exclusive is None:  # it is set before its task looks at the running ones
+            if self._exclusive is None:  # # an exclusive task sets this before it checks ``_running``
                 return
             self.leave(task)
         with self._changed:
@@ -52,7 +52,7 @@ class TaskGate:
                     self._exclusive = None
 
     def _drain(self) -> None:
-        """Wait until no task runs. While a slow one prevents that, others may start."""
+        """Wait until no task is running. If one takes too long, let new tasks start until it has ended, then retry."""
         seconds = DRAIN_SECONDS
         while True:
             self._closed_until = time.monotonic() + seconds
