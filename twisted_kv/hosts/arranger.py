@@ -34,7 +34,7 @@ from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS, ChangeMem
 
 STEP_SECONDS: Final = 3.0
 PAUSE_SECONDS_MIN: Final = 0.1
-"""The delay after a round that took a step. It then grows, up to one of the next two constants."""
+"""The delay after a round that took a step. While rounds take none, it grows up to one of the next two constants."""
 WAITING_PAUSE_SECONDS: Final = 1.0
 RESTING_PAUSE_SECONDS: Final = 3.0
 _FOREVER_SECONDS: Final = 1e9
@@ -45,7 +45,7 @@ class Arranger:
 
     Args:
         machine: the state machine of the member.
-        wall: returns the seconds since 1970.
+        wall: returns the Unix time.
         failed: called after an error in this code.
     """
 
@@ -146,7 +146,7 @@ class Arranger:
         return WAITING_PAUSE_SECONDS if is_waiting else RESTING_PAUSE_SECONDS
 
     async def _execute(self, step: PlacementStep, layout: Layout) -> str | None:
-        """Execute a step. Return None on success, or else the reason, which is "" if it must just be derived again."""
+        """Execute a step. Return None on success, "" if it must simply be derived again, or else why it failed."""
         if step.action not in MEMBER_ACTIONS:
             hosts, change = effect_of(step, layout)
             command = self._registry.command(hosts, "" if step.action is Action.READDRESS else step.text)
@@ -196,7 +196,7 @@ class Arranger:
             await self._registry.commit(self._registry.command(HostsChange(after), ""))
 
     def _log_blocked(self, blocked: set[str]) -> None:
-        # The texts contain the free memory, which changes all the time.
+        # Compare only the count, because the texts contain the free memory, which keeps changing.
         if len(blocked) > len(self._blocked):
             for text in sorted(blocked):
                 self.log.warn("Placement is blocked: {step}", event="placement_blocked", step=text)

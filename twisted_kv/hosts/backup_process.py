@@ -26,7 +26,7 @@ _OUTPUT_BYTES_MAX: Final = 1 << 16
 
 
 def take_backup(reactor: Any, host_directory: Path, settings: BackupSettings, cluster: str) -> Deferred[BackupOutcome]:
-    """Start the child; this is a ``TakeBackup``."""
+    """Start a backup in a child process, and return a Deferred for its outcome. Implements ``TakeBackup``."""
     child = _BackupProcess()
     words = [str(host_directory), settings.target, cluster, str(settings.keep)]
     arguments = [sys.executable, "-P", "-m", "twisted_kv.cli.regular_backup", *words]

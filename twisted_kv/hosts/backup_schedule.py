@@ -31,7 +31,11 @@ TRIAL_KEPT_SECONDS: Final = 3
 
 
 class BackupOutcome(NamedTuple):
-    """The completed backup's location, or "" if it failed. An error with a location concerns older backups."""
+    """The result of a backup.
+
+    ``location`` is "" if the backup failed. If both fields are set, the backup succeeded, and the error concerns older
+    backups.
+    """
 
     location: str
     error: str = ""
@@ -59,7 +63,7 @@ class BackupSchedule:
         self.stop()
 
     def try_target(self, target: str, cluster: str) -> str | None:
-        """Return why this host cannot use a target, "" if it can, or None if the test is still running."""
+        """Test a backup target. Return "" if this host can use it, the error if not, or None while the test runs."""
         trials, now = self._trials, self._wall()
         for old in [old for old, ended in trials.items() if ended and abs(now - ended[0]) > TRIAL_KEPT_SECONDS]:
             del trials[old]
@@ -82,7 +86,10 @@ class BackupSchedule:
         self._pause_seconds = 0
 
     def advance(self, header: HostsHeader, cluster: str) -> HostsHeader:
-        """Start or cancel a backup if due. Return the header to store, with the last successful backup."""
+        """Start a backup if one is due, or cancel an overdue one.
+
+        Returns the host table's header, updated with the last successful backup, for the caller to store.
+        """
         settings, last, now = header.backups or None, header.last_backup, self._wall()
         if settings != self._settings:
             self.stop()
@@ -96,7 +103,7 @@ class BackupSchedule:
             if now - self._changed_at >= (limit := max(LIMIT_SECONDS_MIN, settings.interval_seconds)):
                 self._cancel()
                 self._on_ended(BackupOutcome("", f"it has not ended within {limit} s"), settings)
-        # After a clock was set back, these times lie in the future.
+        # After the clock has been set back, these times are in the future.
         elif abs(now - self._changed_at) >= self._pause_seconds and (
             not last or abs(now - last.begun_at) >= settings.interval_seconds
         ):

@@ -1,8 +1,9 @@
 """The certificates of a host: one for itself, one for each of its servers, and one for an administrator on it.
 
-All certify one key, which the host generates and which never leaves it. A host that runs a controller has the CA key,
-and signs the certificates to which the host table entitles the others. A host proves its ID with its secret rather than
-a certificate, so it gets new ones even if the old ones expired while it was off. Needs the ``tls`` extra.
+All of these certificates are for one key, which the host generates and which never leaves it. A host that runs a
+controller has the CA key, and signs the other hosts' certificates, as the host table permits. A host proves its ID with
+its secret rather than a certificate, so it gets new ones even if the old ones expired while it was off. Needs the
+``tls`` extra.
 
 Each certificate names its host, so one ID revokes them all. Hosts receive the IDs of removed hosts with their row and
 store them, so the list is available before any port opens. An allowlist would not work, because a member that was down
@@ -48,7 +49,7 @@ RENEWAL_DAYS: Final = 20
 """A certificate is renewed when it has fewer than this many days left."""
 CHECK_SECONDS: Final = 600
 RETRY_SECONDS: Final = 30
-"""The delay after receiving certificates that are already due, which happens if the hosts' clocks differ."""
+"""The delay before renewing again if new certificates are already due for renewal, because host clocks differ."""
 CONNECT_SECONDS: Final = 5.0
 HOST: Final = "host"
 ADMIN: Final = "admin"
@@ -59,7 +60,7 @@ _PEM: Final = serialization.Encoding.PEM
 
 
 def identities_of(row: HostRow, label: str) -> dict[str, Identity]:
-    """Return the identity of each certificate to which a row entitles its host, by file name."""
+    """Return the certificate identities that the host with this row is entitled to, by file name."""
     if row.state == "removed":
         return {}
     servers = {
@@ -84,7 +85,7 @@ class TemporaryCertificate:
     """
 
     def server_endpoint(self, endpoint: IStreamServerEndpoint) -> IStreamServerEndpoint:
-        """Return the endpoint with TLS on top."""
+        """Wrap a server endpoint in TLS, using a new self-signed certificate."""
         key, now = ec.generate_private_key(ec.SECP256R1()), utc_now()
         name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "a host that belongs to no cluster yet")])
         end = now + datetime.timedelta(days=VALID_DAYS)
@@ -122,7 +123,7 @@ class HostCertificates:
         return (self._path / f"{name}.pem").exists()
 
     def public_key(self) -> bytes:
-        """Return the public key of the host as PEM; a new host makes its key now."""
+        """Return the host's public key as PEM, generating the key first if necessary."""
         path = self._path / "host.key"
         if not path.exists():
             write_durably(path, private_pem(ec.generate_private_key(ec.SECP256R1())))
@@ -174,7 +175,7 @@ class HostCertificates:
             self._path.rmdir()
 
     def sign_for(self, answer: ReportAnswer, public_key: bytes, names: Sequence[str] = ()) -> ReportAnswer:
-        """Add the certificates for its row to a controllers' response. Return it unchanged if this host cannot sign.
+        """Return the controllers' response to a host, with that host's certificates added if this host can sign them.
 
         Raises:
             ValueError: the public key is invalid, or the host's address is not allowed in a certificate.
@@ -196,7 +197,7 @@ class HostCertificates:
         self._store(answer.certificates)
 
     def sign_own(self, row: HostRow) -> None:
-        """Renew the certificates that are due, if this host can sign. That needs no other host."""
+        """Renew this host's expiring certificates locally, if it has the CA key."""
         with self._logging_failure():
             if self._authority_key.exists() and self.has(HOST) and self._are_due(row):
                 self._store(self._sign(row, self._label(), self.public_key(), self._names))
@@ -226,7 +227,7 @@ class HostCertificates:
     def _logging_failure(self) -> Iterator[None]:
         """Log and suppress errors, so that a full disk, damaged file or wrong clock does not stop the host.
 
-        Its certificates may still be valid.
+        The existing certificates may still be valid.
         """
         try:
             yield
@@ -248,17 +249,17 @@ class HostCertificates:
                 certificate = x509.load_pem_x509_certificate((self._path / f"{name}.pem").read_bytes())
             except (OSError, ValueError):
                 return True
-            # One that was signed while a clock was ahead begins in the future.
+            # A certificate that was signed while the clock was ahead is not valid yet.
             if certificate.not_valid_after_utc < due or certificate.not_valid_before_utc > now:
                 return True
-            if owner_of(certificate) != row.id:  # an older version has signed it, without the id of the host
+            if owner_of(certificate) != row.id:  # # an older version signed it without the host ID
                 return True
             if name != ADMIN and not names_exactly(certificate, _hosts_for(name, row, self._names)):
                 return True
         return False
 
     def _has_own_certificate(self) -> bool:
-        """Return whether the directory has a host's certificate, since the first version with hosts wrote no mark."""
+        """Return whether the directory contains a host certificate. The first version with hosts wrote no MARK_FILE."""
         for name in (HOST, ADMIN):
             with suppress(OSError, ValueError):
                 identity = identity_of(x509.load_pem_x509_certificate(self.files(name)[1].read_bytes()))

@@ -87,7 +87,7 @@ class HostGateway:
         return ensureDeferred(answer(body)).addCallback(ANSWERS.encode)
 
     async def _query(self, body: bytes) -> Any:
-        """Answer the vote of a new client (client/routing/cluster_vote), and forward any other query."""
+        """Respond to a new client's query for the cluster ID (client/routing/cluster_vote); forward any other query."""
         supervisor = self._supervisor
         assignment = supervisor.record.assignment
         with suppress(Malformed):
@@ -97,7 +97,10 @@ class HostGateway:
         return await self._forward(protocol.CTL_QUERY, body)
 
     async def _find_leader(self, body: bytes) -> Any:
-        """Claim to lead if the controller to which this host forwards requests reaches the leader."""
+        """Respond to a leader probe.
+
+        The host presents itself as the leader if its controller can reach the real one.
+        """
         try:
             seconds = FIND_LEADERS.decode(body).seconds
         except Malformed as error:
@@ -116,8 +119,11 @@ class HostGateway:
         return ReachableLeader(answer.leader, answer.leader) if isinstance(answer, ReachableLeader) else answer
 
     async def _forward(self, verb: str, body: bytes, seconds: float = FORWARD_SECONDS) -> Any:
-        """Return the response of the first controller that executes a request. Only its sender may retry it."""
-        # Its own controller comes first, so that the failure of another host does not delay this one.
+        """Forward a request to the controllers, and return the response of the first one that executes it.
+
+        If the outcome is unknown, the request is not sent again: only the original sender may retry it.
+        """
+        # Try the local controller first, so that the failure of another host causes no delay.
         row = self._supervisor.record.row
         own = [row.address.endpoint(server.slot) for server in row.needed_servers]
         controllers = sorted(self._supervisor.controllers, key=lambda endpoint: endpoint not in own)
@@ -137,7 +143,7 @@ class HostGateway:
         return NotLeading(NOBODY, NOBODY)
 
     async def _forward_hosts_request(self, body: bytes) -> Any:
-        """Forward an ADM_HOSTS request. It is safe to retry, so it is sent like a report, avoiding broken links."""
+        """Forward an ADM_HOSTS request to the controller leader. It is safe to retry, so it can avoid broken links."""
         try:
             return await self._call_leader(self._supervisor.controllers, protocol.ADM_HOSTS, body, FORWARD_SECONDS)
         except (Unavailable, Overloaded):
@@ -148,7 +154,7 @@ class HostGateway:
     async def _enroll(self, body: bytes) -> Any:
         try:
             request = ENROLL_REQUESTS.decode(body)
-            # Anybody can send this request. Only a token or the secret of a known host makes it count.
+            # Anyone can send this request. It is accepted only with a token or the secret of a known host.
             report = HOST_REPORTS.encode(replace(request.report, founding=None, users=None, waits=False))
             answer = await self._call_leader(
                 self._supervisor.controllers, protocol.HOST_REPORT, report, FORWARD_SECONDS

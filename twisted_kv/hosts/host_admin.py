@@ -116,7 +116,10 @@ class HostAdmin:
         return await self._request_for_hosts("keep", hosts)
 
     async def replace_server(self, name: str) -> tuple[ServerSummary, int]:
-        """Remove a server from its group, which then gets a new one. Return it and the former number of voters."""
+        """Remove a server from its group, so that it is replaced.
+
+        Return the server and the previous number of voters.
+        """
         overview = await self.overview()
         servers = [each for host in overview.hosts for each in host.servers if each.role != "unneeded"]
         if (server := next((each for each in servers if each.name == name.strip()), None)) is None:
@@ -137,7 +140,10 @@ class HostAdmin:
         return server, len(members.voters)
 
     def call_leader(self, endpoints: Sequence[str], verb: str, body: bytes, timeout: float) -> Deferred[Any]:
-        """A LeaderCall that refuses a change of members after which a host in maintenance could no longer stop."""
+        """Call a group's leader (a LeaderCall), but reject a membership change that needs a host in maintenance.
+
+        After such a change, the host could no longer be stopped safely.
+        """
 
         async def call() -> Any:
             request = CHANGE_MEMBERS.decode(body) if verb == ADM_MEMBERS else None
@@ -166,7 +172,8 @@ class HostAdmin:
     async def maintain(self, host: str, seconds: float) -> HostSummary:
         """Start a host's maintenance as soon as it may stop, and wait until it leads no group. 0 seconds ends it.
 
-        Returns the host, even after the timeout. It may stop if it has no ``stop_obstacle``.
+        Returns the host's summary, even after a timeout. The host is safe to stop if the summary has no
+        ``stop_obstacle``.
         """
         deadline = self._clock.seconds() + self._seconds
         overview = await self._request_at_level("maintain", host=host, maintenance_seconds=seconds)
@@ -198,7 +205,7 @@ class HostAdmin:
             await deferLater(self._clock, POLL_SECONDS)
 
     async def _request_for_hosts(self, action: Any, hosts: Sequence[str]) -> Overview:
-        """Send a request for several hosts, one at a time if the leader is too old to have token IDs."""
+        """Send a request for several hosts. A leader too old to report token IDs gets one request per host."""
         if len(hosts) == 1 or (overview := await self.overview()).tokens is not None:
             return await self._request(action, host=" ".join(hosts))
         for name in hosts:
@@ -245,7 +252,7 @@ class HostAdmin:
         return newest, find_imbalance(newest.shards, meter.loads(len(newest.shards)), moved_shards(newest, history))
 
     async def exchange(self, newest: Configuration, imbalance: Imbalance) -> Configuration:
-        """Make the exchange that was found in this configuration."""
+        """Exchange the shards that ``imbalance`` names, provided that ``newest`` is still the newest configuration."""
         return await exchange_shards(self._clerk, imbalance.shards, newest.num, self._seconds)
 
     def _load_of(self, newest: Configuration, gid: int) -> Deferred[GroupLoad]:

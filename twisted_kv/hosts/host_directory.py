@@ -3,8 +3,8 @@
 Commands on the same machine communicate with the host through two files in it, so they need no certificate and no
 running controller, only write permission. See docs/internals/storage.md.
 
-A host deletes only files that it knows by name. Other files in the directory of a server remain under its name with
-``.deleted``, and the host logs ``directory_left``.
+A host deletes only files that it knows by name. If a server's directory contains other files, it is kept with the
+suffix ``.deleted``, and the host logs ``directory_left``.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class InitRequest(msgspec.Struct, frozen=True):
 
 
 class FoundReplica(NamedTuple):
-    """The directory of a server that the host does not know yet."""
+    """A server directory that is not yet listed in the host's record."""
 
     path: Path
     gid: int
@@ -98,7 +98,7 @@ class HostDirectory:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether a host runs on the directory."""
+        """Whether a running host has locked the directory."""
         return process_with_lock(str(self.path)) is not None
 
     def open(self) -> None:
@@ -208,7 +208,8 @@ class HostDirectory:
             with suppress(OSError):  # a mount point
                 self._keep(path)
                 mark.unlink()
-        # A directory that is half deleted must not be found as that of a server. A mount point cannot be renamed.
+        # Rename first, so that a half-deleted directory is not mistaken for a server's. A mount point cannot be
+        # renamed.
         with suppress(OSError):
             path = path.rename(self.path / f"{server.name}.{secrets.token_hex(4)}{TRASH_SUFFIX}")
             sync_directory(self.path)
@@ -266,7 +267,7 @@ class HostDirectory:
         return sorted([path for path in self.path.iterdir() if _KEPT_NAME.fullmatch(path.name)])
 
     def delete_kept(self) -> None:
-        """Delete the directory that was kept because its data differed. This blocks."""
+        """Delete the directories that were kept because their data diverged from the group's. This blocks."""
         for path in self.kept_paths():
             if not (path / EXCLUDED_FILE).exists():
                 self._delete(path)
@@ -280,7 +281,7 @@ class HostDirectory:
 
     @contextmanager
     def staging_backup(self) -> Iterator[Path]:
-        """Yield a new directory for the files of a backup until they are uploaded. This blocks."""
+        """Yield a new directory that holds a backup's files until they are uploaded. This blocks."""
         self._delete_staged_backups()
         path = self._new_staging_path()
         path.mkdir(mode=0o700)
@@ -326,7 +327,7 @@ def tls_files(tls: Path, name: str) -> tuple[Path, Path, Path]:
 
 
 def read_access(path: str) -> tuple[list[str], Credentials | None]:
-    """Return the endpoints and the credentials for an administrator on a host.
+    """Return the endpoints and administrator credentials that are stored in a host's directory.
 
     Raises:
         CommandRefused: this is not the directory of a host in a cluster, or it cannot be read.

@@ -1,4 +1,4 @@
-"""``twisted-kv recover --data``: recovers those servers of a running host whose groups have lost their majority.
+"""``twisted-kv recover --data``: recovers a running host's servers whose groups have lost their majority.
 
 The controllers are recovered first. Restarted group members wait for them, and would look lost even if they are a
 majority. A recovered group also needs the controllers to register it as the owner of its gid.
@@ -114,10 +114,11 @@ class HostRecovery:
             await deferLater(self._clock, POLL_SECONDS)
 
     async def _is_lost(self, local: ServerRow, again: bool) -> bool:
-        """Return whether no majority of the voters is running, according to any member's membership record.
+        """Return whether a server's group has lost its majority, judged by every responding member's membership record.
 
-        A server that was recovered on another host is a majority. Only the user can know whether its replica is older
-        than the local one, so it is replaced only with ``again``, and only if the controllers have not accepted it.
+        A server that was recovered on another host is a majority by itself. Only the user can know whether that
+        server's data is older than the local data, so it is overridden only with ``again``, and only if the controllers
+        have not accepted it.
         """
         gid = local.gid
         known = await self._clerk.probe(self._peers(gid))
@@ -151,7 +152,9 @@ class HostRecovery:
             raise CommandRefused(f"the controllers do not answer ({error.text}): {advice}") from None
 
     async def _claim(self, servers: Sequence[ServerRow], reports: Sequence[Report], newer_servers_lost: bool) -> None:
-        """Register the recovered groups so that they serve, including those of a refused or interrupted attempt.
+        """Register each recovered group as the owner of its gid, so that it serves again.
+
+        This includes groups whose earlier registration was rejected or interrupted.
 
         If the controllers reject groups, the others are still submitted, and the first error is raised at the end.
         """
@@ -180,7 +183,9 @@ class HostRecovery:
         return bool(owner.identity and (is_just_recovered or (running and running.identity != owner.identity)))
 
     async def _check_none_is_ahead(self, servers: Sequence[ServerRow], pending: Sequence[ServerRow]) -> None:
-        """Check that no member is ahead of the controllers, since registering would reuse a lost configuration number.
+        """Check that no member has a newer configuration than the controllers.
+
+        Otherwise registering a recovered group would reuse the number of a lost configuration.
 
         This cannot detect a configuration that is known only to servers that are silent or still replaying their logs.
         """

@@ -55,7 +55,7 @@ class HostStart:
     """The start of one host. Methods raise StartRefused.
 
     Attributes:
-        is_removed: whether the host was removed before this start, which then never ends.
+        is_removed: whether the host has been removed from its cluster. If so, the start waits forever.
     """
 
     def __init__(self, settings: Settings, directory: HostDirectory, reactor: Any) -> None:
@@ -99,7 +99,10 @@ class HostStart:
         return f"{endpoint}:interface={quoteStringArgument('::')}" if self._is_ipv6 and is_open else endpoint
 
     def give_up_token(self, refusal: StartRefused) -> None:
-        """Let ``find_record`` wait until ``--join-file`` has changed. Raises the refusal if that would not help."""
+        """Discard a rejected token, so that ``find_record`` waits until ``--join-file`` changes.
+
+        Raises ``refusal`` if waiting for a new token would not help.
+        """
         if not self._file_text or self._file_text == self._refused_text or self._directory.load() is not None:
             raise refusal
         self._ignore_file(refusal.text)
@@ -109,7 +112,7 @@ class HostStart:
         """Return the record, and the token if one is given. A new host waits until it has a token or a request."""
         stored, path = self._directory.load(), self._directory.path
         if stored and stored.row.state == "removed" and not any((path / s.name).exists() for s in stored.row.servers):
-            # If it ended, Docker, Kubernetes and systemd would start it again and again.
+            # If the process exited, Docker, Kubernetes or systemd would keep restarting it.
             self.is_removed = True
             text = (
                 "This host was removed from its cluster, and does nothing until it is stopped. To add it again, stop "
@@ -298,7 +301,7 @@ class HostStart:
         return self._with_options(HostRecord(secrets.token_urlsafe(24), Assignment("", row)))
 
     def _with_options(self, record: HostRecord) -> HostRecord:
-        """Return the record with the options that are given. The others stay as they were at the last start."""
+        """Return the record, updated with the given options. Other options keep their values from the last start."""
         settings, row = self._settings, record.row
         address = HostAddress(
             row.address.scheme, settings.address or row.address.host, settings.port or row.address.port
@@ -340,7 +343,7 @@ class HostStart:
         return None
 
     def _read_file(self) -> tuple[str, str]:
-        """Return the content of ``--join-file`` and "", or the error message twice if it cannot be read."""
+        """Return (content of ``--join-file``, ""), or (error message, error message) if the file cannot be read."""
         file = self._settings.join_file
         try:
             with suppress(FileNotFoundError):

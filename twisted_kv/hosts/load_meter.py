@@ -12,9 +12,12 @@ from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.transport.protocol import GroupLoad
 
 SMOOTHING_SHARE: Final = 1 / 8
-"""Request rates are averaged over this fraction of the time for which the load must be uneven."""
+"""Request rates are averaged over this fraction of the period that an imbalance must last."""
 LASTING_SHARE: Final = 3 / 4
-"""A shard's sustained load is its minimum over the last part of that time. Earlier, the averages are still rising."""
+"""A shard's sustained load is its minimum over this final fraction of that period.
+
+Earlier in the period, the moving averages are still rising.
+"""
 
 
 class LoadMeter:
@@ -67,10 +70,10 @@ class LastingLoad:
         self._earlier: deque[tuple[float, list[ShardLoad]]] = deque()
 
     def add(self, now: float, reports: Mapping[int, GroupLoad], owners: Configuration, seconds: float) -> None:
-        """Add the reports of the groups at one moment. ``seconds`` is the time for which a load must last."""
+        """Add one sample of the groups' reports. ``seconds`` is how long an imbalance must last to count."""
         self._meter.add(now, reports, owners, seconds * SMOOTHING_SHARE)
         loads = self._meter.loads(len(owners.shards))
-        # With all shards pinned, no exchange is searched for.
+        # Pinning all shards skips the search for an exchange.
         found = find_imbalance(owners.shards, loads, {*range(len(loads))})
         uneven = None if found is None else owners.num
         if uneven != self._uneven:
@@ -81,7 +84,7 @@ class LastingLoad:
             self._earlier.popleft()
 
     def restart(self) -> None:
-        """Restart the timer with the next reports."""
+        """Reset the time for which the load has been uneven. Timing restarts with the next reports."""
         self._uneven = None
 
     def loads(self, now: float, owners: Configuration, seconds: float) -> list[ShardLoad]:
@@ -91,6 +94,7 @@ class LastingLoad:
         present = self._meter.loads(len(owners.shards))
         samples = zip(present, *[loads for _, loads in self._earlier], strict=True)
         rates = [min([load.requests_per_second for load in of_shard]) for of_shard in samples]
-        # If most of the load keeps changing shards, its remains in the averages would look like an imbalance.
+        # If most of the load keeps changing shards, what is left of it in the moving averages would look like an
+        # imbalance.
         is_steady = 2 * sum(rates) >= sum([load.requests_per_second for load in present])
         return [ShardLoad(load.size_bytes, rate * is_steady) for load, rate in zip(present, rates, strict=True)]

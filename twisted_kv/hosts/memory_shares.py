@@ -1,7 +1,7 @@
 """Divides a host's memory among its group members (docs/operate/memory.md).
 
-They get equal shares, so that one group cannot take another's memory. However, a new server does not take memory that
-existing ones need for their data, and a server whose data exceeds its share gets what the others do not need.
+The members get equal shares, so that one group cannot take another's memory. However, a new server does not take memory
+that existing ones need for their data, and a server whose data exceeds its share gets what the others do not need.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from twisted_kv.memory.process_memory import LIMIT_BYTES_MIN, can_hold, capacity
 PROCESS_BYTES: Final = 72 * MIB
 """The memory reserved for the host process, and again for a controller."""
 LISTENERS_DIVISOR: Final = 8
-"""A host with an etcd or Redis listener reserves its memory divided by this for requests and caches."""
+"""A host with an etcd or Redis listener reserves 1/LISTENERS_DIVISOR of its memory for requests and caches."""
 
 
 def memory_for_groups(limit_bytes: int, has_controller: bool, has_listeners: bool) -> int:
@@ -28,7 +28,7 @@ def memory_for_groups(limit_bytes: int, has_controller: bool, has_listeners: boo
 
 
 def claim_of(status: Mapping[str, Any]) -> int:
-    """Return the limit that a member with this status needs for its data.
+    """Return the memory limit that a member needs for its data, given its status.
 
     A full group slightly exceeds its capacity. That does not raise its claim, or its share would grow without bound.
     """

@@ -60,7 +60,7 @@ class SupervisorReport(Struct, frozen=True, array_like=True):
         token: the secret of a token, with which an unknown host may join.
         founding: the settings, if the host founds the cluster. Only the first host can join in this way.
         users: the version of the host's user table, or None if it wants none. A newer table is returned.
-        waits: whether the answer may be delayed until the row changes.
+        waits: whether the response may be delayed until the row changes.
         revoked_count: the length of ``revoked`` in its assignment; the answer is not delayed if that has changed.
     """
 
@@ -141,7 +141,7 @@ class ReportAnswer(Struct, frozen=True):
 
 
 class EnrollRequest(Struct, frozen=True, array_like=True):
-    """A report that another host passes on, because its sender has no valid certificate or knows no controller.
+    """A host's report, sent through another host because the sender has no valid certificate or knows no controller.
 
     Attributes:
         public_key: the sender's PEM public key, if it wants certificates.
@@ -174,7 +174,7 @@ class HostSummary(Struct, frozen=True):
         maintenance_seconds: the remaining maintenance time.
         stop_obstacle: why it may not stop now; "" if it may.
         sync_ms: a lower bound on its disk's sync time, or None if unknown.
-        slow_disk: whether that is much longer than at another voter of one of its groups.
+        slow_disk: whether its disk is much slower than that of another voter in one of its groups.
         far_ms: its round trip to a majority of a group, if that is much longer than that of another voter; else 0.
         version: its version, or "" if unknown.
         too_old_for: the gids of the groups whose servers it could run only with a newer version.
@@ -201,7 +201,7 @@ class HostSummary(Struct, frozen=True):
 
 
 class StepSummary(Struct, frozen=True):
-    """What is being done or waited for. ``error`` says why the last attempt has failed.
+    """A placement step in progress, for display. ``error`` says why the last attempt failed.
 
     With the actions "wait", "blocked" and "note", nothing is executed.
     """
@@ -222,8 +222,8 @@ class Overview(Struct, frozen=True):
     """What ``twisted-kv host list`` and the console show.
 
     Attributes:
-        cluster: its id.
-        settings: as ``host set`` shows them.
+        cluster: the cluster's ID.
+        settings: the settings that ``host set`` shows.
         hosts: all hosts, including removed ones.
         hosts_survived: how many more hosts may fail, whichever they are; negative if a group cannot serve.
         survives_zone: whether any one zone may fail; None if there are no zones.
@@ -284,7 +284,7 @@ def check_settings(settings: PlacementSettings) -> PlacementSettings:
 
 
 def check_backups(settings: BackupSettings) -> BackupSettings:
-    """Return the settings, with the target as it is stored. Raises BadRequest if one cannot be used."""
+    """Validate backup settings and return them with the target normalized. Raises BadRequest if they are invalid."""
     try:
         target = parse_target(settings.target)
     except CommandRefused as refusal:
@@ -325,17 +325,17 @@ def hash_of(secret: str) -> str:
 
 
 def token_id(hash: str) -> str:
-    """Return the id of the token with this hash of its secret."""
+    """Return a token's ID, given the hash of its secret."""
     return hash[:TOKEN_ID_CHARACTERS]
 
 
 def as_answer(value: Struct) -> Done:
-    """Return the answer that carries a value."""
+    """Encode a value as JSON in a ``Done`` response."""
     return Done(msgspec.json.encode(value).decode())
 
 
 def from_answer(answer: Any, kind: type[T]) -> T:
-    """Return the value in an answer. Raises the KVError of a refusal."""
+    """Decode the value in a response. If the response is an error, raise the corresponding KVError."""
     if isinstance(answer, ErrorOutcome):
         raise by_name(answer.error, answer.text)
     return msgspec.json.decode(answer.value, type=kind)

@@ -1,7 +1,7 @@
 """The controller leader's soft state: the reports of hosts and groups, and which of them are unresponsive.
 
-All of it is in memory. A new leader has no reports, so it changes nothing until most hosts have reported, and it times
-the silence of the others from then on.
+All of it is in memory. A new leader has no reports, so it changes nothing until most hosts have reported, and it
+measures how long the others are unresponsive from the start of its leadership.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from twisted_kv.transport.protocol import (
 
 ASK_SECONDS: Final = 1.5
 DETOUR_SECONDS: Final = 4.0
-"""The timeout for a leader that responded last time.
+"""The timeout for querying a group leader that responded last time.
 
 If its link has broken, a follower has time to relay the request.
 """
@@ -124,12 +124,12 @@ class ClusterObserver:
         return max(self.reported_at(id), self._listening_since)
 
     def awaits_reports(self) -> bool:
-        """Return whether most hosts seem silent only because this controller has just become the leader."""
+        """Return whether most hosts seem unresponsive only because this controller has just become the leader."""
         hosts = [*map(self._host_state, self._machine.hosts.hosts.values())]
         return self._clock.seconds() - self._listening_since < SILENT_SECONDS and is_majority_silent(hosts)
 
     def is_majority_lost(self) -> bool:
-        """Return whether half of the hosts or more have been silent for as long as it takes to replace a single one."""
+        """Return whether at least half of the hosts have been unresponsive for longer than ``--replace-after``."""
         seconds, now = self._machine.hosts.header.settings.replace_seconds, self._clock.seconds()
         hosts = map(self._host_state, self._machine.hosts.hosts.values())
         return seconds >= 0 and is_majority_silent(
@@ -220,7 +220,8 @@ class ClusterObserver:
     def _count_silent_servers(self) -> None:
         """Record since when each server has been unresponsive.
 
-        That is unknown in a group without a leader, so its servers count only if the group has no data yet.
+        Only a group's leader knows which members respond, so the servers of a leaderless group are tracked only if the
+        group has no data yet.
         """
         now, silent_since = self._clock.seconds(), {}
         hosts = [*map(self._host_state, self._machine.hosts.hosts.values())]
@@ -279,11 +280,11 @@ class Handovers:
         self._failures: dict[str, tuple[int, float]] = {}  # failure count and end of backoff, by host ID
 
     def add(self, now: float, step: PlacementStep) -> None:
-        """Record that a LEAD was sent."""
+        """Record that a leadership transfer (a LEAD step) was sent."""
         self._ordered[step.gid] = step, now
 
     def check(self, now: float, groups: Mapping[int, ObservedGroup]) -> None:
-        """Compare the ordered transfers with the current leaders."""
+        """Compare the requested transfers with the current leaders, and record which ones have failed."""
         for gid, (step, ordered_at) in [*self._ordered.items()]:
             state, seconds = groups.get(gid), now - ordered_at
             is_leading = state is not None and state.members.leader == step.node
@@ -299,12 +300,12 @@ class Handovers:
                     self._note_failure(now, step.host)
 
     def pending(self, groups: Mapping[int, ObservedGroup]) -> frozenset[int]:
-        """Return the gids of the groups whose ordered leader does not lead, and has not failed yet."""
+        """Return the gids of the groups whose leadership transfer has neither completed nor failed yet."""
         leaders = {gid: state.members.leader for gid, state in groups.items()}
         return frozenset([gid for gid, (step, _) in self._ordered.items() if leaders.get(gid) != step.node])
 
     def is_pausing(self, now: float, id: str) -> bool:
-        """Return whether a host must not be given a leader now."""
+        """Return whether a host must not be given a leader now, because a transfer to it failed recently."""
         return id in self._failures and now < self._failures[id][1]
 
     def _note_failure(self, now: float, id: str) -> None:

@@ -80,9 +80,9 @@ def _role(server: ServerRow, state: ObservedGroup | None) -> str:
 
 
 def judge(overview: Overview) -> PlacementStatus:
-    """Return what only the leader of the controllers knows about the health of a cluster.
+    """Return the health findings in an overview, which only the controller leader can provide.
 
-    ``status``, ``host list`` and the console add it to the status of the servers, and the metrics count it.
+    ``status``, ``host list`` and the console add them to the status of the servers, and the metrics count them.
     """
     problems = [*_problems_of_hosts(overview), *(_lacking_redundancy(overview) if overview.is_at_rest else ())]
     servers = [(host.name, each) for host in overview.hosts for each in host.servers if each.gid == CONTROLLERS]

@@ -49,7 +49,10 @@ CLAIM_PREFIX: Final = "CLAIM="
 UNREADY_CHECKS: Final = 5
 CHECK_SECONDS: Final = 1.0
 HANG_CHECKS: Final = 60
-"""A child that sends nothing for this many checks is killed. A pause of the whole machine adds no checks."""
+"""A child that sends nothing for this many checks is killed.
+
+Checks are counted instead of seconds, so that a pause of the whole machine kills no child.
+"""
 STOP_SECONDS: Final = 7.0
 RESTART_SECONDS_MIN: Final = 0.5
 RESTART_SECONDS_MAX: Final = 30.0
@@ -111,7 +114,7 @@ class ChildProcesses:
         return child.state._replace(is_failing=child.is_failing)
 
     def problems(self, row: HostRow) -> dict[str, str]:
-        """Return why each server in the row is not ready, or "" if it is, by name."""
+        """Return a dict from each server's name to the reason why it is not ready, or "" if it is ready."""
         states = {server.name: self.state(server) for server in row.needed_servers}
         return {
             name: self._children[name].problem if state.is_listening else state.error or "it does not run yet"
@@ -119,7 +122,7 @@ class ChildProcesses:
         }
 
     def metrics(self) -> Deferred[list[bytes]]:
-        """Return the metrics of the servers as texts; an empty one for a server that does not answer in time."""
+        """Return each server's metrics as text. The text is empty if the server does not respond in time."""
         return gather([child.metrics() for child in self._children.values() if child.state.is_listening])
 
     def free_bytes(self) -> tuple[int, int]:
@@ -164,7 +167,7 @@ class ChildProcesses:
 
 
 class _ServerProcess(ProcessProtocol):
-    """One server, over all its restarts.
+    """Manages the child process of one server, across restarts.
 
     Args:
         on_differed: called when it has exited because its data differed from its group's.
@@ -292,11 +295,12 @@ class _ServerProcess(ProcessProtocol):
 
     def processEnded(self, reason: Failure) -> None:
         signum = getattr(reason.value, "signal", None)
-        # Count only crashes. A server that never starts is handled as unresponsive, and an administrator or a lack of
-        # memory would kill a replacement too.
+        # Count only crashes. A server that never starts is handled as unresponsive, and a kill by an administrator or
+        # the OOM killer would hit a replacement too.
         is_killed = signum in (signal.SIGKILL, signal.SIGTERM) and self._silent_checks < HANG_CHECKS
         if self.state.is_listening and not (self._is_ending or is_killed or isinstance(reason.value, ProcessDone)):
-            # Divergence counts twice: a restart repairs corrupt memory, so a second one must be on disk.
+            # Divergence counts twice: a restart repairs corrupt memory, so a second divergence means that the disk is
+            # corrupt.
             self._failures, self._failed_at = self._recent_failures() + 1 + self._differs, self._reactor.seconds()
             if self._differs:
                 self._on_differed(self._server)

@@ -84,8 +84,8 @@ class HostRegistry(Handlers):
 
     Attributes:
         errors: why each step's last attempt failed, by the step's text. The arranger fills it.
-        deciding: held while a step is derived and executed, and while a maintenance is decided and stored. Otherwise a
-            step that knows nothing of the maintenance could follow it.
+        deciding: a lock, held while a step is derived and executed, and while a maintenance request is decided and
+            stored. Otherwise a step derived before the maintenance began could be executed after it.
     """
 
     def __init__(
@@ -219,7 +219,7 @@ class HostRegistry(Handlers):
         return min(rows, key=lambda each: each.state == "removed", default=None)
 
     def _is_silent(self, predecessor: HostRow, report: SupervisorReport) -> bool:
-        """Return whether the host of a row has stopped; False if that is not known yet.
+        """Return whether the host ``predecessor`` has stopped, or False if that is not known yet.
 
         Raises:
             BadRequest: it still runs.
@@ -238,7 +238,7 @@ class HostRegistry(Handlers):
     def _change_for(
         self, report: SupervisorReport, row: HostRow | None, predecessor: HostRow | None
     ) -> tuple[HostsChange | None, str]:
-        """Return the change of the table that a report makes, and its text for the history."""
+        """Return the host table change that a report causes (None if there is none), and its text for the history."""
         header, name, dropped = self._machine.hosts.header, report.address.name, tuple[str, ...]()
         if row is not None:
             if report.version < row.version and predecessor is None:  # the host has not seen its row yet
@@ -261,7 +261,7 @@ class HostRegistry(Handlers):
         return (None if after == row else HostsChange(header, (after,), dropped)), text
 
     def _with_reported_servers(self, row: HostRow, report: SupervisorReport, dropped: tuple[str, ...]) -> HostRow:
-        """Return a row without the servers that its host has deleted, and with the ones that it has adopted."""
+        """Return a host's row, without the servers that the host has deleted, and with any that it has adopted."""
         reported = {(each.gid, each.node): each for each in report.servers}
         is_current = report.version >= row.version
         kept = [each for each in row.servers if each.stage != "deletes" or each.id in reported or not is_current]
@@ -295,7 +295,7 @@ class HostRegistry(Handlers):
 
     def _neighbours(self, row: HostRow) -> dict[str, str]:
         others = [each for each in self._machine.hosts.hosts.values() if each.state != "removed" and each.id != row.id]
-        others.sort(key=lambda each: each.id < row.id)  # those that follow it come first, as in a ring
+        others.sort(key=lambda each: each.id < row.id)  # # the hosts with higher IDs come first, as in a ring
         gids = {server.gid for server in row.servers}
         sharing = [each for each in others if any(server.gid in gids for server in each.servers)]
         return {each.id: each.address.endpoint() for each in (*sharing, *others[:FURTHER_NEIGHBOURS])}
@@ -395,7 +395,10 @@ class HostRegistry(Handlers):
         return replace(header, backups=replace(after, since=self._wall()), last_backup=UNSET)
 
     def _change_maintenance(self, row: HostRow, seconds: float) -> tuple[HostsChange | None, str]:
-        """Return the change that starts or ends a maintenance. If the host may not stop, the overview says why."""
+        """Return the table change that starts a host's maintenance, or ends it if ``seconds`` is 0, and its text.
+
+        If the host may not stop now, there is no change, and the overview shows the reason.
+        """
         layout, name = self._observer.layout(), row.address.name
         if not 0 <= seconds <= MAINTENANCE_SECONDS_MAX:
             raise BadRequest(f"a maintenance can last at most {MAINTENANCE_SECONDS_MAX} s")

@@ -1,4 +1,4 @@
-"""Runs the servers that the table gives to one host, and reports them to the controllers.
+"""Runs the servers that the host table assigns to this host, and reports their state to the controllers.
 
 The host stores its row before acting on it. After a restart it runs the same servers without contacting the
 controllers, so a cluster recovers from a power failure. It deletes a directory only when its row says so, never because
@@ -53,7 +53,7 @@ WARNING_SECONDS: Final = 10.0
 PROGRAM: Final = HostProgram(__version__, FEATURE_LEVEL)
 
 GuestCall = Callable[[str, str, bytes, float], "Deferred[bytes]"]
-"""As ``INetwork.call``, but without a certificate."""
+"""A function like ``INetwork.call`` that connects without a client certificate."""
 
 
 class HostRecord(Struct, frozen=True):
@@ -91,7 +91,7 @@ class ServerAddresses(NamedTuple):
 
 
 class ProcessState(NamedTuple):
-    """Whether a server is listening or starting, or else why it exited. A failing server keeps crashing."""
+    """The state of a server's process: listening, starting, or exited with an error. ``failing`` means a crash loop."""
 
     is_listening: bool = False
     is_starting: bool = False
@@ -119,12 +119,12 @@ class IServers(Protocol):
 
 
 class Supervisor:
-    """One host.
+    """Runs one host's servers according to the host table, and reports to the controllers.
 
     Args:
         save: stores the record durably.
         token: the secret of the token that the host was started with; "" if there is none.
-        gateways: further endpoints of hosts, from that token.
+        gateways: additional host endpoints, from that token.
 
     Attributes:
         users: the table of users, for logins at this host.
@@ -188,7 +188,7 @@ class Supervisor:
         Args:
             before_retry: may raise an exception to end the attempts.
         Raises:
-            StartRefused: they have refused this host.
+            StartRefused: the controllers have rejected this host.
         """
         while True:
             try:
@@ -209,7 +209,7 @@ class Supervisor:
         prepare: Callable[[], Awaitable[None]],
         contacts: Sequence[str] = (),
     ) -> Deferred[None]:
-        """Run the servers, and follow the table. Fires when the host was removed, and has deleted its servers.
+        """Run the servers that the host table assigns. Fires once the host is removed and has deleted its servers.
 
         Args:
             prepare: called after each report; gets the certificates that the servers need.
@@ -253,7 +253,7 @@ class Supervisor:
                 await deferLater(self._clock, BUSY_PAUSE_SECONDS)
 
     async def enroll(self, gateway: str, public_key: bytes = b"", names: tuple[str, ...] = ()) -> ReportAnswer:
-        """Send a report through another host, which needs no certificate. Raises a KVError."""
+        """Send a report through another host, without a certificate, and return the response. Raises a KVError."""
         report = self._make_report()
         # A request without a login must be small.
         report = replace(report, servers=tuple([replace(server, error="") for server in report.servers]))
@@ -269,7 +269,10 @@ class Supervisor:
     # ── reports ────────────────────────────────────────────────────────────────────────────────────
 
     async def _report(self, call_leader: LeaderCall, timings: HostTimings) -> ReportAnswer:
-        """Report to the controllers. Go through another host if they have changed, or the certificate has expired."""
+        """Send a report to the controllers, and return the response.
+
+        The report goes through another host if the controllers have moved or this host's certificate has expired.
+        """
         users = -1 if isinstance(self.users, OutdatedUsers) else self.users.version
         report = replace(self._make_report(), users=users, waits=not self._is_busy(), revoked_count=len(self.revoked))
         failing = tuple([id for id, server in self._running.items() if self._servers.state(server).is_failing])

@@ -24,7 +24,10 @@ ANSWER_SECONDS: Final = 2.0
 SAMPLES: Final = 10
 PEAK_SAMPLES: Final = 120
 UNREACHED_SECONDS: Final = 8.0
-"""Longer than SILENT_SECONDS, so that a host which has died is silent before the others report it."""
+"""A link counts as broken after failing for this long.
+
+This exceeds SILENT_SECONDS, so that a dead host counts as unresponsive before its links count as broken.
+"""
 
 
 class TimingProbes:
@@ -57,7 +60,7 @@ class TimingProbes:
             gauge.cancel()
 
     def timings(self) -> HostTimings:
-        """Return what was measured."""
+        """Return the measured disk and round trip timings, and the hosts that cannot be reached."""
         round_trips = {id: timing for (id, _), gauge in self._links.items() if (timing := gauge.timing())}
         unreached = [id for (id, _), gauge in self._links.items() if gauge.failing_seconds >= UNREACHED_SECONDS]
         return HostTimings(self._disk.timing() or Timing(), round_trips, tuple(unreached))
@@ -93,14 +96,15 @@ class _Gauge:
 
     @property
     def failing_seconds(self) -> float:
-        """For how long all attempts have failed."""
+        """How long all attempts have been failing, or 0 if the last one succeeded."""
         return 0.0 if self._failing_since is None else self._clock.seconds() - self._failing_since
 
     def timing(self) -> Timing | None:
         """Return the summary; None before the first sample."""
         ordered = sorted(self._samples)
         if len(ordered) < SAMPLES:
-            # Too few to call the host slow or fast, but enough not to give it leaders after its restart.
+            # Too few samples to call the host slow or fast, but enough to keep leaders off a slow host after its
+            # restart.
             return Timing(peak=ordered[0]) if ordered else None
         return Timing(ordered[1], ordered[-2], max(self._lows))
 

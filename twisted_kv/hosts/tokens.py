@@ -1,4 +1,4 @@
-"""The token with which a host joins: where the cluster is, how to recognize it, and a secret that expires."""
+"""The token with which a host joins. It contains the cluster's addresses and identity, and a secret that expires."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ _TOKENS: Final[Codec[JoinToken]] = Codec(JoinToken, CHARACTERS_MAX)
 
 
 def parse_token(text: str) -> JoinToken:
-    """Return the token in a text. Quotes, line breaks within it, and the lines before it are ignored.
+    """Parse a join token from a text. Quotes, line breaks within the token, and preceding lines are ignored.
 
     >>> token = JoinToken(("tcp:kv1:7000",), "9f3a", b"", "secret")
     >>> parse_token(f'Join with\\r\\n"{token.text[:20]}\\r\\n{token.text[20:]}"\\n') == token
     True
 
     Raises:
-        ValueError: there is none. The message does not contain the text.
+        ValueError: the text contains no valid token. The message does not contain the text.
     """
     words = text.replace('"', " ").replace("'", " ").split()
     starts = [place for place, word in enumerate(words) if word.startswith(PREFIX)]
