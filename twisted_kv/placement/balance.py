@@ -1,8 +1,8 @@
 """Chooses two shards whose exchange makes the load of the groups more even.
 
-An exchange keeps the number of shards of each group, so a later join or leave moves no more than it must. The load has
-two measures, bytes and requests. Each exchange lowers the sum of the squared loads over both, so exchanges come to an
-end, and the two measures cannot undo each other's work.
+An exchange keeps the number of shards of each group, so it causes no additional moves in a later join or leave. The
+load has two measures, bytes and requests. Each exchange lowers the sum of the squared loads over both, so the process
+terminates, and the two measures cannot undo each other's work.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ class ShardLoad(NamedTuple):
 
 
 LOAD_MIN: Final = ShardLoad(64 * MIB, 50.0)
-"""A measure is ignored while the whole cluster has less."""
+"""A load measure is ignored while the whole cluster's total is below this value."""
 
 
 class Imbalance(NamedTuple):
     """A group with too much load.
 
     Attributes:
-        factor: its load as a multiple of the mean.
-        measure: one of MEASURES.
+        factor: the group's load as a multiple of the mean.
+        measure: the measure that is too high, one of MEASURES.
         shards: one of its shards, and another group's shard to exchange it with. Empty if no exchange helps.
         heaviest: its shard with the most load.
     """
@@ -56,7 +56,9 @@ class Imbalance(NamedTuple):
 
 
 def find_imbalance(owners: Sequence[int], loads: Sequence[ShardLoad], pinned: Set[int]) -> Imbalance | None:
-    """Return the worst imbalance that an exchange improves, else the worst one; None if the load is even.
+    """Return the worst imbalance that an exchange of shards improves, or None if the load is even.
+
+    If no exchange helps any group, return the worst imbalance, without shards to exchange.
 
     Args:
         owners, loads: the gid and the load of each shard.
@@ -101,7 +103,10 @@ class _Groups:
         self._movable = {gid: [each for each in shards if each not in pinned] for gid, shards in self.shards.items()}
 
     def best_exchange(self, source: int, measure: int) -> tuple[int, ...]:
-        """Return the two shards whose exchange helps most. Each other group offers its lightest shard."""
+        """Return the pair of shards whose exchange best relieves ``source``, or () if none helps.
+
+        Only the lightest shard of each other group is considered in return.
+        """
         # Without a minimum, a group with one hot shard would exchange all its nearly idle ones.
         relief_min = (self.shares[source][measure] - 1) / (2 * len(self.shards[source]))
         best: tuple[int, ...] = ()

@@ -1,4 +1,4 @@
-"""Converts a step into the changes to the host table and the configuration that execute it."""
+"""Converts a placement step into changes to the host table and the configuration."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from twisted_kv.state_machine.controller_commands import ConfigurationChange, Ex
 from twisted_kv.state_machine.hosts import HostRow, HostsChange, ServerRow
 
 REMOVED_KEPT: Final = 100
-"""This many removed hosts stay in the table, so that one that returns learns of its removal."""
+"""This many removed hosts stay in the table, so that a returning host learns that it was removed."""
 
 
 def effect_of(step: PlacementStep, layout: Layout) -> tuple[HostsChange, ConfigurationChange | None]:

@@ -1,4 +1,4 @@
-"""The input of the placement rules, which is what the controller leader knows, and their output, a step."""
+"""The types of the placement rules: the input (the controller leader's view of the cluster) and the output (a step)."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class HostTimings(NamedTuple):
 
 
 class HostProgram(NamedTuple):
-    """The version that a host runs, and the highest feature level that this understands."""
+    """A host's software version, and the highest feature level that this version supports."""
 
     version: str
     level: int
@@ -85,12 +85,15 @@ class HostState(NamedTuple):
 
     @property
     def room_bytes(self) -> int:
-        """The size of the largest group of which it can start a member. Checkpoints need twice the size on disk."""
+        """The size of the largest group that the host can run another member of.
+
+        Checkpoints need twice that on disk.
+        """
         return min(self.memory_bytes - SERVER_BYTES, (self.disk_bytes - SERVER_BYTES) // 2)
 
 
 def voters_needed(voters: int, replicas: int) -> int:
-    """Return how many voters a group needs to serve. A pair also needs the controllers to continue with one."""
+    """Return how many voters a group needs to serve. A pair needs only one, with the controllers' approval."""
     return 1 if replicas == PAIR == voters else voters // 2 + 1
 
 
@@ -123,12 +126,12 @@ class ObservedGroup(NamedTuple):
 
     @property
     def voters_needed(self) -> int:
-        """The number of voters that it needs to serve."""
+        """The number of voters that the group needs in order to serve."""
         return voters_needed(len(self.members.voters), self.members.replicas)
 
     @property
     def failures_survived(self) -> int:
-        """How many more voters may fail."""
+        """How many more voters may fail before the group stops serving; negative if too many already have."""
         voters, needed = self.members.incarnations.keys(), self.voters_needed
         # A group whose majority responds can serve, though slowly, even while some of them are catching up.
         return max(len(self.copies) - needed, min(0, len(voters & self.answering) - needed))
@@ -136,7 +139,7 @@ class ObservedGroup(NamedTuple):
 
 @dataclass(frozen=True)
 class Layout:
-    """Everything from which the next step follows.
+    """The state of the hosts and groups, from which the placement rules derive the next step.
 
     Attributes:
         hosts: all rows of the table.
@@ -173,7 +176,7 @@ class Action(StrEnum):
 
     # Changes of the table of hosts
     FOUND = "found"  # a host gets the first server of a new group
-    ASSIGN = "assign"  # a host gets a further server of a group
+    ASSIGN = "assign"  # # a host gets an additional server of an existing group
     DELETE = "delete"  # a host is to delete a server
     DISSOLVE = "dissolve"  # all servers of a group are to be deleted
     RETIRE = "retire"  # a leaving host has handed over everything
@@ -206,9 +209,10 @@ class PlacementStep(NamedTuple):
 
     Attributes:
         text: a sentence for the administrator, which says what is done and why.
-        host: id of a host.
+        host: the ID of the host that the step applies to.
         endpoints: the server's endpoint for ADD, or all of the group's endpoints for READDRESS.
-        numbers: the gids for JOIN, the two shards for EXCHANGE. A single shard there moves to the group ``gid``.
+        numbers: the gids for JOIN, the two shards for EXCHANGE. If EXCHANGE has only one shard, that shard moves to the
+            group ``gid``.
     """
 
     action: Action
@@ -221,5 +225,5 @@ class PlacementStep(NamedTuple):
 
 
 def group_text(gid: int) -> str:
-    """Return the name of a group in a sentence."""
+    """Return a group's name, for use in messages."""
     return f"group {gid}" if gid else "the group of the controllers"

@@ -1,13 +1,14 @@
 """Chooses the voter that should lead a group, by the administrator's settings, the links and the speed of the hosts.
 
-Each voter has *handicaps*, in a fixed order of importance. Leadership moves to a voter with lesser handicaps, and is
-spread evenly among equals. Hosts are compared only with each other, so nothing moves if all are slow. A leader is
-judged by the last few seconds and a successor by the last few minutes, so leadership does not return to a host that is
-intermittently slow.
+Each voter has *handicaps*: reasons not to make it the leader, in a fixed order of importance. Leadership moves to a
+voter with less serious handicaps, and is spread evenly among equals. Hosts are compared only with each other, so
+nothing moves if all are slow. A leader is judged by the last few seconds and a successor by the last few minutes, so
+leadership does not return to a host that is intermittently slow.
 
 Each host measures its disk and its round trips once a second. A leader that has been slow for ten seconds gives up the
-lead, and its host gets leaders again when it has been fast for two minutes. The choice of ``member lead`` holds for an
-hour, except on a host in maintenance; after a minute, a slow disk, a broken link and ``--no-leaders`` outweigh it.
+lead, and its host gets leaders again when it has been fast for two minutes. A leader chosen with ``member lead`` stays
+for an hour, except on a host in maintenance; after a minute, a slow disk, a broken link and ``--no-leaders`` also
+override the choice.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ REASONS: Final = (
 
 
 def move_leaders(occupancy: Occupancy, gids: Collection[int]) -> Iterator[PlacementStep]:
-    """Yield a step for each of these groups that has a voter with lesser handicaps than its leader."""
+    """Yield a leadership transfer for each group in ``gids`` where a voter has lesser handicaps than the leader."""
     for gid in gids:
         if gid in occupancy.layout.handing_over:
             yield PlacementStep(Action.WAIT, f"{group_text(gid)} hands over its leadership", gid)
@@ -69,7 +70,7 @@ def move_leaders(occupancy: Occupancy, gids: Collection[int]) -> Iterator[Placem
 
 
 def spread_leaders(occupancy: Occupancy, gids: Collection[int]) -> PlacementStep | None:
-    """Return the handover that helps most to give each host its share of the leaders of these groups."""
+    """Return the leadership transfer that best evens out the hosts' leader counts, or None if none helps."""
     counts, best, best_gain = _count_leaders(occupancy, gids), None, 0.0
     for gid in gids:
         voters = Voters(occupancy, gid)
@@ -117,7 +118,7 @@ class Voters:
         return [each for each in ready if not self._occupancy.objection(each)]
 
     def count_binding(self) -> int:
-        """Return how many handicaps, from the first, override an administrator's choice of leader."""
+        """Return how many of the most important handicaps currently override an administrator's choice of leader."""
         seconds = self._state.members.chosen_seconds
         if seconds is None or seconds >= CHOICE_SECONDS:
             return len(REASONS)
@@ -138,11 +139,11 @@ class Voters:
         )
 
     def has_slow_disk(self, voter: Placed) -> bool:
-        """Return whether the disk of a voter is much slower now than that of another one."""
+        """Return whether a voter's disk is currently much slower than another voter's."""
         return self._is_slower(voter, _sync_timing, False)
 
     def is_far(self, voter: Placed) -> bool:
-        """Return whether a voter needs much longer now to reach a majority than another one."""
+        """Return whether a voter currently takes much longer to reach a majority than another voter does."""
         return self._is_slower(voter, self.reach_timing, False)
 
     def reach_timing(self, voter: Placed) -> Timing:
@@ -150,7 +151,7 @@ class Voters:
         return self._of_majority([_round_trip(voter, other) for other in self._others(voter)])
 
     def commit_timing(self, voter: Placed) -> Timing:
-        """Return how long a voter would need as the leader to commit an entry. It saves while its followers do."""
+        """Return how long a commit would take if this voter led. A leader syncs in parallel with its followers."""
         trips = [(_round_trip(voter, other), _sync_timing(other)) for other in self._others(voter)]
         majority = self._of_majority([Timing(*map(sum, zip(*trip, strict=True))) for trip in trips])
         return Timing(*map(max, _sync_timing(voter), majority))
@@ -169,7 +170,7 @@ class Voters:
         return Timing(*[sorted(each)[self._followers_needed - 1] for each in zip(*timings, strict=True)])
 
     def _is_slower(self, voter: Placed, timing_of: Callable[[Placed], Timing], remembers: bool) -> bool:
-        """Return whether a voter is much slower than another one, or with ``remembers``, recently was."""
+        """Return whether a voter is much slower than another. With ``remembers``, recent slowness also counts."""
         own = timing_of(voter)
         if own.peak <= SLOW_MARGIN_SECONDS:
             return False

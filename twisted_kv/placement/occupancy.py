@@ -38,10 +38,12 @@ def zone_of(host: HostState) -> tuple[str, str]:
 
 
 def strain(count: int, places: int) -> float:
-    """Return what the last of ``count`` servers adds to the sum of count² ÷ places over all hosts.
+    """Return the cost of a host's last server, given that it runs ``count`` servers in ``places`` replica slots.
+
+    The cost is what that server adds to the sum of count² ÷ places over all hosts.
 
     That sum is lowest when the counts are in proportion to the places. A move from a host with a higher strain to one
-    with a lower strain lowers the sum, so such moves come to an end.
+    with a lower strain lowers the sum, so rebalancing terminates.
     """
     return (2 * count - 1) / places if places else inf
 
@@ -82,7 +84,7 @@ class Occupancy:
         return state is not None and not state.members.endpoints.keys() <= self.servers.get(gid, {}).keys()
 
     def voters_wanted(self, gid: int) -> int:
-        """Return how many voters a group should have. Silent hosts count: no group shrinks because of a failure."""
+        """Return how many voters a group should have. Unresponsive hosts count, so a failure never shrinks a group."""
         state, replicas = self.layout.groups.get(gid), self.layout.header.settings.replicas
         # A group shrinks only if --replicas is lowered, not because too few hosts have slots.
         kept = 0 if state is None else min(replicas, len(state.members.voters))
@@ -96,7 +98,7 @@ class Occupancy:
         return max(1, min(controllers, len(self.active))), max(1, min(replicas, with_places))
 
     def size_bytes(self, gid: int) -> int:
-        """Return the memory for the keys of a group; for one that is still to join, that for its future share."""
+        """Return the memory that a group's keys need. For a group that has not joined yet, return an estimate."""
         if gid == CONTROLLERS:
             return 0
         state = self.layout.groups.get(gid)
@@ -133,7 +135,7 @@ class Occupancy:
         return [id for id in self.layout.failing if id[0] == placed.server.gid] == [placed.server.id]
 
     def objection(self, placed: Placed) -> str:
-        """Return why a server has to be replaced; "" if it may stay."""
+        """Return why a server has to be replaced, or "" if it may stay."""
         host, server = placed
         if host.row.state != "active":
             return f"{host.name} is leaving"
@@ -166,7 +168,10 @@ class Occupancy:
 
     @cached_property
     def receiving(self) -> set[str]:
-        """The ids of the hosts to which the data of a group is being copied. Their free memory is not known yet."""
+        """The IDs of the hosts that are receiving a copy of a group's data.
+
+        Their final free memory is not known yet.
+        """
         return {
             placed.host.row.id
             for gid, state in self.layout.groups.items()
@@ -181,7 +186,10 @@ class Occupancy:
         return host.room_bytes >= size_bytes + len(new) * self.share_bytes
 
     def is_too_old(self, host: HostState, gid: int) -> bool:
-        """Return whether the version of a host cannot run a server of a group. A new group may get any level."""
+        """Return whether a host's version is too old for a group's feature level.
+
+        A new group is assumed to need the highest level that it could get.
+        """
         state = self.layout.groups.get(gid)
         return host.program is not None and host.program.level < (state.members.level if state else self._level_max)
 
@@ -193,16 +201,16 @@ class Occupancy:
                 yield host
 
     def candidates(self, gid: int) -> Iterator[HostState]:
-        """Yield the hosts that could run another server of a group if they had room, the least strained first."""
+        """Yield the hosts that could run another server of a group, ignoring capacity, least strained first."""
         return (host for host in self.free_hosts(gid) if not self.is_too_old(host, gid))
 
     def outdated_text(self, gid: int) -> str:
-        """Return which hosts could have a server of a group if they were upgraded; "" if there is none."""
+        """Return a message naming the hosts that are too old to run a server of a group, or "" if none is."""
         old = [host.name for host in self.free_hosts(gid) if self.is_too_old(host, gid)]
         return f"the version of {', '.join(old)} is too old" if old else ""
 
     def targets(self, gid: int) -> list[HostState]:
-        """Return the best hosts for another server of a group: one of each zone, and one that has no zone."""
+        """Return the best hosts for another server of a group: one per zone, and one among the hosts without a zone."""
         size_bytes, best = self.size_bytes(gid), dict[str, HostState]()
         for host in self.candidates(gid):
             if host.row.zone not in best and self.has_room(host, size_bytes):

@@ -28,7 +28,8 @@ class Relief(NamedTuple):
 def find_relief(rooms: Mapping[int, GroupRoom], pinned: Set[int]) -> Relief | None:
     """Return how to relieve the fullest group that can be relieved; None if no group is filling.
 
-    An exchange is preferred to a move, since it keeps the numbers of shards, which a later join would restore.
+    An exchange is preferred to a move, because a move makes the shard counts uneven, and a later join would even them
+    out again.
     """
     fullest_first = sorted(rooms, key=lambda gid: (-rooms[gid].fill(), gid))
     reasons = {
@@ -48,7 +49,10 @@ def find_relief(rooms: Mapping[int, GroupRoom], pinned: Set[int]) -> Relief | No
 
 
 def _shards_to_give(source: GroupRoom, destination: GroupRoom, pinned: Set[int]) -> tuple[int, ...]:
-    """Return the source's largest shard that fits in the destination, and a much smaller one in return if any."""
+    """Return the source's largest shard that fits in the destination, or () if none does.
+
+    If the destination has a much smaller shard to give in return, that shard is the second item.
+    """
     if not destination.capacity_bytes:
         return ()
     # Without a minimum, a group with one large shard would give away all its nearly empty ones.

@@ -46,7 +46,7 @@ _UNUSED_GID: Final = -1
 
 
 def steps(layout: Layout) -> Iterator[PlacementStep]:
-    """Yield the steps that may be taken next, the most urgent first, and what is waited for.
+    """Yield the steps that may be taken next, most urgent first, including WAIT steps for work in progress.
 
     Any one of them may be executed. The others are outdated afterwards.
     """
@@ -76,7 +76,8 @@ def steps(layout: Layout) -> Iterator[PlacementStep]:
 def is_majority_silent(hosts: Sequence[HostState]) -> bool:
     """Return whether at least half of the hosts are unresponsive, which suggests a network failure.
 
-    Leaving hosts do not count, and neither do silent ones that are in maintenance or whose servers were replaced.
+    Leaving hosts do not count, and neither do unresponsive hosts that are in maintenance or whose servers were
+    replaced.
     """
     excused = {host.row.id for host in hosts if host.row.servers and not host.row.needed_servers and not host.answers}
     excused |= {host.row.id for host in hosts if host.maintenance_seconds and not host.answers}
@@ -114,7 +115,7 @@ def find_obstacle(layout: Layout, ids: Collection[str]) -> str:
     after = Occupancy(replace(layout, hosts=hosts))
     if not after.active:
         return "it is the last host" if len(ids) == 1 else "no host would remain"
-    # A host that is leaving already may need one of these as its successor.
+    # A host that is already leaving may need to move its servers to one of the hosts in ``ids``.
     earlier = [host for host in layout.hosts if host.row.state == "leaving"]
     if _find_homeless(Occupancy(layout), earlier):
         earlier = []
@@ -151,7 +152,7 @@ def _find_homeless(occupancy: Occupancy, leaving: Sequence[HostState]) -> str:
 
 
 class _Repair:
-    """Finds the next step of one group, until it has the right number of voters on hosts that may keep them."""
+    """Finds the next step that gives one group the right number of voters, all on suitable hosts."""
 
     def __init__(self, occupancy: Occupancy, gid: int) -> None:
         self._occupancy = occupancy
@@ -193,7 +194,10 @@ class _Repair:
         return self._step(Action.WAIT, f"{founder.text} starts" if founder else f"no leader of {self._name} answers")
 
     def _remove_abandoned(self, state: ObservedGroup) -> PlacementStep | None:
-        """Remove a learner whose ADD took effect after its server was deleted, lest it pass for a manual one."""
+        """Return a step that removes a learner whose server was deleted before its ADD took effect, or None.
+
+        Such a learner would otherwise be mistaken for a manually added member.
+        """
         for learner in state.members.learners:
             if learner.node in self._servers or learner.node in state.answering or learner.is_spare or learner.returns:
                 continue
@@ -204,7 +208,10 @@ class _Repair:
         return None
 
     def _reason_to_dissolve(self) -> str:
-        """Return why the group can be deleted, or "". An unlisted group is empty once the others have all shards."""
+        """Return why the group can be deleted, or "" if it cannot.
+
+        A group that is not in the configuration is empty once the configured groups have received all their shards.
+        """
         gid, layout, occupancy = self._gid, self._layout, self._occupancy
         if gid == CONTROLLERS or gid in layout.configuration.groups or occupancy.is_manual(gid):
             return ""
@@ -216,7 +223,10 @@ class _Repair:
         return "has failed before it joined" if is_broken else ""
 
     def _correct_endpoints(self, state: ObservedGroup) -> PlacementStep | None:
-        """List all members in the configuration, including learners, since clients must find one once it leads."""
+        """Return a step that updates the group's endpoints in the configuration, or None if they are correct.
+
+        Learners are listed too, because clients must be able to find one if it later becomes the leader.
+        """
         configuration = self._layout.configuration
         entry = configuration.member(self._gid)
         entry = entry or next((each for each in configuration.former[::-1] if each.gid == self._gid), None)
@@ -224,7 +234,8 @@ class _Repair:
             return None
         wanted = [self._servers[node].endpoint for node in state.members.endpoints if node in self._servers]
         manual = [at for node, at in state.members.endpoints.items() if node not in self._servers]
-        # Clients may reach members on no host through proxies. Then it is unknown which entries are outdated.
+        # Clients may reach manually managed members through proxies. In that case, outdated entries cannot be
+        # identified.
         wanted = [*dict.fromkeys([*(manual if {*manual} <= {*entry.endpoints} else entry.endpoints), *wanted])]
         if {*wanted} == {*entry.endpoints}:
             return None
@@ -240,7 +251,10 @@ class _Repair:
         return PlacementStep(Action.READDRESS, text, self._gid, endpoints=tuple(free))
 
     def _delete_unused(self, state: ObservedGroup) -> PlacementStep | None:
-        """Delete a server that was removed from its group, whose number is never reused, or that must not be added."""
+        """Return a step that deletes a server that is not a member and will never become one, or None.
+
+        Either the server was removed from the group (node numbers are never reused), or it must not be added.
+        """
         occupancy = self._occupancy
         for node, placed in occupancy.needed(self._gid).items():
             is_unwanted = node <= state.members.last_node or occupancy.objection(placed)
@@ -249,11 +263,11 @@ class _Repair:
         return None
 
     def _set_replicas(self, state: ObservedGroup) -> PlacementStep | None:
-        """Turn the group's pair mode on or off. With 2 replicas, either of two voters may continue alone."""
+        """Return a step that turns pair mode on or off, or None. In pair mode, one of two voters may continue alone."""
         replicas = self._layout.header.settings.replicas
         if self._gid == CONTROLLERS or (replicas == PAIR) == (state.members.replicas == PAIR):
             return None
-        # Without that value, one of two voters is no majority.
+        # Outside pair mode, one of two voters is not a majority.
         if replicas != PAIR and state.members.incarnations.keys() != state.copies:
             return None
         return self._step(Action.SET_REPLICAS, f"set the number of replicas of {self._name} to {replicas}")
@@ -268,7 +282,8 @@ class _Repair:
             progress = next(each for each in members.progress if each.node == learner.node)
             if learner.returns or not progress.has_caught_up:
                 return self._step(Action.WAIT, f"{placed.text} catches up: {progress.text}", placed)
-            # With a dead voter beside the new one, the majority would be larger, and every other voter needed.
+            # Promoting the new server while a dead voter remains would enlarge the majority, so every live voter would
+            # be needed.
             dead = [voter for voter in self._voters(state) if self._is_dead(state, voter)]
             if dead:
                 return self._step(Action.REMOVE, f"remove {dead[0].text}, whose successor has caught up", dead[0])
@@ -306,7 +321,7 @@ class _Repair:
             can_return = voter.host.row.state == "active" and (voter.host.row.places or gid == CONTROLLERS)
             if self._is_dead(state, voter) and voter.host.answers and can_return:
                 return self._step(Action.REMOVE, f"remove {voter.text}, which is silent, to start it anew", voter)
-            # This one still votes and may have the right data, so all others, and at least two, must be caught up.
+            # This server still votes and may have the right data, so all others, and at least two, must be caught up.
             has_copies = len(state.copies - {voter.server.node}) >= max(len(voters) - 1, PAIR)
             if can_return and has_copies and occupancy.is_only_one_failing(voter):
                 return self._step(Action.REMOVE, f"remove {voter.text}, which keeps ending, to start it anew", voter)
@@ -328,7 +343,7 @@ class _Repair:
         return self._step(Action.BLOCKED, f"{need}; every other host that answers has one already: add a host")
 
     def _wait_for_copies(self, state: ObservedGroup, leaving: Placed | None = None) -> PlacementStep | None:
-        """Wait until all voters answer, and all that stay have caught up."""
+        """Return a WAIT step unless all voters respond, and all except ``leaving`` have caught up."""
         for voter in self._voters(state):
             if voter.server.node not in state.answering:
                 return self._step(Action.WAIT, f"{voter.text} does not answer its leader", voter)
@@ -362,13 +377,13 @@ class _Improvement:
         self._new = [gid for gid in self._managed if gid != CONTROLLERS and gid not in layout.ever_joined]
 
     def steps(self) -> Iterator[PlacementStep]:
-        """Yield the first step that changes something, after the notes on what is not possible."""
+        """Yield notes on the improvements that are not possible, followed by the first step that changes something."""
         if self._layout.configuration.groups and not self._occupancy.is_settled:
             yield PlacementStep(Action.WAIT, f"shards move, to reach configuration {self._layout.configuration.num}")
             return
         missing = self._groups_missing()
         founding = self._found() if missing > 0 else None
-        # A group that fits into free places needs no move. Otherwise the moves come first, and make room for it.
+        # A group that fits into free slots needs no move. Otherwise servers are moved first, to free slots for it.
         fits = sum(self._occupancy.counts[host.row.id] < host.row.places for host in self._hosts) >= self._copies
         rules: Sequence[Callable[[], PlacementStep | None]] = (
             lambda: self._give_up_group() if missing < 0 else None,
@@ -456,7 +471,10 @@ class _Improvement:
     # ── even shares ────────────────────────────────────────────────────────────────────────────────
 
     def _spread_servers(self) -> PlacementStep | None:
-        """Add the server that helps most, if its group will then give up one that is worse in zone or strain."""
+        """Return the step that best evens out the servers over zones and hosts, or None.
+
+        The step adds a server to a group. The group then has too many voters, and removes its worst-placed one.
+        """
         occupancy = self._occupancy
         best, best_gain = None, (0, 0.0)
         for gid in self._managed:

@@ -1,4 +1,4 @@
-"""Which failures of hosts the groups survive, given the members that have caught up and the links that work."""
+"""Computes which host failures the groups can survive, given the caught-up members and the working links."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ Reaches = Callable[[int, int], bool]
 
 
 def failures_survived(occupancy: Occupancy) -> tuple[int, bool | None]:
-    """Return how many more hosts may fail, negative if a group has no leader, and whether a whole zone may."""
+    """Return how many more hosts may fail, and whether the cluster survives the failure of any one zone.
+
+    The count is negative if a group has no leader. The second item is None if there are no zones.
+    """
     layout = occupancy.layout
     hosts_survived, survives_zone, limited = len(layout.hosts), True, limited_by_links(occupancy)
     for gid in (CONTROLLERS, *layout.configuration.groups):
@@ -29,7 +32,7 @@ def failures_survived(occupancy: Occupancy) -> tuple[int, bool | None]:
 
 
 def limited_by_links(occupancy: Occupancy) -> dict[int, int]:
-    """Return how many voters may fail in each group for which broken links lower that number, by gid."""
+    """Return how many voters may fail, by gid, for the groups whose fault tolerance is reduced by broken links."""
     found = {}
     for gid, state in occupancy.layout.groups.items() if occupancy.layout.broken_links else ():
         for count in range(state.failures_survived, 0, -1):
@@ -66,7 +69,7 @@ def find_stop_obstacle(occupancy: Occupancy, host: HostState) -> str:
 
 
 def respect_maintenance(occupancy: Occupancy, step: PlacementStep) -> PlacementStep:
-    """Return a step, or a WAIT if a host in maintenance could no longer stop after it."""
+    """Return ``step``, or a WAIT step instead if it would make it unsafe to stop a host that is in maintenance."""
     layout, gid = occupancy.layout, step.gid
     if gid not in layout.groups or (gid != CONTROLLERS and gid not in layout.ever_joined):
         return step
@@ -85,7 +88,7 @@ def find_needed_hosts(
     replicas: int,
     reaches: Reaches = lambda *_: True,
 ) -> str:
-    """Return the hosts in maintenance that a group could no longer do without after a change, or "" if none.
+    """Return the names of the hosts in maintenance that a membership change would make indispensable, or "".
 
     A change that makes nothing worse is harmless, such as the removal of a dead voter.
 
@@ -111,7 +114,7 @@ def _can_serve(occupancy: Occupancy, gid: int, nodes: Collection[int]) -> bool:
 
 
 def _largest_quorum(nodes: Collection[int], reaches: Reaches) -> int:
-    """Return the largest number of these voters that any one of them reaches, including itself."""
+    """Return the largest number of ``nodes`` that a single one of them can reach, counting itself."""
     return max((sum(reaches(leader, node) for node in nodes) for leader in nodes), default=0)
 
 
