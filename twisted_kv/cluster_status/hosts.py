@@ -69,11 +69,11 @@ class GroupHosts(NamedTuple):
         return cls(voters, len(voters), is_pair)
 
     def has_majority(self, failed: Collection[str]) -> bool:
-        """Return whether a majority of the voters works without these hosts."""
+        """Return whether a majority of the voters still works if the hosts in ``failed`` are down."""
         return 2 * sum(host not in failed for host in self.voters) > self.size
 
     def without(self, failed: Collection[str], controllers: GroupHosts) -> GroupHosts | None:
-        """Return the group after these hosts have failed; None if it stops."""
+        """Return the group's state after the hosts in ``failed`` have failed, or None if it can no longer serve."""
         voters, spares = (tuple(host for host in hosts if host not in failed) for hosts in (self.voters, self.spares))
         if self.has_majority(failed):
             return self._replace(voters=voters, spares=spares)
@@ -148,7 +148,7 @@ def find_hosts(report: ClusterReport, listed: Mapping[int, Sequence[str]]) -> tu
 
 
 def _controllers(report: ClusterReport) -> Iterator[HostedServer]:
-    """Yield the controllers at the endpoints that they use themselves: the user may have given other names."""
+    """Yield the controllers, with the endpoints that they use for each other. The user may have given other names."""
     members = report.controller
     peers = {node: at for member in (*members, leader_of(members)) for node, at in member.peers.items() if at}
     answering = {member.node for member in members}
@@ -164,7 +164,7 @@ def _servers(group: GroupName, members: Members, silent: Sequence[str]) -> list[
     nodes = {at: node for member in members for node, at in member.peers.items()}
     nodes |= {learner.endpoint: learner.node for learner in leader.learners}
     servers = [HostedServer(group, member.node, member.endpoint, True, member is leader) for member in members]
-    # A server that has moved is silent at its former address.
+    # A server that has moved does not respond at its previous address.
     answering = {member.node for member in members}
     return servers + [
         HostedServer(group, nodes.get(at, 0), at, False) for at in silent if nodes.get(at) not in answering
@@ -180,13 +180,13 @@ def _working(name: GroupName, members: Members, servers: Sequence[HostedServer])
 
 
 def dead_hosts(report: ClusterReport) -> list[HostReport]:
-    """Return the hosts with several servers of which none answers, if another host answers."""
+    """Return the hosts that have several servers, none of which responds. Return none if no host responds at all."""
     silent = [host for host in report.hosts if not host.answers]
     return [host for host in silent if len(host.servers) > 1] if len(silent) < len(report.hosts) else []
 
 
 def server_title(server: HostedServer | AffectedServer) -> str:
-    """Return the name of a server in a sentence."""
+    """Return a server's name, for use in messages."""
     return f"{f'node {server.node}' if server.node else 'a server'} of {group_title(server.group)}"
 
 

@@ -1,8 +1,8 @@
-"""What ``status`` returns for a controller or a member of a group, as plain values.
+"""Builds the response to ``status`` for a controller or a group member, as plain values.
 
-A controller adds the newest configuration that it has applied, which may be outdated: from it ``twisted-kv status``
-finds the groups without a quorum. Clients read these values as a ``MemberStatus`` (cluster_status/report), which must
-have every field that is sent.
+A controller adds the newest configuration that it has applied, which may be outdated. ``twisted-kv status`` uses it to
+find the groups even if the controllers have no quorum. Clients read these values as a ``MemberStatus``
+(cluster_status/report), which must have every field that is sent.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def group_machine(member: Member) -> GroupMachine:
 
 
 def group_loads(member: Member, unix_time: Callable[[], float]) -> dict[str, Any]:
-    """Return the load without the names of users and keys: consoles, including older ones, show it without a login.
+    """Return a member's load figures. They name no users or keys, because consoles show them without a login.
 
     ``loads``: shard, keys, bytes, writes and reads of each held copy, in one flat list; ``slow``: the recent slow
     calls (replica/slow_requests); ``requests``: the latency histograms and the error counters.
@@ -80,6 +80,9 @@ def group_loads(member: Member, unix_time: Callable[[], float]) -> dict[str, Any
 
 
 def group_activity(member: Member, unix_time: Callable[[], float]) -> dict[str, Any]:
-    """Return ``users``, ``hot_keys`` and ``slow``, with names. The caller must be allowed to read every key."""
+    """Return a member's busiest ``users``, ``hot_keys`` and ``slow`` calls.
+
+    The result names users and keys, so the caller must be allowed to read every key.
+    """
     assert member.meter is not None, "a member of a group"
     return {**member.meter.busiest(), "slow": member.meter.slow_calls(unix_time())}

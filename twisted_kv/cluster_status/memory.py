@@ -25,7 +25,7 @@ def fullest_member(members: Members) -> MemberStatus:
 
 
 def is_full(members: Members) -> bool:
-    """Return whether a group refuses further data."""
+    """Return whether a group is full, and rejects new data."""
     return representative_member(members).full
 
 

@@ -8,7 +8,7 @@ from twisted_kv.cluster_status.report import NO_MEMBER, ArrivingShard, ClusterRe
 
 
 def with_rates(first: MemberStatus, second: MemberStatus, seconds: float) -> MemberStatus:
-    """Return the second status of a member, with the rate of each shard that was arriving in both.
+    """Return a member's second status, adding the transfer rate of each shard that was arriving in both statuses.
 
     Args:
         seconds: the time between the two.
@@ -18,7 +18,7 @@ def with_rates(first: MemberStatus, second: MemberStatus, seconds: float) -> Mem
 
 
 def all_with_rates(first: ClusterReport, second: ClusterReport, seconds: float) -> ClusterReport:
-    """Return the second report of a cluster, with the rates of all members."""
+    """Return the second of two cluster reports, with the transfer rates of all arriving shards added."""
     before = {member.endpoint: member for members in first.groups.values() for member in members}
     groups = {
         gid: [with_rates(before.get(member.endpoint, NO_MEMBER), member, seconds) for member in members]

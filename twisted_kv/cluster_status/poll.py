@@ -42,7 +42,7 @@ async def poll_status(
 
 
 async def poll_twice(look: Callable[[], Awaitable[ClusterReport]], clock: Any, interval_seconds: float) -> StatusSample:
-    """Return the second of two reports: rates need both."""
+    """Collect two reports and return the second sample, since computing rates takes two."""
     first, began = await _poll_once(look, clock, None, 0.0)
     await deferLater(clock, max(0.0, began + interval_seconds - clock.seconds()))
     return (await _poll_once(look, clock, first, began))[0]

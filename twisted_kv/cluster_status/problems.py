@@ -38,7 +38,7 @@ LAG_MAX: Final = 1000
 STALL_MS_MAX: Final = 400.0
 """Blocking the reactor for longer causes an election."""
 LOCK_SECONDS_MAX: Final = 3.0
-"""If its coordinating group works, a transaction finishes or is aborted before its lock is this old."""
+"""A lock older than this is reported. If its coordinating group works, a transaction ends sooner."""
 
 
 class Severity(IntEnum):
@@ -47,7 +47,8 @@ class Severity(IntEnum):
     NOTICE = auto()  # a change is in progress
     DEGRADED = auto()  # something is broken, but clients may still be served
     DANGER = auto()  # one more fault can lose writes or stop a group; the command line prints "WARNING"
-    BLOCKED = auto()  # only an administrator can help; from here on, ``status --check`` and ``host list`` fail
+    # # only an administrator can help; at this severity and above, ``status --check`` and ``host list`` fail
+    BLOCKED = auto()
     OUTAGE = auto()  # keys cannot be read or written
 
 
@@ -253,7 +254,7 @@ def _of_members(report: ClusterReport) -> Iterator[Problem]:
 
 
 def _hidden_leader(members: Members) -> int:
-    """Return the node that the voters of the latest term follow, if it has not answered; otherwise 0."""
+    """Return the node of a leader that did not respond but that the voters of the latest term follow, or else 0."""
     newest = max(
         [each for each in members if each.voter], key=lambda each: (each.term, each.leader or 0), default=NO_MEMBER
     )
@@ -269,7 +270,7 @@ def _of_server(kind: ProblemKind, server: AffectedServer, text: str) -> Problem:
 
 
 def _member_state(member: MemberStatus, group: Members) -> str | None:
-    """Return what is wrong with a member that answers, or None."""
+    """Return what is wrong with a member that did respond, or None if nothing is."""
     if member.role == "forming":
         return "waits for its peers"
     if member.role == "stopped":
@@ -337,7 +338,7 @@ def old_lock_text(gid: int, lock: OldestLock) -> str:
 
 
 def _wrong_group_text(server: MisplacedServer, left: Container[int] = ()) -> str:
-    """Return the message for a server of another group than the one that lists it.
+    """Return the message for a server that is listed in one group but belongs to another.
 
     >>> _wrong_group_text(MisplacedServer("tcp:a:1", listed=7, gid=8))
     'not of group 7, though listed there: tcp:a:1 is a server of group 8'

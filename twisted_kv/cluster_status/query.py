@@ -113,7 +113,7 @@ def unqueried_controllers(answers: Statuses) -> list[str]:
 
 
 def unqueried_members(members: Members, asked: Container[str]) -> list[str]:
-    """Return the endpoints at which these members of a group reach their other peers, if they were not asked.
+    """Return the peer endpoints that a group's members report and that have not been queried yet.
 
     Behind proxies the peers use other endpoints than this client; then the result is empty.
 
@@ -156,7 +156,7 @@ def _uses_same_endpoints(answers: Statuses, peers: Mapping[int, str]) -> bool:
 
 
 def is_status(answer: Any) -> bool:
-    """Return whether this is a status, not an exception."""
+    """Return whether a query result is a status rather than an exception."""
     return isinstance(answer, dict)
 
 

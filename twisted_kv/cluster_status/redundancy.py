@@ -52,7 +52,7 @@ def working_voters(members: Members) -> set[int]:
 
 
 def find_survived(groups: Mapping[GroupName, Members], unserved: Container[GroupName]) -> list[Redundancy]:
-    """Return for each group that serves how many more servers may fail."""
+    """Return how many more servers may fail in each group that is serving."""
     placement, found = leader_of(groups.get("controller", ())).placement, []
     for name, members in groups.items():
         leader = leader_of(members)
@@ -78,7 +78,7 @@ def survived_texts(report: ClusterReport) -> dict[GroupName, str]:
 
 
 def survival_text(report: ClusterReport) -> str:
-    """Return in one sentence which failures a cluster of hosts survives; "" for another cluster."""
+    """Return a sentence that says which failures the cluster survives, or "" if the cluster has no managed hosts."""
     if report.placement is None:
         return ""
     # The table knows the hosts and their zones; only the servers know, for example, whether their disks are full.

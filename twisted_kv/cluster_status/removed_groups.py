@@ -55,7 +55,7 @@ def removed_group_states(
 
 
 def find_needs(num: int, listed: Iterable[int], keepers: Iterable[int], groups: Groups) -> DataNeeds:
-    """Return the groups whose data is needed."""
+    """Return the groups whose data is still needed, and whether that list is known to be complete."""
     named = {copy.gid for gid in groups for member in groups[gid] for copy in member.pending if copy.phase in WAITING}
     gids = frozenset(named | {*keepers})
     return DataNeeds(gids, all(_has_reported(num, groups.get(gid, ())) for gid in {*listed} | gids))

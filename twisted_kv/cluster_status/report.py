@@ -19,7 +19,7 @@ GroupName = int | Literal["controller"]
 MOVING: Final = ("pulling", "handing")
 """Phases of shard copies that delay the next configuration."""
 WAITING: Final = ("pulling", "owed")
-"""Phases in which another group is needed: it sends the shard, or must still be told to delete its copy."""
+"""Phases in which a shard depends on another group, which must still send the shard or delete its copy."""
 
 _S = TypeVar("_S", bound=Struct)
 
@@ -62,10 +62,13 @@ class ArrivingShard(ServerFields, rename={"source": "from"}):
 
 
 class PendingShard(ServerFields):
-    """A shard copy in any state other than serving (state_machine/shards/status). ``gid`` is the other group's.
+    """A shard copy in any state other than serving (state_machine/shards/status).
 
-    The phases are those of docs/internals/moving-shards.md, and "owed": the shard has arrived, and the other group must
-    still delete its copy of the configuration ``num``. ``total_bytes`` is the last known size of a shard that arrives.
+    ``gid`` is the other group involved in the move.
+
+    docs/internals/moving-shards.md describes the phases. The additional phase "owed" means that the shard has arrived,
+    and the other group must still delete its copy of the configuration ``num``. ``total_bytes`` is the last known size
+    of a shard that arrives.
     """
 
     shard: int = 0
@@ -95,7 +98,7 @@ class LearnerStatus(ServerFields):
     endpoint: str = ""
     answers: bool = False
     behind: int | None = None  # in entries; None while it copies the data or does not respond
-    late: bool = False  # it lacks entries that were committed some seconds ago
+    late: bool = False  # # it is missing entries that were committed several seconds ago
     spare: bool = False
     returns: bool = False  # it is promoted automatically once it has caught up
 
@@ -161,7 +164,7 @@ class MemberStatus(ServerFields):
     applied: int = 0  # the index of the last applied log entry
     commit: int | None = None  # the index of the last committed entry
     behind: int | None = None  # committed entries that it has not applied; None while it fetches the data
-    late: bool = False  # it lacks entries that were committed some seconds ago
+    late: bool = False  # # it is missing entries that were committed several seconds ago
     lagging: list[int] = []  # only from a leader: the voters that do not answer it, or have not caught up
     last: int = 0  # the last index of its log; sent only without a leader
     missing: int = 0  # entries that the group has reported as committed, and its log lacks
@@ -183,7 +186,7 @@ class MemberStatus(ServerFields):
     cluster: str = ""  # its id
     level: int = 0  # the feature level of its group
     users: int = 0  # the version of its table of users
-    sessions: int = 0  # this and the next three count what it holds
+    sessions: int = 0  # # this and the next three fields are counts of the stored items
     keys: int = 0
     bytes: int = 0
     shards: int = 0
@@ -202,14 +205,14 @@ class MemberStatus(ServerFields):
 
     # Only groups (state_machine/shards/status, replica/tasks/group_tasks)
     configuration: int | None = None  # the number of the newest one that it has applied
-    copies: int = 0  # shards of which it has data, also those that it does not serve
+    copies: int = 0  # # the number of shards whose data it stores, whether or not it serves them
     arriving: list[ArrivingShard] = []
     pending: list[PendingShard] = []  # at most 256
-    pending_untold: int = 0  # the number of further such shards
+    pending_untold: int = 0  # # the number of pending shards omitted from that list
     expiring: int = 0  # the number of keys that expire
     leases: int = 0
     locks: int = 0  # the locks of cross-shard transactions
-    open_transactions: int = 0  # the unfinished ones that its group coordinates
+    open_transactions: int = 0  # # the unfinished cross-shard transactions that its group coordinates
     oldest_lock: OldestLock | None = None  # only from a leader
     history_bytes: int = 0  # the size of the changes retained for watches
     memory_limit: int = 0  # this and the next three are in bytes (replica/tasks/memory_watch)
@@ -221,16 +224,16 @@ class MemberStatus(ServerFields):
     disk_spare: int | None = None  # bytes of disk space for new data; negative within the margin (memory/disk_space)
     waiting_for_memory: list[int] = []  # shards that this leader does not receive, because they do not fit
     waiting_for_disk: list[int] = []  # the same, if only disk space is missing
-    writes: int | None = None  # this and the next five count from its start
+    writes: int | None = None  # # this and the next five fields are counted since the server started
     reads: int = 0
     transactions: int = 0
-    two_phase_commits: int = 0  # those that its group has begun
-    aborts: int = 0  # those of them that were aborted
+    two_phase_commits: int = 0  # # the two-phase commits that its group has started
+    aborts: int = 0  # # how many of them were aborted
     lease_changes: int = 0
     other_group_joined: bool = False  # other servers have joined with its gid
     recovering: bool = False  # its group was recovered, and does not know the newest configuration yet
     cut_off: bool = False  # it leads, and reaches no controller
-    contradicted: bool = False  # the controllers have another configuration with the number of its own
+    contradicted: bool = False  # # the controllers have a different configuration with the same number as its own
     gone: list[int] = []  # shards that it should receive, and their old owners no longer have
 
     def has_configuration(self, num: int | None) -> bool:
@@ -254,13 +257,13 @@ def representative_member(members: Members) -> MemberStatus:
 
 
 def leader_of(members: Members) -> MemberStatus:
-    """Return the leader, or NO_MEMBER. A former leader may not know yet that it was replaced."""
+    """Return the member that leads in the highest term, or NO_MEMBER. A deposed leader may still claim to lead."""
     leaders = [member for member in members if member.role == "leader"]
     return max(leaders, key=lambda member: member.term, default=NO_MEMBER)
 
 
 def knows_leader(members: Members) -> bool:
-    """Return whether any voter knows a leader. Learners do not count, since they keep an unresponsive one."""
+    """Return whether any voter knows a leader. Learners do not count, since they keep naming an unresponsive one."""
     return any(member.leader != 0 for member in members if member.voter)
 
 
@@ -273,7 +276,7 @@ def lag_of(member: MemberStatus, group: Members) -> int | None:
 
 
 class Outage(Struct):
-    """A group that cannot serve. At most one of ``rivals`` and the following reasons is set."""
+    """A group that cannot serve. At most one of the reasons (``rivals`` and the fields after it) is set."""
 
     group: GroupName
     servers: int
@@ -285,7 +288,7 @@ class Outage(Struct):
     disks: list[int] = []  # voters whose disks are full or stalled, if the others are no majority
     missing: int = 0  # committed entries that no server which answers has
     unchecked: bool = False  # its servers have started, and wait for the controllers
-    other_group_joined: bool = False  # its servers are not those that joined, as after the loss of their disks
+    other_group_joined: bool = False  # # other servers joined with this gid, for example before these lost their disks
     recovering: bool = False  # it was recovered, and does not know the newest configuration yet
     unconfigured: bool = False  # it has received no configuration since it joined
     unlisted: int = 0  # the node of its leader, if the configuration lacks that server
@@ -300,7 +303,7 @@ class AffectedServer(Struct):
 
 
 class MisplacedServer(Struct):
-    """A server of another group than the one that lists it; a controller has the gid NO_GROUP."""
+    """A server that is listed in one group but belongs to another. A controller has the gid NO_GROUP."""
 
     endpoint: str
     listed: int
@@ -344,7 +347,7 @@ class HostedServer(Struct):
 
 
 class HostReport(Struct):
-    """The servers whose endpoints have one address."""
+    """The servers whose endpoints share one host address."""
 
     address: str
     servers: list[HostedServer]
@@ -377,7 +380,8 @@ class ClusterReport(Struct, kw_only=True):
     ahead: dict[int, int] = {}  # gid → number of the configuration that the group has and no controller knows
     joining: list[LearnerStatus] = []  # learners that are not spares
     spares: list[LearnerStatus] = []
-    other_controllers: list[str] = []  # given endpoints that are silent and not of this cluster, if at least half are
+    # # given endpoints that neither respond nor belong to this cluster, if at least half do not
+    other_controllers: list[str] = []
     moved: list[AffectedServer] = []  # voters that answer at an address which the configuration lacks
     alone: list[GroupName] = []  # groups of two in which one server serves alone
     cut_off: list[int] = []  # groups whose leaders reach no controller, although the controllers have a leader
@@ -400,7 +404,9 @@ class ClusterReport(Struct, kw_only=True):
         return group == "controller" or group in self.config.groups
 
     def is_served_elsewhere(self, name: GroupName) -> bool:
-        """Return whether a group that is down has none of its shards yet, and their sources serve all of them."""
+        """Return whether a group that is down has not received any of its shards yet, and their sources serve
+        them all.
+        """
         moves = [move for move in self.stalled_moves if move.waits_for == name]
         served = {shard for move in moves if move.is_served for shard in move.shards}
         owned = {shard for shard, gid in enumerate(self.config.shards) if gid == name}
@@ -427,7 +433,7 @@ def with_controllers(controllers: Members, groups: Groups) -> dict[GroupName, li
 
 
 def group_title(group: GroupName) -> str:
-    """Return the name of a group in a sentence.
+    """Return a group's name, for use in messages.
 
     >>> group_title(7), group_title("controller")
     ('group 7', 'the controllers')
@@ -439,7 +445,7 @@ def group_title(group: GroupName) -> str:
 
 
 def from_plain(kind: type[_S], fields: Mapping[str, Any]) -> _S:
-    """Return plain values as a struct of this module.
+    """Convert plain values to one of this module's structs.
 
     A field whose type a newer server has changed is treated like an unknown one: it is only passed on to the output.
     """
@@ -452,7 +458,7 @@ def from_plain(kind: type[_S], fields: Mapping[str, Any]) -> _S:
 
 
 def to_plain(value: Any) -> Any:
-    """Return structs of this module as plain values for JSON.
+    """Convert this module's structs to plain values for JSON.
 
     >>> to_plain([AffectedServer(7, 2), from_plain(MemberStatus, {"node": 1, "new": 2})])
     [{'group': 7, 'node': 2}, {'node': 1, 'new': 2}]

@@ -41,7 +41,7 @@ def plan_servers(report: MembersReport, change: ServerChange, is_spare: bool = F
 def server_warnings(
     cluster: ClusterReport, members: Members, change: ServerChange, is_spare: bool = False
 ) -> list[str]:
-    """Return a warning for each host that a change makes critical; none if the group would refuse the change."""
+    """Return a warning for each host that a change makes a single point of failure. An invalid change has none."""
     try:
         after = _members_after(members, change, is_spare)
     except BadRequest:
