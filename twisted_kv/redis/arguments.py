@@ -20,7 +20,7 @@ _DECIMAL: Final = re.compile(rb"[-+]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][-+]?
 _INFINITY: Final = re.compile(rb"[-+]?inf(?:inity)?", re.IGNORECASE)
 _DECIMAL_BYTES_MAX: Final = 1024
 _FLOAT_MAX: Final = 10**1000
-"""This is far below the maximum of a long double, so that a sum can be parsed again."""
+"""The limit on a sum of floats. It is far below the maximum of a long double, so that a sum can be parsed again."""
 _MANTISSA_BITS: Final = 64
 _PLACES: Final = 17
 
@@ -61,7 +61,7 @@ def add_integers(one: int, other: int) -> int:
 
 
 def double(word: bytes, error: str = NOT_FLOAT) -> float:
-    """Return a decimal number or an infinity, or raise a RedisError.
+    """Parse a decimal number or an infinity as a float, or raise a RedisError.
 
     >>> double(b"1e3"), double(b"-inf")
     (1000.0, -inf)
@@ -92,7 +92,7 @@ def timeout_of(word: bytes) -> float:
 
 
 def check_float(word: bytes, error: str = NOT_FLOAT) -> bool:
-    """Raise a RedisError unless ``add_floats`` can read a word; return whether it is finite."""
+    """Check that ``add_floats`` can parse a word, or raise a RedisError. Return whether the number is finite."""
     if _INFINITY.fullmatch(word):
         return False
     if len(word) > _DECIMAL_BYTES_MAX or _DECIMAL.fullmatch(word) is None:

@@ -1,7 +1,7 @@
 """Redis client connections, with their limits and flow control. Replies are sent in request order.
 
 While a client does not read its replies, its requests are received but not executed: many clients send a whole pipeline
-before they read. Redis has no error for an unknown outcome, so the connection is closed after one.
+before they read. Redis has no error for an unknown outcome, so the connection is closed instead.
 
 A client whose timeout has passed closes its connection, and often sends the command again on a new one. So commands
 that wait for the store are cancelled when their client has given up.
@@ -54,9 +54,12 @@ WRITE_BYTES: Final = 1 * MIB
 UNREAD_BYTES_MAX = 32 * MIB
 """A subscriber is disconnected if this many bytes of messages arrive while it is not reading."""
 GIVEN_UP_SECONDS: Final = 0.2
-"""A client that closes its connection after waiting this long for a reply has given up."""
+"""If a client closes its connection after waiting this long for a reply, its commands are cancelled."""
 UNATTENDED_SECONDS: Final = 1.0
-"""A client that closes immediately, like ``nc``, wants its commands executed. Each reply may take this long."""
+"""The time limit per reply after a client has closed its connection without waiting, as ``nc`` does.
+
+Such a client still wants its commands to be executed.
+"""
 DRAIN_SECONDS: Final = 5.0
 """A stopping listener waits this long for commands that have already started."""
 DRAIN_POLL_SECONDS: Final = 0.02
@@ -100,7 +103,7 @@ class RedisConnection(Protocol):
         return self.client.login
 
     def is_permitted(self, users: Users) -> bool:
-        """Return whether this user table permits what the client is waiting for."""
+        """Return whether this user table still permits the client's blocking command and subscriptions."""
         return self.client.may_keep_waiting(users)
 
     def connectionMade(self) -> None:
@@ -161,13 +164,13 @@ class RedisConnection(Protocol):
             self._serving = ensureDeferred(self._serve())
 
     def pauseProducing(self) -> None:
-        """The client does not read fast enough."""
+        """Called by Twisted when the client is not reading fast enough. Holds back further replies."""
         if self._writable is None:
             self._writable = Deferred()
             self._count_size()
 
     def resumeProducing(self) -> None:
-        """The client has read everything."""
+        """Called by Twisted when the client has read everything. Lets replies continue."""
         writable, self._writable, self._unread_bytes = self._writable, None, 0
         if writable is not None:
             self._active_at = self._listener.clock.seconds()
@@ -321,7 +324,10 @@ class RedisConnection(Protocol):
             self._connections.cut_largest()
 
     def _update_reading(self) -> None:
-        """Pause or resume reading. A blocked client is always read, so that nothing is popped after it has left."""
+        """Pause or resume reading from the socket.
+
+        A blocked client's socket is always read, so that a disconnect is noticed before a member is popped for it.
+        """
         waits_for_store = self.is_serving and self._writable is None and self.client.waiter is None
         is_reading = not waits_for_store or self._parser.size < AHEAD_BYTES
         if is_reading != self._is_reading:
@@ -330,7 +336,7 @@ class RedisConnection(Protocol):
 
 
 def _is_unknown(reply: Reply) -> bool:
-    """Return whether this stands for a command whose outcome is unknown."""
+    """Return whether a reply is an exception that means that the command's outcome is unknown."""
     return isinstance(reply, Exception) and type(reply) is not RedisError
 
 
@@ -396,7 +402,7 @@ class RedisFactory(Factory):
 
     @contextmanager
     def count_unread(self, connection: RedisConnection, size: int) -> Iterator[None]:
-        """Count replies while a connection waits until its client reads them."""
+        """Count ``size`` bytes as unread replies for the duration of the ``with`` block."""
         self._unread[connection] = self.listener.clock.seconds(), size
         self.unread_bytes += size
         try:
@@ -406,11 +412,11 @@ class RedisFactory(Factory):
             self.unread_bytes -= size
 
     def unread_by(self, connection: RedisConnection) -> int:
-        """Return the size of the replies that wait until this connection's client reads."""
+        """Return the size of the replies that this connection's client has not read yet."""
         return self._unread.get(connection, (0.0, 0))[1]
 
     async def wait_for_readers(self) -> None:
-        """Wait while the unread replies need too much memory, and cut the clients that are too slow."""
+        """Wait while unread replies use too much memory, disconnecting the clients that read too slowly."""
         clock = self.listener.clock
         while request_memory.exceeds(self.unread_bytes, WAITING_BYTES_MAX):
             oldest, (since, size) = next(iter(self._unread.items()))
@@ -440,6 +446,6 @@ class RedisFactory(Factory):
             await deferLater(clock, DRAIN_POLL_SECONDS)
 
     def cut_all(self) -> None:
-        """Cut all connections."""
+        """Abort all connections."""
         for connection in [*self._connections.values()]:
             connection.cut()

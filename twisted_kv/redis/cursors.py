@@ -12,11 +12,14 @@ from twisted_kv.redis.patterns import Pattern
 from twisted_kv.redis.replies import SYNTAX, RedisError
 
 CURSORS_MAX = 10_000
-"""A cursor is a number and cannot contain a key, so the server stores up to this many open and this many used ones."""
+"""The maximum number of open cursors, and separately of used ones.
+
+A cursor is only a number, so the server must store the position that it stands for.
+"""
 CURSOR_BITS: Final = 52
-"""JavaScript would round a larger number."""
+"""The size of a cursor. JavaScript clients would round a larger number."""
 COUNT_MIN: Final = 100
-"""COUNT is only a hint, and each page costs a round trip."""
+"""The minimum page size of a scan. COUNT is only a hint, and each page costs a round trip."""
 
 
 class ScanOptions(NamedTuple):
@@ -28,7 +31,7 @@ class ScanOptions(NamedTuple):
 
 
 def scan_options(words: Sequence[bytes], takes_type: bool = False) -> ScanOptions:
-    """Return the options [MATCH pattern] [COUNT number] [TYPE type]."""
+    """Parse the options [MATCH pattern] [COUNT number] [TYPE type]."""
     options = dict(zip(map(bytes.upper, words[::2]), words[1::2], strict=False))
     count, kind = integer(options.get(b"COUNT", b"1")), options.pop(b"TYPE", None) if takes_type else None
     if len(words) % 2 or options.keys() - {b"MATCH", b"COUNT"} or count < 1:

@@ -48,7 +48,7 @@ _QUEUED_AS_THEY_ARE: Final = (b"info", b"command", b"config", b"pubsub", b"scrip
 """Commands that can be part of a MULTI although they use no view. Repeating them is harmless."""
 _SUBCOMMAND_ARITIES: Final = {b"xgroup": XGROUP_ARITIES, b"xinfo": XINFO_ARITIES}
 _OF_HTTP: Final = (b"post", b"host:")
-"""A web page can make a browser on this machine send a request whose body contains commands."""
+"""Words that identify an HTTP request. A web page could make a local browser send one that contains commands."""
 
 
 async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Reply]:
@@ -122,7 +122,7 @@ def _try_before_waiting(view: View, job: QueuedCommand) -> Reply:
 
 
 def _take_gets(client: RedisClient, requests: deque[Request]) -> list[str]:
-    """Remove the next requests and return their keys, if they are all GET."""
+    """If the next requests are all GET, dequeue them and return their keys. Otherwise return an empty list."""
     prefix, count = client.prefix, min(len(requests), TOGETHER_MAX)
     for words in islice(requests, count):
         if words[0] not in _GET or len(words) != 2:

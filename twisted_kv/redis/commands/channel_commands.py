@@ -23,7 +23,10 @@ PATTERNS_MAX = 10_000
 """The maximum number of patterns per listener. Every message is matched against each of them."""
 RESERVED_PATTERNS: Final = 1000
 FEW_PATTERNS: Final = 16
-"""Connections with few patterns can exceed the limit by the reserve, so that one client cannot lock out the others."""
+"""A connection with at most this many patterns may use a reserve beyond PATTERNS_MAX.
+
+One client therefore cannot lock out the others.
+"""
 
 
 def publish(kind: str, client: RedisClient, view: View, channel: bytes, content: bytes) -> Reply:

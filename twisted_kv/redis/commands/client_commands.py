@@ -74,7 +74,10 @@ def unblock(client: RedisClient, id_: bytes, *words: bytes) -> Reply:
 
 
 def set_replies(client: RedisClient, mode: bytes) -> Reply:
-    """CLIENT REPLY ON | OFF | SKIP. The reply of this command is the first that is left out."""
+    """CLIENT REPLY ON
+    OFF
+    SKIP. With OFF and SKIP, this command's own reply is suppressed too.
+    """
     counts = {b"ON": 0.0, b"OFF": math.inf, b"SKIP": max(2.0, client.replies_to_skip)}
     if mode.upper() not in counts:
         raise RedisError(SYNTAX)
@@ -116,7 +119,10 @@ def _filtered(clients: list[RedisClient], name: bytes, wanted: bytes) -> list[Re
 
 
 def _facts_of(client: RedisClient) -> dict[bytes, bytes]:
-    """Return every field that Redis reports, because clients require them. Buffers that do not exist have size 0."""
+    """Return a client's fields for CLIENT LIST. All of Redis's fields are included, because clients require them.
+
+    Buffers that this server does not have are reported with size 0.
+    """
     activity, multi = client.activity(), client.multi
     multi_bytes = 0 if multi is None else multi.size
     numbers = {

@@ -21,7 +21,7 @@ _NO_SECRET: Final = (
     "ERR AUTH <password> called without any password configured for the default user. "
     "Are you sure your configuration is correct?"
 )
-"""redis-py compares the whole message."""
+"""This must match Redis's error exactly, because redis-py compares the whole message."""
 
 
 async def hello(client: RedisClient, *words: bytes) -> Reply:
@@ -92,7 +92,7 @@ def reset(client: RedisClient) -> Reply:
 
 
 def wait(client: RedisClient, replicas: bytes, timeout: bytes) -> Reply:
-    """WAIT replicas timeout: every write is on a majority already, and ROLE reports no replicas of Redis."""
+    """WAIT replicas timeout. Returns 0 immediately: writes are already on a majority, and ROLE lists no replicas."""
     integer(replicas)
     integer(timeout, "ERR timeout is not an integer or out of range")
     return 0

@@ -1,4 +1,4 @@
-"""The consumer groups of a stream, as entries of its second tree.
+"""The consumer groups of a stream, stored as entries in the stream's second tree (``Stream.groups``).
 
 | key | value |
 |---|---|
@@ -55,7 +55,7 @@ _DELIVERIES: Final = msgspec.msgpack.Decoder(Delivery)
 
 
 class _Range:
-    """The entries of the second tree whose keys have a prefix."""
+    """The entries of ``Stream.groups`` whose keys start with a given prefix."""
 
     def __init__(self, stream: Stream, prefix: bytes) -> None:
         self._stream = stream
@@ -66,7 +66,7 @@ class _Range:
         return stop - start
 
     def positions(self, lowest: bytes = b"") -> list[int]:
-        """Return the start and the stop of the keys that are at least ``lowest`` after the prefix."""
+        """Return the start and stop positions of the range, skipping keys whose suffix is less than ``lowest``."""
         end = (int.from_bytes(self.prefix) + 1).to_bytes(len(self.prefix))
         return each(self._stream.groups.rank, (self.prefix + lowest, end))
 
@@ -77,7 +77,7 @@ class _Range:
         return [key[len(self.prefix) :] for key in keys], values
 
     def clear(self) -> None:
-        """Remove its entries, without reading them."""
+        """Remove the range's entries, without reading them."""
         start, stop = self.positions()
         if start < stop:
             self._stream.groups = self._stream.groups.splice(start, stop)
@@ -111,7 +111,7 @@ class ConsumerGroup:
         self._update({b"g" + self.name: None})
 
     def advance(self, ids: Sequence[bytes]) -> None:
-        """Note that the next entries were delivered."""
+        """Advance the group's position past the entries ``ids``, which were just delivered."""
         first_id = self.stream.first_id()
         for id_ in map(int.from_bytes, ids):
             if self.entries_read is not None and not self._has_gaps_from(id_, first_id):
@@ -203,7 +203,10 @@ class ConsumerGroup:
         return 0 < first_id <= self.stream.deleted_id >= id_
 
     def _number_of(self, id_: int, first_id: int) -> int | None:
-        """Return how many entries were added up to an ID. As in Redis, this is None except at the stream's ends."""
+        """Return how many entries were added up to and including an ID, or None if that is unknown.
+
+        As in Redis, it is known only at the ends of the stream.
+        """
         stream = self.stream
         if not stream.added or id_ == stream.last_id or (id_ < stream.last_id and not stream):
             return stream.added

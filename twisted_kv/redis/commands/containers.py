@@ -27,14 +27,14 @@ Entries = tuple[list[bytes], list[bytes]]
 
 
 def check_count(count: int) -> None:
-    """Count the members that a command is about to handle; raise a RedisError if they are too many."""
+    """Charge ``count`` members to the running command's work. Raises a RedisError if there are too many."""
     if count > MEMBERS_MAX:
         raise RedisError(f"ERR a command can handle {MEMBERS_MAX} members, and this one has {count}; use several")
     spend(max(0, count))
 
 
 class Container:
-    """The collection at a key; an absent key has an empty one. Raises a RedisError if the key has another type.
+    """The collection stored at a key, which is empty if the key is absent. Raises a RedisError for another type.
 
     Args:
         is_new: whether to start empty and replace the key's value, regardless of its type.
@@ -56,12 +56,12 @@ class Container:
         return len(self.tree)
 
     def open_tree(self, number: int) -> Tree:
-        """Return one of its trees, as the view has it."""
+        """Return the collection's tree with this index, which reads its pages through the view."""
         root = self.item.roots[number] if self.item is not None and number < len(self.item.roots) else EMPTY
         return Tree(root, partial(self._view.page, "" if self.item is None else self.item.pages))
 
     def roots(self) -> tuple[TreeNode, ...]:
-        """Return the roots of its trees."""
+        """Return the roots of the collection's trees."""
         return (self.tree.root,)
 
     def save(self, counters: bytes = b"") -> None:
@@ -145,7 +145,7 @@ def scan(
     cursor: bytes,
     *words: bytes,
 ) -> Reply:
-    """HSCAN, SSCAN and ZSCAN key cursor [MATCH pattern] [COUNT number]. ``show`` makes the reply for a value."""
+    """HSCAN, SSCAN and ZSCAN key cursor [MATCH pattern] [COUNT number]. ``show`` formats a value."""
     key = client.key(name)
     cursors = client.listener.cursors
     position, container = cursors.position(client.caller, key, cursor), Container(view, key, kind)
@@ -165,7 +165,7 @@ def scan(
 
 
 def counted_keys(client: RedisClient, words: Sequence[bytes], too_many: str = SYNTAX) -> tuple[list[str], list[bytes]]:
-    """Return the stored keys in the arguments ``count key… option…``, and the options."""
+    """Parse the arguments ``count key… option…``. Return the keys in stored form, and the options."""
     count = at_least(1, words[0], "ERR numkeys should be greater than 0")
     if count >= len(words):
         raise RedisError(too_many)

@@ -1,4 +1,4 @@
-"""The commands on all keys of a database. Most read page by page, so they are not atomic."""
+"""The commands that act on a whole database, such as KEYS and FLUSHDB. Most read page by page, and are not atomic."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def dbsize(client: RedisClient) -> Reply:
 
 
 async def randomkey(client: RedisClient) -> Reply:
-    """RANDOMKEY: one of the first page."""
+    """RANDOMKEY. The key is chosen only from the first page of keys."""
     async for page in _read_pages(client, client.prefix):
         if page:
             return name_of(secrets.choice(page))

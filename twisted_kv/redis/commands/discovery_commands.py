@@ -23,7 +23,7 @@ from twisted_kv.transport.endpoints import is_loopback
 
 SLOTS: Final = 16_384
 MASTER_NAME: Final = b"mymaster"
-"""The name in the list of masters. A command that takes a name accepts any."""
+"""The master's name in SENTINEL MASTERS. Commands that take a master name accept any name."""
 NAME_BYTES_MAX: Final = 1024
 FOLLOW_SECONDS: Final = 0.5
 

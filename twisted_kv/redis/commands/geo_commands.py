@@ -49,7 +49,7 @@ def geopos(view: View, key: str, *members: bytes) -> Reply:
 
 
 def geohash(view: View, key: str, *members: bytes) -> Reply:
-    """GEOHASH key member…: the usual form, whose latitudes reach the poles."""
+    """GEOHASH key member…. Returns standard geohashes, whose latitude range extends to the poles."""
     hashes = [place and _hash(place, 90.0) for place in _places(view, key, members)]
     return [
         None if bits is None else bytes([_LETTERS[bits >> shift & 31] for shift in range(47, 0, -5)]) + b"0"
@@ -230,7 +230,7 @@ def _shown(place: Place) -> list[bytes]:
 
 
 def _cell(place: Place, bits: int, latitude_max: float = LATITUDE_MAX) -> tuple[int, int]:
-    """Return the column and the row of a place, if there are ``2**bits`` of each."""
+    """Return the column and row of the grid cell containing a place, in a grid of ``2**bits`` by ``2**bits``."""
     column, row = (place[0] + 180) / 360, (place[1] + latitude_max) / (2 * latitude_max)
     return math.floor(column * (1 << bits)), min(int(row * (1 << bits)), (1 << bits) - 1)
 

@@ -103,7 +103,7 @@ def xgroup(view: View, subcommand: bytes, *arguments: Any) -> Reply:
 
 
 def _xgroup_options(subcommand: bytes, words: Sequence[bytes]) -> tuple[bool, int | None]:
-    """Return whether MKSTREAM is given, and the number of ENTRIESREAD."""
+    """Parse XGROUP's options. Return whether MKSTREAM is given, and the value of ENTRIESREAD or None."""
     may_create, entries_read, rest = False, -1, iter(words)
     for option in map(bytes.upper, rest):
         if option == b"MKSTREAM" and subcommand.lower() == b"create":
@@ -145,7 +145,10 @@ def xreadgroup(client: RedisClient, view: View, *words: bytes) -> Reply:
 
 
 def _read(view: View, options: ReadOptions, wanted: Sequence[tuple[ConsumerGroup, int | None]]) -> Reply:
-    """Deliver the new entries of groups, or the pending ones after an id. An idle consumer's poll writes nothing."""
+    """Deliver each group's new entries, or its pending entries after an ID.
+
+    An idle consumer's poll writes nothing to the store.
+    """
     consumer, found, served = options.names[1], list[_Found](), list[ConsumerGroup]()
     for group, after in wanted:
         stream = group.stream
@@ -311,7 +314,7 @@ class _Claim:
             self._values.append(value)
 
     def finish(self) -> Reply:
-        """Change the group, and return the claimed entries."""
+        """Apply the claims to the group, and return the claimed entries in reply format."""
         self._group.set_pending(self.changes)
         if self._ids:
             self._group.see_consumer(self._consumer, self._now)

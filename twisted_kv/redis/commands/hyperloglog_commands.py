@@ -25,7 +25,7 @@ MERGED_AT_ONCE: Final = 16
 
 _HEADER_BYTES: Final = 16
 _DENSE_HEADER: Final = b"HYLL" + bytes(11) + b"\x80"
-"""Its last bit says that the header contains no cached estimate."""
+"""The header of the dense encoding. Its last bit marks the cached estimate as invalid."""
 _NOT_VALID: Final = "WRONGTYPE Key is not a valid HyperLogLog string value."
 _RUN: Final = re.compile(rb"[\x40-\x7f].|.", re.DOTALL)
 _MASK: Final = 2**64 - 1
@@ -77,7 +77,7 @@ def _merged(view: View, keys: Sequence[str]) -> bytes:
 
 
 def _registers(view: View, key: str) -> bytes:
-    """Return a byte for each register."""
+    """Return the registers of the HyperLogLog at a key, one byte each."""
     item = view.string(key)
     if item is None:
         return bytes(REGISTERS)

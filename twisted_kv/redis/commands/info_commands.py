@@ -25,7 +25,10 @@ VERSION: Final = "7.0.15"
 """The Redis version whose commands are implemented. Clients use it to choose commands."""
 PATTERNS_MAX: Final = 16
 PLAIN_INFO_SECONDS: Final = 0.5
-"""Clients send INFO without sections when they connect. After this time, it is answered without the groups."""
+"""The time limit for INFO without sections, which clients send when they connect.
+
+After this time, the reply omits the fields that must be read from the groups.
+"""
 SETTINGS: Final = {
     b"appendfsync": b"always",
     b"appendonly": b"yes",

@@ -1,4 +1,4 @@
-"""The Lua scripts of some libraries, as functions of a view. They are faster than Lua, and need no interpreter.
+"""Python implementations of some libraries' Lua scripts. They are faster than Lua, and need no interpreter.
 
 A script is recognised by the SHA-1 of its text, as EVALSHA sends it. All of them count as loaded, at every server.
 Their keys are given in the stored form. tests/redis/run_redis_suites.py runs the libraries themselves.
@@ -21,7 +21,7 @@ from twisted_kv.redis.replies import Reply
 
 
 class Script(NamedTuple):
-    """A script: ``run(view, *keys, *arguments)``."""
+    """A known script. It is called as ``run(view, *keys, *arguments)``."""
 
     run: Callable[..., Reply]
     key_count: int

@@ -1,8 +1,9 @@
-"""A list: a tree whose members are found by their position.
+"""A Redis list, stored as a tree whose members are addressed by position.
 
-While a list changes only at its ends, the keys of its members are consecutive numbers, and its counter is the first of
-them. A push or a pop is then a change by key, which the tree keeps as a patch. After any other change it has no
-counter, and its keys are ignored until it is small again. Older listeners, which ignore all keys, drop the counter too.
+While a list changes only at its ends, the keys of its members are consecutive numbers, and the list's counter stores
+the first of these numbers. A push or a pop is then a change by key, which the tree keeps as a patch. After any other
+change the list has no counter, and the keys are ignored until the list is small again. Older listeners, which ignore
+all keys, drop the counter too.
 """
 
 from __future__ import annotations

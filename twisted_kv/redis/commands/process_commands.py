@@ -1,4 +1,4 @@
-"""Executes the commands of a long script in its own process, on a copy of the listener's view.
+"""Executes a long script's commands in the script's process, on a copy of the listener's view.
 
 Sending a command to the listener costs several times as much, and uses the server's reactor. redis/commands/script_runs
 responds to this module's messages.
@@ -47,7 +47,7 @@ class ProcessCommands:
     """Executes the commands of one script run. It implements the part of IViewSource that commands use.
 
     Args:
-        ask: sends a message to the listener, and returns the answer.
+        ask: sends a message to the listener, and returns the response.
     """
 
     def __init__(self, ask: Callable[..., Any]) -> None:
@@ -93,7 +93,7 @@ class ProcessCommands:
         return encode(reply, protocol)
 
     def take_wanted(self) -> list[str]:
-        """Return the keys that a speculative run has found unread since the last call."""
+        """Return and clear the unread keys that a speculative run has tried to use since the last call."""
         wanted, self._wanted = self._wanted, []
         return wanted
 

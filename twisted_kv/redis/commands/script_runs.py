@@ -1,4 +1,4 @@
-"""The listener's side of a script, which runs its commands on the job's view, or lets its process use that view.
+"""The listener's side of a Lua script: executes the script's commands on the job's view.
 
 The first commands are sent here one by one. A longer script's process executes the rest itself
 (redis/commands/process_commands), requests the keys and pages that it is missing, and returns its changes.
@@ -34,7 +34,7 @@ from twisted_kv.redis.state import RedisClient
 from twisted_kv.redis_values.stored_keys import PAGE_MARK
 
 LOCAL_AFTER = 300
-"""This many of a script's commands are sent to the listener.
+"""A script's first LOCAL_AFTER commands are sent to the listener. Later ones run in the script's process.
 
 Most scripts have fewer, and need no copy of their keys.
 """
@@ -51,7 +51,7 @@ _NOT_IN_SCRIPTS: Final = frozenset(
 
 
 class _TrialEnded(Exception):
-    """A trial has stopped finding unread keys, or has found too many."""
+    """Ends a speculative run (trial) that has stopped finding unread keys, or has found too many."""
 
 
 async def run_script(client: RedisClient, view: View, script: ScriptCall, only_reads: bool) -> Reply:
@@ -146,13 +146,13 @@ class _Run:
         return [encode(reply, protocol), self._client.database]
 
     def _begin(self) -> list[Any]:
-        """Return what the process needs to execute commands."""
+        """Return the state that the script's process needs in order to execute commands itself."""
         view = self._view
         seed, view.seed = view.seed, hash((view.seed,)) % 2**64
         return [view.now, seed, view.source.value_bytes_max(), self._client.database, self._only_reads]
 
     async def _need(self, keys: Sequence[str], pages: Sequence[str]) -> list[Any]:
-        """Return keys and pages, and whether the run is a trial from now on."""
+        """Return the keys and pages that the script's process requests, and whether the run is now speculative."""
         view = self._view
         missing = [key for key in keys if not view.has(key)]
         self._reads_left -= bool(missing)
@@ -180,7 +180,7 @@ class _Run:
         return [*answer, self.wanted is not None]
 
     def _changes(self, used: Sequence[str], changes: Sequence[tuple[str, Any]]) -> None:
-        """Record that the process has used some keys, and then changed some."""
+        """Apply the script process's work to the view: mark the keys in ``used`` as read, then apply ``changes``."""
         view = self._view
         for key in used:
             view.get(key)
@@ -192,7 +192,7 @@ class _Run:
                 view.store(key, item)
 
     def _progress(self, wanted: Sequence[str]) -> None:
-        """Note the keys that a trial has found."""
+        """Record the unread keys that a speculative run has found. End the run if there are none or too many."""
         if self.wanted is not None:
             self.wanted.update(dict.fromkeys(wanted))
             if not wanted or len(self.wanted) > KEYS_MAX:

@@ -94,7 +94,7 @@ def sintercard(client: RedisClient, view: View, *words: bytes) -> Reply:
 
 
 def limit_in(options: Sequence[bytes]) -> int:
-    """Return the number in the options [LIMIT number]; 0: there is no limit."""
+    """Parse the options [LIMIT number], and return the limit, or 0 for no limit."""
     limit = 0
     for place in range(0, len(options), 2):
         if options[place].upper() != b"LIMIT" or place + 1 == len(options):

@@ -42,7 +42,7 @@ REMOVED_MAX = 400_000
 REMOVAL_BYTES: Final = 320
 """The temporary memory needed to remove one member."""
 COPIED_MAX: Final = 10_000
-"""If fewer than this many members remain, and fewer than are removed, the rest is copied to a new set instead."""
+"""If a removal leaves fewer members than this, and fewer than it removes, they are copied to a new set instead."""
 
 _DOUBLE: Final = struct.Struct(">d")
 _SIGN: Final = 1 << 63
@@ -129,7 +129,7 @@ class SortedSet(Container):
         return self.tree.root, self.order.root
 
     def change(self, scores: Mapping[bytes, float]) -> None:
-        """Give members these scores, and save the set."""
+        """Set the scores of these members, and save the set."""
         self.update({member: pack(score) for member, score in scores.items()})
         self.save()
 
@@ -157,7 +157,7 @@ def leading_options(words: tuple[bytes, ...], known: Sequence[bytes]) -> tuple[s
 
 
 def add(view: View, key: str, given: Scored, options: set[bytes]) -> Reply:
-    """ZADD, with the arguments parsed."""
+    """Execute ZADD with already parsed arguments."""
     zset, members = SortedSet(view, key), [member for member, _ in given]
     present = dict(zip(members, zset.scores(members), strict=True))
     changes: dict[bytes, float] = {}
@@ -222,7 +222,7 @@ class RangeRemoval(Divisible):
     Each member is also removed from the tree of members, so a large range can be too much for one transaction.
 
     Attributes:
-        part_max: the most members that a part removes; 0: the command is not divided.
+        part_max: the maximum number of members that one transaction removes, or 0 if the command is not split.
         removed, left: the number of members that earlier parts removed, and the number that remain in the range.
         ends: the keys in ``order`` of the first and last remaining member.
     """
@@ -266,7 +266,7 @@ def zrangestore(view: View, destination: str, key: str, *words: bytes) -> Reply:
 
 
 def store(view: View, destination: str, scored: Scored) -> int:
-    """Replace a key by a sorted set; return its size."""
+    """Replace a key's value with a new sorted set, and return the set's size."""
     SortedSet(view, destination, is_new=True).change(dict(scored))
     return len(scored)
 

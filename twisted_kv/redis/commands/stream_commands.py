@@ -172,7 +172,7 @@ def xsetid(view: View, key: str, last: bytes, *words: bytes) -> Reply:
 
 
 def _trim_options(words: Sequence[bytes], is_xadd: bool) -> tuple[_Trim | None, bool, int]:
-    """Return how to trim, whether a stream may be created, and the number of words that were options."""
+    """Parse the options of XADD or XTRIM. Return the trim rule, whether to create the stream, and the words used."""
     trim: _Trim | None = None
     limit, may_create, place = None, True, 0
     while place < len(words):

@@ -1,4 +1,4 @@
-"""A stream, its ids, and what its commands have in common.
+"""Redis streams: the Stream class, entry IDs, and code shared by the stream commands.
 
 A stream is a tree of ids and entries. An id is a number of 128 bits: the milliseconds, and then the sequence number.
 """
@@ -73,7 +73,7 @@ class Stream(Container):
         return int.from_bytes(b"".join(self.tree.slice(0, 1)[0]))
 
     def after(self, id_: int, count: int) -> Entries:
-        """Return up to ``count`` entries with higher IDs, or all of them if it is 0."""
+        """Return up to ``count`` entries with IDs above ``id_``, or all of them if ``count`` is 0."""
         start = self.rank(id_ + 1)
         return ([], []) if start == len(self) else self.entries(start, start + count if count else len(self))
 
@@ -126,7 +126,7 @@ def read_options(client: RedisClient, words: Sequence[bytes], has_group: bool) -
 
 
 def read_reply(found: Iterable[tuple[str, Sequence[bytes], Sequence[bytes | None]]]) -> Reply:
-    """Return the reply of XREAD for stored keys, each with ids and entries; None if there are no keys."""
+    """Build the reply to XREAD from (stored key, IDs, entries) tuples. Return None if there are none."""
     items: list[Reply] = []
     count = size = 0
     for key, ids, values in found:
@@ -147,7 +147,7 @@ def parse_id(word: bytes, default_sequence: int = 0) -> int:
 
 
 def end_of_range(word: bytes, is_highest: bool) -> int:
-    """Return the lowest or the highest id of a range."""
+    """Parse one bound of an ID range, and return the lowest or highest ID that the range includes."""
     if word in (b"-", b"+"):
         return 0 if word == b"-" else ID_MAX
     id_ = parse_id(word.removeprefix(b"("), _PART_MAX if is_highest else 0)
@@ -166,7 +166,7 @@ def replied(ids: Sequence[bytes], values: Sequence[bytes | None]) -> list[Reply]
 
 
 def stored_id(id_: int) -> bytes:
-    """Return an id as a key of a tree."""
+    """Convert an ID to its stored form, which is its key in the tree."""
     return id_.to_bytes(16)
 
 

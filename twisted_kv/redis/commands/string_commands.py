@@ -240,7 +240,7 @@ def _parse_options(words: Sequence[bytes], groups: Sequence[Collection[bytes]]) 
 
 
 def _deadline_in(view: View, command: str, options: dict[bytes, bytes]) -> int:
-    """Return the deadline that the options give; 0: none."""
+    """Return the expiry time that the options specify, in ms since 1970, or 0 if they specify none."""
     for name, argument in options.items():
         if name in TIME_OPTIONS:
             if integer(argument) <= 0:

@@ -86,7 +86,7 @@ def make_job(command: Command, request: Request, client: RedisClient) -> QueuedC
 
 
 def unknown_command(request: Request) -> RedisError:
-    """Return the error for a command that is not served. Clients recognise it by its first words.
+    """Return the error for an unsupported command. Clients recognise the error by its first words.
 
     >>> unknown_command([b"FCALL", b"f"])
     RedisError("ERR unknown command 'FCALL': twisted-kv has no functions; use EVAL")

@@ -2,7 +2,8 @@
 
 The commands run on one view. The keys that they need are read or guessed, and their changes are written by one
 transaction. If another client has changed one of these keys in the meantime, the batch is retried. After a few
-conflicts, the batch takes a turn (client/calls/turns), so that other writers of its keys wait for it.
+conflicts, the batch takes a *turn*, which is an advisory lock (client/calls/turns), so that other writers of its keys
+wait for it.
 """
 
 from __future__ import annotations
@@ -34,11 +35,14 @@ from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.transactions import Condition, Step
 
 CONFLICTS_BEFORE_TURN: Final = 4
-"""A turn costs further requests, and delays the listener that is winning."""
+"""After this many conflicts, a batch takes a turn: an advisory lock on its keys (client/calls/turns).
+
+It does not do so sooner, because a turn costs additional requests and delays the listener that is winning.
+"""
 LONG_SECONDS: Final = 0.1
 """A batch that has used this much CPU time takes a turn after its first conflict.
 
-By elapsed time, all scripts would seem long on a busy machine, and would then run one at a time.
+If elapsed time were used, all scripts would seem long on a busy machine, and would then run one at a time.
 """
 LONG_KEYS: Final = 300
 """A single client's batch also counts as long if it uses more keys than this, as RQ's scheduler does."""
@@ -53,7 +57,7 @@ class CommandBatch:
 
     Args:
         groups: the leaders that all of the commands need.
-        serve: lets waiting clients take from the keys that a command has filled.
+        serve: serves the blocked clients that wait for keys which a command has filled.
         is_given_up: returns whether the attempt must not be committed, since some of its clients have gone.
 
     Attributes:
@@ -151,7 +155,7 @@ class CommandBatch:
         self._release()
 
     def withdraw(self) -> None:
-        """Let the write fail as soon as it is certain that it was not executed."""
+        """Stop retrying the write in flight: it fails as soon as it is certain that it was not executed."""
         if self.committing is not None:
             self.is_withdrawn = True
             self._clerk.router.calls.withdraw(self.committing)
@@ -191,7 +195,7 @@ class CommandBatch:
         return True
 
     async def _know_edits(self, view: View) -> bool:
-        """Return whether every group that a write involves has reported at least EDITS_LEVEL."""
+        """Return whether all groups involved in a write support edits (feature level EDITS_LEVEL)."""
         keys = [*view.used, *view.changes, *([CHANNELS] if view.messages else [])]
         leaders = map(self._clerk.router.leader_of, {*shards_of(keys, await self._reader.count_shards())})
         return all(leader is not None and leader.feature_level >= EDITS_LEVEL for leader in leaders)
@@ -200,7 +204,7 @@ class CommandBatch:
         return self._full.get(self._clerk.router.gid_of(key))
 
     async def _is_unchanged(self, view: View) -> bool:
-        """Return whether the revisions of the used keys form a consistent snapshot."""
+        """Return whether the keys that the view used form a consistent snapshot, reading them again if necessary."""
         if view.is_snapshot or len(view.used) < 2:
             return True
         revisions, is_snapshot = await self._reader.read_revisions([*view.used], view.now)
@@ -259,7 +263,10 @@ class CommandBatch:
                 timer.cancel()
 
     async def _wait_for_other_groups(self, view: View, commit: Commit, shard_count: int) -> None:
-        """Read from each group that only some commands need, so that the batch can still be divided if one is down."""
+        """Wait until the groups that only some of the commands need respond to a read.
+
+        This happens before the write, so that the batch can still be split if one of these groups is down.
+        """
         leader_of = self._clerk.router.leader_of
         keys = {leader_of(shard): key for shard, key in commit.shards.items()}
         if len(keys) > 1 and not all(leader in self._groups for leader in keys):

@@ -1,4 +1,4 @@
-"""The pages and keys that a listener remembers, so that a command need not read them.
+"""A listener's caches of pages and keys, which save reads from the store.
 
 A page never changes, so a cached page is never outdated. A cached key can be. It is only a *guess*: no reply that
 depends on it is sent before a transaction or a read has confirmed its value (redis/execution/command_queue).
@@ -22,14 +22,20 @@ KEY_BYTES_MAX: Final = 8 * MIB
 GUESS_BYTES_MAX: Final = 32 * KIB
 """A guess is confirmed by a condition that contains it, so a larger value is read."""
 REMEMBERED_MAX: Final = 256
-"""A transaction that reads and writes more keys than this is not cached, because many commands share its read."""
+"""A transaction that reads and writes more keys than this is not cached.
+
+Its read is shared by many commands, so caching would save little.
+"""
 STREAK_MIN: Final = 2
-"""A key is guessed after this many consecutive transactions have found it as the previous one left it.
+"""A key is guessed once this many consecutive transactions have found it unchanged since the previous one.
 
 A wrong guess costs a write, so keys that other listeners also change are read instead.
 """
 ALONE_STREAK_MIN: Final = 32
-"""After this many consecutive keys were found unchanged, new keys are guessed too, such as a single job's keys."""
+"""Once this many consecutive keys were found unchanged, even keys without a streak are guessed.
+
+This helps with short-lived keys, such as the keys of a single job.
+"""
 
 _DOUBTED: Final = -1
 _ENTRY_BYTES: Final = 200
@@ -46,7 +52,7 @@ class SizedCache(Generic[T]):
         self._lock = threading.Lock()  # long commands run in threads
 
     def get(self, key: str) -> T | None:
-        """Return a value, if it is here."""
+        """Return the cached value for a key, or None."""
         with self._lock:
             if key not in self._entries:
                 return None
@@ -63,7 +69,7 @@ class SizedCache(Generic[T]):
                 self._bytes_left += self._entries.popitem(last=False)[1][1]
 
     def remove(self, key: str) -> None:
-        """Remove a value, if it is here."""
+        """Remove a key from the cache, if it is present."""
         with self._lock:
             if key in self._entries:
                 self._bytes_left += self._entries.pop(key)[1]
@@ -85,7 +91,7 @@ class Guesses:
         self._streak = 0
 
     def get(self, key: str) -> KeyState | None:
-        """Return the state of a key if it is probably unchanged."""
+        """Return a key's cached state if it is probably still current, or else None."""
         state = self._cache.get(self._prefix + key)
         streak_min = 0 if self._streak >= ALONE_STREAK_MIN else STREAK_MIN
         return state if state is not None and state.streak >= streak_min else None

@@ -1,8 +1,8 @@
 """Delivers published messages to the subscribers of this listener.
 
-A message is written by the transaction of its command, to a key for its channel that expires soon. So PUBLISH is atomic
-with the rest of a MULTI, and needs the right to write this key. The listener of the publisher delivers the message
-after the transaction. Every other listener with subscribers watches these keys.
+The transaction that executes PUBLISH writes the message to a short-lived key for its channel. PUBLISH is therefore
+atomic with the rest of a MULTI, and needs permission to write that key. The listener of the publisher delivers the
+message after the transaction. Every other listener with subscribers watches these keys.
 
 A subscriber can miss another listener's messages that are in flight when it unsubscribes. It can also miss a message
 whose outcome is unknown to its own listener, which then disconnects the publisher. A listener that was partitioned for
@@ -46,7 +46,7 @@ _ROWS: Final = msgspec.msgpack.Decoder(tuple[bytes, list[tuple[int, str, bytes]]
 
 
 class ISubscriber(Protocol):
-    """A client (redis/state)."""
+    """The interface that Channels needs from a subscribed client (redis/state)."""
 
     @property
     def push(self) -> Callable[[Reply], None]:
@@ -113,7 +113,7 @@ class Channels:
                 del self._patterns[name]
 
     def key_of(self, kind: str, name: bytes) -> str:
-        """Return the stored key that a subscriber must be permitted to read, for a subscription that was added."""
+        """Return the stored key that a client needs read permission on for an existing subscription."""
         return key_of_channel(self._patterns[name].prefix if kind == PATTERN else name)
 
     def receivers(self, kind: str, channel: bytes) -> list[tuple[ISubscriber, list[Reply]]]:
@@ -122,7 +122,7 @@ class Channels:
         return [each for each in self.subscribed(kind, channel) if each[0].may_read(key)]
 
     def subscribed(self, kind: str, channel: bytes) -> Iterator[tuple[ISubscriber, list[Reply]]]:
-        """Yield the subscribers of a channel, each with the words before the content of a message."""
+        """Yield each subscriber of a channel, with the words that precede the content in messages to it."""
         found = [(self.subscribers[kind].get(channel, {}), [kind.encode() + b"message", channel])]
         if kind == PLAIN:
             matching = [name for name, pattern in self._patterns.items() if pattern.matches(channel)]

@@ -4,7 +4,8 @@ The commands that have arrived on all connections form a batch. One of them can 
 work or by waiting for a locked key or a group that is down. A batch that makes no progress is *set aside*: each of its
 clients continues in a separate queue, and a new queue takes the other commands.
 
-Batches that use the same keys would conflict. So the commands of the one that loses go into a shared queue.
+Batches that use the same keys would conflict. The commands of the batch that loses a conflict are therefore moved to a
+shared queue.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ from twisted_kv.redis.replies import Reply, translated
 from twisted_kv.scheduling.twisted_internals import FastDeferred
 
 MOVES_MAX: Final = 4
-"""Commands change queues after at most this many conflicts. A command too slow to share a batch must take a turn."""
+"""A command changes queues after at most this many conflicts.
+
+If it is too slow to share a batch, it must then take a turn (an advisory lock) instead.
+"""
 FINISHED_SECONDS: Final = 1.0
 """A command that has run this long is finished even if its client leaves.
 
@@ -37,7 +41,7 @@ Otherwise a script that takes longer than the client's timeout would never succe
 """
 
 QueueName = frozenset[object] | int
-"""The leaders of the groups that the commands of a queue need; or a shard, while servers are being upgraded."""
+"""Identifies a queue by the group leaders that its commands need, or by a shard while servers are upgraded."""
 
 
 class Replies:
@@ -45,7 +49,7 @@ class Replies:
 
     Args:
         on_cancelled: called when ``done`` is cancelled. Then the jobs are not executed, unless it is too late.
-        whole: the replies of which these are a part.
+        whole: the collector of the client's whole request, if this one collects only a part.
 
     Attributes:
         done: fires with the list when it is complete.
@@ -67,7 +71,7 @@ class Replies:
 
     @property
     def whole(self) -> Replies:
-        """All replies that the client waits for."""
+        """The collector of all replies that the client is waiting for, which may be this one."""
         return self._whole or self
 
     @property
@@ -84,7 +88,7 @@ class Replies:
         self.whole._is_begun = True
 
     def set(self, place: int, reply: Reply) -> None:
-        """Store a reply."""
+        """Store the reply at index ``place``, and fire ``done`` if it was the last one missing."""
         self._replies[place] = reply
         self._missing -= 1
         if not self._missing and not self._is_cancelled:
@@ -100,7 +104,7 @@ Queued = tuple[QueuedCommand, Replies, int]
 
 
 class IQueueOwner(IUserStore, Protocol):
-    """The store of a user (redis/store)."""
+    """The interface that a queue needs from its owner, the user's RedisStore (redis/store)."""
 
     writes: RecentWrites
 
@@ -234,7 +238,10 @@ class CommandQueue:
         self._shared.channels.deliver(view.messages)
 
     def _continue_with(self, run: Divisible) -> None:
-        """Execute the next part of the only job of the batch. Other clients do not wait for all the parts."""
+        """Execute the next part of a split command, which is the batch's only job.
+
+        Other clients move to a new queue.
+        """
         job, replies, place = self._jobs[0]
         self._jobs, self._jobs_max = [(QueuedCommand(run, job.arguments, job.keys), replies, place)], 1
         self._stop_sharing()

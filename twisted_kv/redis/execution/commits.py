@@ -40,11 +40,11 @@ from twisted_kv.state_machine.transactions import (
 )
 
 NESTED_STEPS_MAX: Final = LEVEL_0_STEPS_MAX * LEVEL_0_STEPS_MAX
-"""The number of keys and pages in one shard that servers of every version can change in a transaction."""
+"""The maximum number of keys and pages in one shard that a transaction can change on servers of any version."""
 
 
 class Commit:
-    """A transaction that executes some steps if some keys still have their versions.
+    """A transaction that executes steps if the keys that were read still have the same versions.
 
     Args:
         uses_reserve: whether a full group may execute it from its reserve.
@@ -111,7 +111,7 @@ class Commit:
         return succeeded
 
     def _nest(self, conditions: tuple[Condition, ...], steps: Sequence[Step]) -> Transaction:
-        """Return a transaction of short lists, which servers of every version accept."""
+        """Return the transaction as nested transactions, whose lists are short enough for servers of any version."""
         size = LEVEL_0_STEPS_MAX
         if len(steps) > size:
             parts = [tuple(steps[first : first + size]) for first in range(0, len(steps), size)]
@@ -139,7 +139,10 @@ def _has_groups(item: Item | None) -> bool:
 
 
 def _gates_for(key: str) -> list[Condition]:
-    """Return an always-true condition in a key's shard, which older groups refuse, or none for stray braces."""
+    """Return a condition in a key's shard that is always true, but makes older groups reject the transaction.
+
+    The result is a list, which is empty if the key has braces that do not form a hash tag.
+    """
     start = prefix_of_pages(key) + "x"
     return [Condition(start, "count", ">", -1, end=start + "x")] if has_whole_tag(key) or not {*key} & {*"{}"} else []
 

@@ -27,7 +27,7 @@ async def run_without_growth(
     on_filled: Callable[[View], Any] | None,
     replies: list[Reply],
 ) -> None:
-    """As ``run_all``, but undo each job that adds data to a key for which ``refusal_for`` returns an error."""
+    """Run jobs like ``run_all``, but undo any that adds data to a key for which ``refusal_for`` returns an error."""
     for job in jobs:
         before, message_count = {**view.changes}, len(view.messages)
         (reply,) = await run_all(view, [job])
@@ -47,7 +47,7 @@ def _former(view: View, before: Mapping[str, Item | None], key: str) -> Item | N
 
 
 def _adds_data(changes: Sequence[tuple[Item | None, Item | None]]) -> bool:
-    """Return whether these (old, new) value pairs do more than remove, move or renew something.
+    """Return whether these (old, new) value pairs add data, rather than only remove, move or renew it.
 
     A member's size is unknown without its page, so a collection may change only if some key loses members. Only the
     first tree counts, so that consumer groups can drain a stream.

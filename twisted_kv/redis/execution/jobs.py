@@ -26,7 +26,7 @@ WORK_MAX = 2000
 
 
 class NeedsThread(Exception):
-    """A command is too long for the reactor. As with NotRead, it has not changed the view yet."""
+    """Raised if a command has too much work to run in the reactor. As with NotRead, the view is still unchanged."""
 
 
 class _Allowance(threading.local):
@@ -63,7 +63,7 @@ class Command(NamedTuple):
 
 
 class Blocked(NamedTuple):
-    """The reply of a blocking command that has found nothing.
+    """The result of a blocking command that found no data and must wait.
 
     Attributes:
         kind: the type for which it waits at these keys.
@@ -108,7 +108,7 @@ class QueuedCommand:
 
 
 class Divisible(ABC):
-    """The ``run`` of a command that takes several transactions if it is too large for one, and is not in a MULTI."""
+    """A command function that can be split over several transactions if it is too large for one, except in a MULTI."""
 
     @abstractmethod
     def __call__(self, view: View, *arguments: Any) -> Reply:
@@ -120,14 +120,14 @@ class Divisible(ABC):
 
 
 def first_of(view: View, blocked: Blocked) -> Reply:
-    """Return the reply of a blocking command from the first of its keys that exists; ``blocked`` if none does."""
+    """Serve a blocking command from the first of its keys that exists. Return ``blocked`` if none exists."""
     view.require(blocked.keys)
     key = next((key for key in blocked.keys if view.get(key, blocked.kind) is not None), None)
     return blocked if key is None else blocked.take(view, key)
 
 
 def without_waiting(reply: Reply) -> Reply:
-    """Return the reply of a command that may not block."""
+    """Return ``reply``, or its non-blocking substitute if it is Blocked. For use where a command may not wait."""
     return reply.in_multi if type(reply) is Blocked else reply
 
 

@@ -36,7 +36,7 @@ ITERATION_SECONDS: Final = 0.02
 
 
 class KeyReader:
-    """An IViewSource. Methods raise the errors of a Clerk."""
+    """Reads keys and pages from the store for a view (an IViewSource). Methods raise the errors of a Clerk."""
 
     def __init__(self, clerk: Clerk, shared: SharedParts) -> None:
         self._clerk = clerk
@@ -78,7 +78,7 @@ class KeyReader:
             await self._delete_if_unchanged(expired)
 
     async def read_revisions(self, keys: Sequence[str], now: int) -> tuple[dict[str, Version], bool]:
-        """As ``read_keys``, for any number of keys, but return only their revisions."""
+        """Like ``read_keys``, but accept any number of keys and return only their revisions."""
         revisions: dict[str, Version] = {}
         is_snapshot = True
         for first in range(0, len(keys), BATCH_KEYS):

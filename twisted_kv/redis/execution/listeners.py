@@ -2,10 +2,10 @@
 
 Each listener stores its address in a leased key, which disappears soon after the listener dies or is partitioned. The
 listener with the oldest key is *preferred*. All listeners therefore name the same one, and a returning listener does
-not separate new clients from connected ones. If it had only stalled, it closes its connections so that its clients join
-the others, because the clients of two listeners would keep conflicting.
+not separate new clients from connected ones. A listener that loses this role because it stalled closes its connections
+so that its clients join the others, because the clients of two listeners would keep conflicting.
 
-While the registry's group is down, a listener that can reach another group names itself.
+While the registry's group is down, a listener that can reach another group reports itself as the master.
 
 A listener that cannot read the registry for 2 s names no master, so that its client asks the next one. Only after
 another 2 s does it name itself. If it is not preferred once it can read the registry again, it closes its connections.
@@ -37,7 +37,7 @@ PREFIX: Final = REDIS_LISTENERS
 LEASE_SECONDS: Final = 3.0
 LEAVE_SECONDS: Final = 1.0
 READ_SECONDS: Final = 2.0
-"""A listener that cannot read the registry for this long sends its client to another one."""
+"""A listener that cannot read the registry for this long reports no master, so its client asks another one."""
 _PROBED_PREFIX: Final = "redis-listeners/"
 
 
@@ -125,7 +125,7 @@ class Listeners:
         return is_same and bool(self._elders)
 
     async def _bridge_outage(self) -> None:
-        """Retry reading the registry, naming this listener meanwhile if another group is reachable.
+        """Retry reading the registry. Until that works, report this listener as the master if it reaches another group.
 
         This task restarts until the read succeeds. Together with the read that started it, its first read outlasts an
         election.

@@ -21,7 +21,7 @@ PAGE_WORK: Final = 4
 """Writing a page takes as long as handling this many members."""
 READ_TOGETHER: Final = 32
 DELETED_MAX = 2000
-"""If a collection loses more pages, the sweeper deletes the others. Tests lower it."""
+"""One transaction deletes about this many pages of a collection. The sweeper deletes the rest. Tests lower it."""
 
 
 class PageChanges:
@@ -54,7 +54,7 @@ class PageChanges:
         self.item = replace(item, roots=roots, pages=self._prefix if any(root.height for root in roots) else "")
 
     def _save(self, node: TreeNode) -> TreeNode:
-        """Return a node whose children are references."""
+        """Record a node's new children as pages to write, and return the node with references in their place."""
         if not node.height:
             return node
         if self.is_copy:
@@ -74,7 +74,7 @@ class PageChanges:
         return number
 
     def _delete_below(self, nodes: Sequence[TreeNode], count_max: int) -> bool:
-        """Delete about ``count_max`` pages below old nodes that the new trees do not use.
+        """Delete up to about ``count_max`` pages below the old ``nodes`` that the new trees no longer use.
 
         Return True if none remain.
         """

@@ -1,7 +1,7 @@
-"""The latest writes of one user's batches, from which a batch learns that another one is ahead of it.
+"""Tracks the recent writes of one user's batches, so that a batch can detect a conflict before it commits.
 
-A transaction that is certain to fail is then not sent. It would lock its keys in several groups for as long as one that
-succeeds, and so would delay the next batches until they are set aside, and conflict too.
+A transaction that is certain to fail is then not sent. It would lock its keys in several groups for as long as a
+successful one, delaying later batches until they are set aside and conflict too.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from twisted_kv.scheduling.tasks import Occurrence
 STALL_SECONDS: Final = 0.1
 """A batch has stalled if it makes no progress for this long plus twice the usual write time."""
 WRITES_MAX: Final = 16
-"""A conflict with an earlier write is found by the store."""
+"""The number of writes that are remembered. The store itself detects conflicts with earlier ones."""
 
 
 class BatchWrite:
@@ -29,7 +29,7 @@ class BatchWrite:
     Attributes:
         groups: the groups of the batch's queue.
         ended_at: when it succeeded; infinity while it is in flight, and minus infinity if it failed.
-        end: happens when it ends.
+        end: the event that fires when the write ends.
     """
 
     def __init__(self, keys: frozenset[str], groups: Collection[object], began_at: float) -> None:
@@ -53,7 +53,7 @@ class RecentWrites:
         self.stall_seconds = STALL_SECONDS
 
     def begin(self, keys: Iterable[str], groups: Collection[object]) -> BatchWrite:
-        """Return a new write of some keys; ``end`` must follow."""
+        """Record that a write of these keys has started, and return it. The caller must call ``end`` later."""
         self._writes.append(write := BatchWrite(frozenset(keys), groups, self._clock.seconds()))
         return write
 
@@ -69,7 +69,7 @@ class RecentWrites:
     def contender(self, keys: KeysView[str], since: float) -> BatchWrite | None:
         """Return the latest write to any of these keys that succeeded after ``since`` or is still in flight.
 
-        One that has stalled does not count, since it may wait for a group that these keys do not need.
+        A stalled write does not count, since it may wait for a group that these keys do not need.
         """
         stalled = self._clock.seconds() - self.stall_seconds
         for write in reversed(self._writes):

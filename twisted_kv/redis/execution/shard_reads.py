@@ -37,7 +37,7 @@ Results = tuple[list[Any] | None, bool]
 
 
 class _Read:
-    """A call of ``read`` in an iteration that asks several groups. It has the keys in the slice ``start:end``."""
+    """One call of ``read``, in an iteration that queries several groups. Its keys are the slice ``start:end``."""
 
     def __init__(self, done: Deferred[Results], start: int, end: int, is_snapshot: bool) -> None:
         self.done = done

@@ -61,7 +61,7 @@ class Sweeper:
         self._unregistered: dict[str, list[Deferred[None]]] = {}
         self._is_register_slow = False
         self._abandoned: OrderedDict[str, None] = OrderedDict()
-        # The keys that workers are sweeping, and whether each has left more pages behind meanwhile.
+        # The keys that workers are sweeping, and whether each has gained more unused pages meanwhile.
         self._in_progress: dict[str, bool] = {}
         self._worker_count = 0
         self._due_at: dict[str, int] = {}
@@ -114,7 +114,7 @@ class Sweeper:
         return bool(await self._first_keys(REGISTER + prefix, "", 1))
 
     def sweep_soon(self, keys: Iterable[str]) -> None:
-        """Delete the pages that these keys have left behind."""
+        """Queue these keys for a sweep, which deletes their unused pages."""
         for key in keys:
             if key in self._in_progress:
                 self._in_progress[key] = True
@@ -205,7 +205,7 @@ class Sweeper:
 
     @contextmanager
     def _using_group_of(self, key: str) -> Iterator[bool]:
-        """Suppress errors of the store, and yield False if the key's group has just been unreachable.
+        """A context manager that suppresses store errors. It yields False if the key's group was recently unreachable.
 
         Otherwise the keys of a group that is down would keep all workers waiting.
         """
@@ -230,7 +230,8 @@ class Sweeper:
                 has_deleted = True
                 continue
             generation = pages[0][: len(prefix) + GENERATION_LENGTH]
-            # The key is read after the pages, and before each step: ``load`` and ``restore`` bring a generation back.
+            # The key is read after the pages, and before each step, because ``load`` and ``restore`` can bring a
+            # generation back.
             if (item := from_stored(key, await clerk.get(key))).pages == generation:
                 start, count, has_pages = end_of_prefix(generation) or "", 1, True
                 if item.has_expired(now := self._background.now()):  # the clock of its group is late
@@ -243,7 +244,7 @@ class Sweeper:
         return has_pages, has_deleted
 
     async def _sweep_generation(self, key: str) -> None:
-        """Delete the pages that a collection has lost by a large removal: mark and sweep.
+        """Delete the pages that a large removal has left unreachable, by mark and sweep.
 
         A page is written together with the root that refers to it. So a page that a later root does not reach is dead.
         """

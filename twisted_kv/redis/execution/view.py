@@ -1,4 +1,4 @@
-"""The keys on which commands run: those that were read, and the changes that the commands have made.
+"""The view on which commands run: the keys read from the store, and the commands' uncommitted changes.
 
 A view records which keys the commands have used. Its changes are written by a transaction, on the condition that these
 keys still have their versions (optimistic concurrency control). Pages need no condition: a page never changes,
@@ -32,7 +32,7 @@ AHEAD_BYTES_MAX: Final = HANDLED_BYTES_MAX // 4
 COLLECTION_KEY_BYTES_MAX: Final = 2000
 """The maximum length of a collection's stored key, which each page's key contains twice."""
 CHANGED: Final = -1
-"""Replaces the revision of a key that a command has changed."""
+"""The revision reported for a key that a command has changed in this view."""
 
 Version = int | bytes
 """The revision of a key, 0 if it is absent. A guess has no revision, so its version is its stored value."""
@@ -41,7 +41,7 @@ Found = dict[str, tuple[Version, Item | None]]
 Pages = dict[str, tuple[TreeNode, int]]
 """Maps each page's key to its node and its stored size."""
 Message = tuple[str, bytes, bytes]
-"""The kind of a channel (redis/execution/channels), its name, and what is published."""
+"""A published message: the kind of channel (redis/execution/channels), the channel's name, and the content."""
 
 
 class Outdated(Exception):
@@ -53,13 +53,13 @@ class PageMissing(Exception):
 
 
 class IViewSource(Protocol):
-    """Reads for a view (redis/execution/key_reader)."""
+    """The interface through which a view reads from the store (redis/execution/key_reader)."""
 
     async def read_keys(self, keys: Sequence[str], now: int) -> tuple[Found, bool]:
         """Return keys that have not expired at ``now``, and whether they form a snapshot."""
 
     async def read_pages(self, keys: Sequence[str]) -> Pages:
-        """Return at least the first of these pages. Raises PageMissing."""
+        """Read pages. The result may contain only some of them, but always the first. Raises PageMissing."""
 
     def guess_key(self, key: str, now: int) -> tuple[Version, Item | None] | None:
         """Return a key's cached version and value if they are probably still current (redis/execution/caches)."""
@@ -83,7 +83,7 @@ class IViewSource(Protocol):
 class View:
     """The keys at one point in time. Using an unread key or page raises NotRead, and ``load`` then reads it.
 
-    So a command must not change the view before it has read all that it needs.
+    A command must therefore not change the view before it has read all that it needs.
 
     Attributes:
         now: the time that all commands see, in ms since 1970. No key that was read has expired at this time.
@@ -96,7 +96,7 @@ class View:
         served: the waiting clients that get a reply if the changes are written (redis/execution/waiters).
         seed: the seed for a command's next random choice.
         is_snapshot: whether the keys that were read form a consistent snapshot.
-        is_trial: whether commands run on it only to learn what they need.
+        is_trial: whether commands run on it speculatively, only to find the keys and pages that they need.
         is_shared: whether the commands of several clients may run on it.
         work_seconds: the elapsed time of the scripts and threaded commands that have run on it.
         processor_seconds: their CPU time.
@@ -131,7 +131,10 @@ class View:
         return bool(self.wanted_keys or self.wanted_pages)
 
     def trial(self) -> View:
-        """Return a copy whose changes are dropped. What its commands need is read by the next ``load`` of this view."""
+        """Return a speculative copy of the view, whose changes are discarded.
+
+        The keys and pages that its commands need are read by the next ``load`` of this view.
+        """
         copy = View(self.source, self.now)
         copy.found, copy.changes, copy.seed, copy.is_trial = self.found, {**self.changes}, self.seed, True
         copy.guessed = self.guessed
@@ -155,7 +158,7 @@ class View:
         return guess is not None
 
     def require_read(self, keys: Iterable[str]) -> None:
-        """As ``require``, but a guess is not enough."""
+        """Like ``require``, but a guessed (cached) value is not enough: the keys must have been read."""
         missing = [key for key in keys if key in self.guessed or not (key in self.found or key in self.changes)]
         if missing:
             self.wanted_keys.update(dict.fromkeys(missing))
@@ -187,7 +190,7 @@ class View:
         return 0 if self.get(key) is None else self.used[key]
 
     def has_page(self, key: str) -> bool:
-        """Return whether a page is among ``pages``. If not, the next ``load`` reads it."""
+        """Return whether a page is loaded or cached. If it is neither, schedule it for the next ``load``."""
         node = self.pages.get(key) or self.source.cached_page(key)
         if node is None:
             self.wanted_pages[key] = None
@@ -276,7 +279,10 @@ class View:
             raise Outdated
 
     async def _explain(self, missing: PageMissing) -> Exception:
-        """Return Outdated if the collection has changed, or else BadRequest, since a retry cannot find a lost page."""
+        """Return the error for a missing page: Outdated if its collection has changed, or else BadRequest.
+
+        If the collection is unchanged, the page is lost and a retry would not help.
+        """
         key = missing.args[0].partition(PAGE_MARK)[0]
         found, _ = await self.source.read_keys([key], self.now)
         if key not in self.found or found[key][1] != self.found[key][1]:
@@ -284,7 +290,7 @@ class View:
         return BadRequest(f"{damage_text(key)}; unless load or restore is writing it now, restore it or delete it")
 
     def count_bytes(self, size: int) -> None:
-        """Raise ValueTooLarge if the commands have handled too much."""
+        """Add ``size`` to the bytes that the commands have handled. Raises ValueTooLarge beyond the limit."""
         self._handled_bytes += size
         if self._handled_bytes > ALWAYS_BYTES:
             self.check_size(self._handled_bytes)

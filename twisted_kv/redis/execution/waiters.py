@@ -43,7 +43,10 @@ KEYS_MAX: Final = 2000
 """The maximum number of keys that a listener's clients wait for. Each key needs a long poll at its leader."""
 RESERVED_KEYS: Final = 500
 RESERVED_KEYS_PER_USER: Final = 16
-"""Users who wait for few keys can exceed the limit by the reserve, so that one user cannot lock out the others."""
+"""A user who waits for at most this many keys may use a reserve beyond KEYS_MAX.
+
+One user therefore cannot lock out the others.
+"""
 SERVED_MAX: Final = 64
 """The maximum number of waiters served by one transaction."""
 RESERVED_MS: Final = 1000
@@ -55,7 +58,7 @@ _ANNOUNCEMENTS: Final = msgspec.msgpack.Decoder(tuple[int, _Arrivals])
 
 
 class IUserStore(Protocol):
-    """The store of a user (redis/store)."""
+    """The interface that waiters need from a user's RedisStore (redis/store)."""
 
     async def execute(self, jobs: Sequence[QueuedCommand], is_shared: bool = True) -> list[Reply]:
         """Return the replies to some jobs."""
@@ -113,7 +116,7 @@ class Waiters:
         self.count = 0
 
     def add(self, store: IUserStore, blocked: Blocked, has_access: Callable[[], bool]) -> Waiter:
-        """Return the waiter for a command that has found nothing."""
+        """Register a blocking command that found no data, and return its Waiter."""
         new_count = len({*blocked.keys} - self.by_key.keys())
         if new_count and len(self.by_key) + new_count > KEYS_MAX and not self._fits_reserve(store, new_count):
             raise RedisError(f"ERR the clients of a server can wait for at most {KEYS_MAX} keys")
@@ -143,7 +146,7 @@ class Waiters:
         return has_few and len(self.by_key) + new_count <= KEYS_MAX + RESERVED_KEYS
 
     def interrupt(self, waiter: Waiter, reply: Reply) -> bool:
-        """End a wait with a reply, unless a transaction is serving it; return whether it has ended."""
+        """End a wait with ``reply``, unless a transaction is serving the waiter. Return whether the wait has ended."""
         if waiter.reply is None:
             self._end(waiter, reply)
         return waiter.is_gone
@@ -200,7 +203,7 @@ class Waiters:
                 self._release(view.served.pop())
 
     def _count_elsewhere(self, key: str, waiter: Waiter) -> int:
-        """Return how many clients of other listeners have waited longer."""
+        """Return how many clients of other listeners have waited for this key longer than ``waiter``."""
         name, oldest = f"{waiter.blocked.kind} {key}", self._background.now() - ANNOUNCEMENT_MS
         return sum([bisect_left(each.get(name, ()), waiter.arrival) for at, each in self._elsewhere if at > oldest])
 

@@ -36,7 +36,7 @@ _INTEGER_SIZES: Final = {b"b": 1, b"h": 2, b"i": 4, b"l": 8, b"t": 8}
 
 
 class Libraries:
-    """The libraries of a runtime.
+    """The libraries of one Lua runtime.
 
     Attributes:
         null: the value of ``cjson.null``.
@@ -52,7 +52,7 @@ class Libraries:
         self._settings = {**_JSON_SETTINGS}
 
     def functions(self) -> dict[bytes, dict[bytes, Callable[..., Any]]]:
-        """Return library → name → function."""
+        """Return the library functions, by library name and function name."""
         settings = {name.encode(): partial(self._configure, name) for name in _JSON_SETTINGS}
         return {
             b"redis": {b"sha1hex": _sha1hex},

@@ -66,7 +66,7 @@ ABORT_SECONDS: Final = 0.1
 LOADED_MAX = 10_000
 LOADED_BYTES_MAX = 64 * MIB
 EVALUATED_BYTES_MAX = 16 * MIB
-"""The limits of a listener's stored scripts (access/user_cache)."""
+"""The size limits of a listener's stored scripts (access/user_cache)."""
 
 
 class ScriptStopped(RedisError):
@@ -78,7 +78,7 @@ class LimitExceeded(ScriptStopped):
 
 
 class ScriptEvicted(ScriptStopped):
-    """A script has lost its process while it waited for the store. It can begin again."""
+    """A script's process was taken for another script while it waited for the store. The script can be restarted."""
 
 
 class ScriptCall(NamedTuple):
@@ -100,7 +100,7 @@ class IScriptHost(Protocol):
     may_be_evicted: bool
 
     async def answer(self, verb: str, *words: Any) -> list[Any]:
-        """Answer a message of the process. An exception aborts the run."""
+        """Respond to a message from the script's process. An exception aborts the run."""
 
     def count_work(self, seconds: float, processor_seconds: float) -> None:
         """Record the elapsed time and CPU time that the process has used."""
@@ -145,7 +145,7 @@ class LoadedScripts:
 
 
 class _Process:
-    """A process and its socket. Each message is a length of four bytes, and a list in MessagePack.
+    """A process and its socket. Each message is a four-byte length followed by a MessagePack list.
 
     Attributes:
         caller: the user of its current or last script.
