@@ -247,6 +247,20 @@ def test_a_burst_gets_definite_errors_when_the_link_has_just_become_slow(bank):
     assert errors and all(error.definite for error in errors)
 
 
+def test_a_burst_of_updates_reserves_no_time_for_a_cross_group_commit(bank):
+    bank.cluster.network(delay=(0.02, 0.022))
+    bank.cluster.run(bank.clerk.increment(bank.bob))
+    calls = [bank.clerk.update(bank.bob, lambda old: str(int(old) + 1), timeout=2.0) for _ in range(50)]
+    assert sum(done for done, _ in bank.cluster.run(DeferredList(calls, consumeErrors=True))) >= 21
+
+
+@pytest.mark.parametrize("target", ["ann", "bob"])
+def test_a_transaction_with_a_short_timeout_ends_a_long_turn(bank, target):
+    cluster, key, slow = bank.cluster, getattr(bank, target), bank.cluster.clerk()
+    cluster.run(slow.router.new_turn(4.0, True, cluster.now).take(Wanted([key], [key]), cluster.now + 1))
+    assert cluster.run(bank.transfer(bank.ann, bank.bob, timeout=0.5))
+
+
 def test_one_slow_write_does_not_make_a_contended_function_give_up(bank):
     cluster, other, attempts = bank.cluster, bank.cluster.clerk(), count()
 

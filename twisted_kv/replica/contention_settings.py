@@ -23,8 +23,8 @@ class QueueSettings:
         age_seconds_max: the most time for which a transaction moves ahead in the queue because it has already waited at
             its coordinator. Without this credit, a coordinator with many callers would get a key no more often than a
             coordinator with one caller.
-        lock_seconds_left: the remaining time that is assumed for a lock or reservation, because its client's timeout is
-            not known.
+        lock_seconds_left: the most remaining time that is assumed for a lock or reservation. Its transaction may have
+            more, but a single attempt does not wait longer.
         unpolled_seconds: how long a turn delays a write whose client is too old to wait in the queue.
         turns_max: the maximum number of turns that are waiting or granted. Further requests get no turn.
         old_lock_seconds: the age at which a lock is old (replica/handlers/lock_ages).
@@ -41,6 +41,10 @@ class QueueSettings:
     def __post_init__(self) -> None:
         assert self.old_lock_seconds < self.silent_seconds, "a coordinator is asked only about old locks"
         assert self.age_seconds_max < LOCK_POLL_SECONDS, "a waiting call must reach the front during one poll"
+
+    def limit_lock(self, seconds_left: float) -> float:
+        """Return the remaining time to assume for a lock, given its transaction's, which is 0 if it is not known."""
+        return min(seconds_left or self.lock_seconds_left, self.lock_seconds_left)
 
 
 @dataclass(frozen=True)

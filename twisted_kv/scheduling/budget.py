@@ -35,7 +35,7 @@ ADMISSION_SHARE: Final = 2 / 3
 TURN_SHARE: Final = 1 / 3
 """A waiting call ends a turn that has lasted for this share of the call's remaining time."""
 POLL_SHARE: Final = 1 / 2
-"""A long poll lasts for at most this share of the remaining time."""
+"""A long poll, or a wait that the call can do without, lasts for at most this share of the remaining time."""
 RETRY_SHARE: Final = 1 / 4
 """A backoff lasts for at most this share of the remaining time, unless the key is overloaded."""
 VOTE_SECONDS: Final = 0.2
@@ -105,7 +105,7 @@ class CallBudget(NamedTuple):
         if is_overloaded:  # the retry needs time to reach the key's queue and to commit
             usable = min(self.latest_start(2 * work_seconds), self.give_up_at(0.0)) - now
         else:
-            usable = RETRY_SHARE * (self.latest_start(work_seconds) - now)
+            usable = RETRY_SHARE * (self.latest_commit(work_seconds) - now)
         return min(backoff, usable) if usable > 0 else None
 
 
@@ -125,7 +125,7 @@ def queue_seconds(seconds_left: float) -> float:
 
 
 def poll_seconds(seconds_left: float) -> float:
-    """Return how long a leader may hold a long poll."""
+    """Return how long a long poll may last, or another wait after which the call must still make a request."""
     return POLL_SHARE * seconds_left
 
 

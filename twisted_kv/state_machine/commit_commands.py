@@ -8,7 +8,7 @@ chosen branch and release the locks (docs/internals/two-phase-commit.md).
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -147,7 +147,7 @@ class AskHome(msgspec.Struct, frozen=True, array_like=True, tag="a", gc=False):
 CommitStep = LockPart | FinishPart | Decide | Conclude | Forget | AskHome
 
 
-class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
+class CommitSteps(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="t"):
     """A batch of two-phase commit steps of the same type. Result: an Outcome for each step.
 
     A batch of AskHome steps is a query. Any other batch is a log command.
@@ -158,6 +158,7 @@ class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
             way. A server that does not support this field takes the locks.
         explains: whether the sender accepts the more detailed outcome ``contended`` instead of LOCKED.
         age: how long the transactions of the LockParts have already waited at their coordinator shard.
+        seconds_left: the time until the first of these transactions must be decided, or 0 if that is not known.
     """
 
     steps: Annotated[tuple[CommitStep, ...], msgspec.Meta(min_length=1, max_length=BATCH_STEPS_MAX)]
@@ -166,6 +167,18 @@ class CommitSteps(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     is_probe: bool = False
     explains: bool = False
     age: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    seconds_left: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+
+
+class LockWait(NamedTuple):
+    """How a LockPart waits in the lock queue. The fields are as in CommitSteps."""
+
+    seconds: float = 0.0
+    age: float = 0.0
+    seconds_left: float = 0.0
+
+
+NO_WAIT: Final = LockWait()
 
 
 def contended(key: str, contenders: int) -> ErrorOutcome:

@@ -55,7 +55,8 @@ class Aborts:
         call.last_failure = abort.text
         call.waits += abort.kind is not AbortKind.NO_VOTE
         is_overloaded = abort.kind in (AbortKind.QUEUE_FULL, AbortKind.LOCKED)
-        return call.budget.retry_delay(now, backoff, CROSS_GROUP_WRITES * write_seconds, is_overloaded)
+        call.work_seconds = CROSS_GROUP_WRITES * write_seconds
+        return call.budget.retry_delay(now, backoff, call.work_seconds, is_overloaded)
 
     def _remember(self, key: str) -> None:
         self._count += 1

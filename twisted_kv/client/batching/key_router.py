@@ -45,6 +45,7 @@ from twisted_kv.constants import CALL_TIMEOUT_SECONDS, VALUE_BYTES_CEILING, VALU
 from twisted_kv.errors import KVError, Unavailable, by_name
 from twisted_kv.interfaces import INetwork, Random, connections_of
 from twisted_kv.scheduling.backoff import UNSERVED_SHARD
+from twisted_kv.scheduling.budget import poll_seconds
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.abort_reasons import Abort
 from twisted_kv.state_machine.commands import SCANS, ErrorOutcome, RangePage, ReadRange, WrongGroup
@@ -261,7 +262,7 @@ class KeyRouter:
 
     async def _back_off(self, retries: int, deadline: float) -> None:
         await self._controllers.sleep(
-            min(UNSERVED_SHARD.delay(retries, self.random), (deadline - self.clock.seconds()) / 2)
+            min(UNSERVED_SHARD.delay(retries, self.random), poll_seconds(deadline - self.clock.seconds()))
         )
 
     async def pause(self, seconds: float) -> None:

@@ -135,6 +135,7 @@ class Call:
         retry_after: ``retry_after`` of the last answer if a server was overloaded, else None.
         redirected: whether the call has gone to another group since its last backoff.
         waits: how often it has waited for a group that can execute it.
+        work_seconds: how long its next attempt will take, if its last one was aborted. Otherwise 0.
         batch_calls_max: the maximum size of a batch that contains this call.
         estimator: queue estimator of the group for which it waits.
     """
@@ -165,6 +166,7 @@ class Call:
         "value",
         "verb",
         "waits",
+        "work_seconds",
     )
 
     def __init__(
@@ -199,6 +201,7 @@ class Call:
         self.retry_after: float | None = None
         self.redirected = False
         self.waits = 0
+        self.work_seconds = 0.0
         self.batch_calls_max = _NO_BATCH_LIMIT
         self.estimator: QueueEstimator | None = None
         self.deferred: Deferred[Any] = FastDeferred(self._cancelled)
@@ -212,6 +215,14 @@ class Call:
     def is_outcome_unknown(self) -> bool:
         """Whether it is a write that may have been executed, or may be later."""
         return bool(self.sequence) and (self.in_flight or self.maybe_executed)
+
+    def is_too_late_to_retry(self, now: float) -> bool:
+        """Return whether a call that has failed should be left to time out, instead of being sent again.
+
+        A retry is planned in time, but it may then wait for a sequence number. A call that may have been executed is
+        sent for as long as possible, because only a response can make its outcome known.
+        """
+        return now >= self.budget.latest_commit(0.0 if self.maybe_executed else self.work_seconds)
 
     def prolong_if_take(self) -> bool:
         """Extend the timeout to TAKE_SECONDS_MAX if the call may have taken a job. Return whether it was extended."""

@@ -18,7 +18,6 @@ from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import busy_retry_after, failure_text, outcome_unknown
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import by_name
-from twisted_kv.scheduling.budget import CROSS_GROUP_WRITES
 from twisted_kv.state_machine.abort_reasons import AbortKind, parse_abort
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -38,7 +37,6 @@ from twisted_kv.state_machine.commit_commands import (
 )
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.quoting import quote
-from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.transport.protocol import KV_OPEN, KV_WRITE, ErrorAnswer
 
 SESSION_FULL_RETRY_SECONDS: Final = 0.1
@@ -91,11 +89,6 @@ class WriteBatcher(Batcher):
         )
 
     def _can_send(self, call: Call) -> bool:
-        if call.has_waited and not call.maybe_executed and call.verb in TRANSACTION_VERBS:
-            # Its retry was planned in time, but it may then have waited for a sequence number.
-            latest = call.budget.latest_commit(CROSS_GROUP_WRITES * self.request_time.seconds)
-            if self._clock.seconds() > latest:
-                return False
         if call.sequence:
             return True
         session = self._router.session_of(call.shard)

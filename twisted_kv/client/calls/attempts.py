@@ -160,6 +160,7 @@ class Attempts:
     Args:
         function: identifies the function among the hot keys.
         give_up: returns the final error, given the number of conflicts and the contended keys.
+        commit_writes: how many writes a commit takes, until an attempt has shown which groups the function uses.
 
     Attributes:
         present: the current attempt.
@@ -171,6 +172,7 @@ class Attempts:
         deadline: float,
         function: Hashable,
         give_up: Callable[[int, Sequence[str]], KVError] = too_many_conflicts,
+        commit_writes: int = CROSS_GROUP_WRITES,
     ) -> None:
         self._clerk = clerk
         self._router = clerk._router
@@ -181,6 +183,7 @@ class Attempts:
         self._give_up = give_up
         self._conflicts = self._lost_turns = 0
         self._work_seconds = 0.0
+        self._commit_writes = commit_writes
         # Whether the call has competed with other callers, and whether it has run out of time waiting for them.
         self._is_contended = self._is_late = False
         self._contended: Sequence[str] = ()
@@ -337,7 +340,7 @@ class Attempts:
 
     def _wait_until(self, turn: Turn) -> float:
         """Return when to stop waiting for a turn, leaving time to receive it, read the keys and commit."""
-        seconds = (2 + CROSS_GROUP_WRITES) * self._write_seconds()
+        seconds = (1 + self._commit_writes) * self._write_seconds()
         if turn.is_overloaded:
             return self._budget.give_up_at(seconds + self._work_seconds)
         return self._budget.latest_start(seconds)
@@ -407,6 +410,7 @@ class Attempts:
     async def _turn_after(self, last: Attempt) -> Attempt:
         """Return a new attempt that has a turn on the last one's keys and has prefetched their entries."""
         self.timeout()
+        self._commit_writes = self._count_writes(last)
         attempt = Attempt(self._clock.seconds())
         turn = attempt.turn = self._new_turn(delays_locks=True)
         try:

@@ -44,6 +44,7 @@ from twisted_kv.errors import (
     by_name,
     reason_of,
 )
+from twisted_kv.scheduling.budget import poll_seconds
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import READS, Done, Read
@@ -382,7 +383,7 @@ async def _check_permissions(router: Router, keys: Changes, timeout: float | Non
     """
     deadline = router.deadline_after(timeout)
     by_shard = _by_shard(keys, await router.count_shards(deadline))
-    asks_until = router.clock.seconds() + min(router.seconds_until(deadline) / 2, PERMISSIONS_SECONDS)
+    asks_until = router.clock.seconds() + min(poll_seconds(router.seconds_until(deadline)), PERMISSIONS_SECONDS)
     writable: dict[int, tuple[str, ...]] = {}
     leaders, old_shards = router.leaders_of(by_shard), list[int]()
     errors: list[KVError] = []

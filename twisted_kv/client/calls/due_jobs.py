@@ -16,6 +16,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.entry import Entry
 from twisted_kv.errors import KVError, NotAuthorized
+from twisted_kv.scheduling.budget import poll_seconds
 from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.keys.jobs import job_keys, range_of_kind
 from twisted_kv.state_machine.operations import DELETE, PUT
@@ -47,7 +48,7 @@ class DueJobs:
     async def before_adding(self, prefixes: Iterable[str], deadline: float) -> None:
         """Requeue the due jobs in the queues with these prefixes, unless the queues were checked recently.
 
-        Wait for at most CHECK_SECONDS, or half the time until ``deadline`` if that is shorter.
+        Wait for at most CHECK_SECONDS, and for less if ``deadline`` is near.
         """
         now, waits = self._clock.seconds(), list[Deferred[None]]()
         while self._next_checks and next(iter(self._next_checks.values())) <= now:
@@ -58,7 +59,7 @@ class DueJobs:
             elif self._next_checks.get(prefix, now) <= now and prefix not in self._unreadable:
                 waits.append(self._checking.setdefault(prefix, Occurrence()).wait())
                 ensureDeferred(self._check(prefix, now))
-        until = now + min(CHECK_SECONDS, (deadline - now) / 2)
+        until = now + min(CHECK_SECONDS, poll_seconds(deadline - now))
         for wait in waits:
             with suppress(TimeoutError):
                 await wait.addTimeout(max(0.0, until - self._clock.seconds()), self._clock)

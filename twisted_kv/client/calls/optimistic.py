@@ -23,6 +23,7 @@ from twisted_kv.client.calls.new_jobs import id_keys
 from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Increment, Put
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, Unavailable, WrongType
+from twisted_kv.scheduling.budget import CROSS_GROUP_WRITES
 from twisted_kv.state_machine.rows import Value
 
 T = TypeVar("T")
@@ -332,7 +333,9 @@ def begin_attempts(clerk: KeyCalls, function: object, timeout: float | None, key
         return Unavailable(f"other clients changed {key!r} during every attempt, until the call timed out; try again")
 
     code: Any = getattr(getattr(function, "func", function), "__code__", type(function))  # unwraps a partial
-    return Attempts(clerk, clerk._router.deadline_after(timeout), code, give_up)
+    return Attempts(
+        clerk, clerk._router.deadline_after(timeout), code, give_up, CROSS_GROUP_WRITES if key is None else 1
+    )
 
 
 async def run_attempts(make: Callable[[], TransactionWrites], function: Callable[[Any], Any]) -> Any:

@@ -22,6 +22,7 @@ from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, merge_pages
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Closed, KVError, NoSuchShard, Unavailable, by_name
+from twisted_kv.scheduling.budget import poll_seconds
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import (
@@ -227,7 +228,7 @@ class RangeReader:
         """
         if _is_locked(answer):
             now = self._clock.seconds()
-            wait = WaitRequest("scan", SCANS.encode(query), (deadline - now) / 2, self._router.caller)
+            wait = WaitRequest("scan", SCANS.encode(query), poll_seconds(deadline - now), self._router.caller)
             answer = await _call(leader, KV_WAIT, WAIT_REQUESTS.encode(wait), deadline)
         if _is_locked(answer):
             raise Unavailable(KEY_LOCKED)

@@ -17,7 +17,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted_kv.replica.handlers.conflicts import CallKind, QueuedCall
 from twisted_kv.replica.handlers.group_writes import GroupWrites
 from twisted_kv.replica.handlers.lock_queue import LockQueue
-from twisted_kv.state_machine.commit_commands import TransactionId
+from twisted_kv.state_machine.commit_commands import LockWait, TransactionId
 from twisted_kv.state_machine.group.extents import extent_of
 from twisted_kv.state_machine.keys.footprints import access_of, blind_writes
 from twisted_kv.state_machine.outcomes import Done, Outcome
@@ -43,11 +43,11 @@ class Reservations:
         return extent.keys
 
     def reserve(
-        self, id_: TransactionId, part: Transaction, shards: Collection[int], turn: int, seconds: float, age: float
+        self, id_: TransactionId, part: Transaction, shards: Collection[int], turn: int, wait: LockWait
     ) -> Deferred[Outcome]:
-        """Reserve the keys of ``part``, waiting at most ``seconds``. Fire with Done, or a locked key's outcome."""
+        """Reserve the keys of ``part``, waiting as ``wait`` allows. Fire with Done, or a locked key's outcome."""
         access = access_of(part.when + part.then + part.otherwise)
-        call = QueuedCall(CallKind.RESERVATION, access, shards, blind=blind_writes(part), turn=turn, age=age)
+        call = QueuedCall(CallKind.RESERVATION, access, shards, blind=blind_writes(part), turn=turn, age=wait.age)
 
         def answer() -> Deferred[Outcome]:
             if not call.is_admitted:
@@ -56,9 +56,9 @@ class Reservations:
             self._queue.reserve(call)
             return succeed(Done())
 
-        if self._queue.admit_at_once(call) or not seconds:
+        if self._queue.admit_at_once(call) or not wait.seconds:
             return answer()
-        return self._queue.run([call], seconds, answer, self._queue.settings.lock_seconds_left)
+        return self._queue.run([call], wait.seconds, answer, self._queue.settings.limit_lock(wait.seconds_left))
 
     def release(self, id_: TransactionId) -> None:
         """End a transaction's reservation and its turn, if it has a reservation."""

@@ -193,5 +193,5 @@ class TransactionHandlers(Handlers):
                 return self._submit(GROUP_COMMANDS.encode(CommitSteps(needed)), lambda _: self._run(vote(), never))
             return self._refer_to_leader() or self._run(vote(), never)
 
-        seconds, seconds_left = limit_poll(command.seconds), self._queue.settings.lock_seconds_left
+        seconds, seconds_left = limit_poll(command.seconds), self._queue.settings.limit_lock(command.seconds_left)
         return await self._queue.run(calls, seconds, log, seconds_left).addCallback(end_turns)

@@ -47,6 +47,7 @@ from twisted_kv.state_machine.commit_commands import (
     FinishPart,
     Forget,
     LockPart,
+    LockWait,
     ReadDecisions,
     Tokens,
     TransactionId,
@@ -342,12 +343,13 @@ class Coordinator:
             return
         if is_queued:
             self._contention.watch_deadline(voting)
-        age = max(0.0, began - voting.began)
+        left = voting.deadline - began
+        wait = LockWait(seconds, max(0.0, began - voting.began), left if 0 < left < inf else 0.0)
         if gid == self._gid and await self._can_reserve(voting, shards):
             part = voting.parts[shards]
-            outcome = await self._reservations.reserve(voting.id, part, shards, voting.hints.turn, seconds, age)
+            outcome = await self._reservations.reserve(voting.id, part, shards, voting.hints.turn, wait)
         else:
-            outcome = await self._sender.send(gid, voting.step_for(shards), seconds, age)
+            outcome = await self._sender.send(gid, voting.step_for(shards), wait)
         voting.waited[gid] = voting.waited.get(gid, 0.0) + self._clock.seconds() - began
         if type(outcome) is Done and outcome.value is None:
             voting.reserved = shards

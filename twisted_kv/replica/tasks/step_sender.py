@@ -22,12 +22,14 @@ from twisted_kv.scheduling.twisted_internals import FastDeferred
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     COMMIT_STEPS,
+    NO_WAIT,
     AskHome,
     CommitStep,
     CommitSteps,
     Decide,
     Forget,
     LockPart,
+    LockWait,
 )
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -105,22 +107,21 @@ class StepSender:
         self,
         gid: int,
         step: CommitStep,
-        seconds: float = 0.0,
-        age: float = 0.0,
+        wait: LockWait = NO_WAIT,
         is_probe: bool = False,
         weight: int = 0,
     ) -> Deferred[Outcome]:
         """Send a step once. Fires with its outcome, or with an ErrorOutcome that says why there is none.
 
         Args:
-            seconds: how long a LockPart may wait in the leader's queue. If it is not 0, the step gets its own request.
-            age, is_probe: as in CommitSteps.
+            wait: how a LockPart waits in the leader's queue. A step that may wait gets its own request.
+            is_probe: as in CommitSteps.
             weight: the number of bytes that a Conclude counts for in a batch.
         """
         outcome: Deferred[Outcome] = FastDeferred()
         kind = type(step)
-        if seconds:
-            self._requests.start(self._request(gid, [(step, outcome, weight)], seconds, age))
+        if wait.seconds:
+            self._requests.start(self._request(gid, [(step, outcome, weight)], wait))
         elif (gid, kind, is_probe) in self._batches:
             self._batches[gid, kind, is_probe][0].append((step, outcome, weight))
         else:
@@ -152,11 +153,9 @@ class StepSender:
             size += more
         self._requests.start(self._request(gid, batch, is_probe=is_probe))
 
-    async def _request(
-        self, gid: int, batch: _Batch, seconds: float = 0.0, age: float = 0.0, is_probe: bool = False
-    ) -> None:
+    async def _request(self, gid: int, batch: _Batch, wait: LockWait = NO_WAIT, is_probe: bool = False) -> None:
         steps = tuple([step for step, _, _ in batch])
-        command = CommitSteps(steps, self._machine.cluster, seconds, is_probe, explains=True, age=age)
+        command = CommitSteps(steps, self._machine.cluster, wait.seconds, is_probe, True, wait.age, wait.seconds_left)
         answer = await self._call(gid, command)
         outcomes = answer.outcomes if isinstance(answer, Outcomes) else ()
         if all(type(each) is WrongGroup and each.num == 0 for each in outcomes):
