@@ -1,6 +1,6 @@
 """The algorithm-independent part of a consensus core, which takes commands and reads, and returns each ``Ready``.
 
-It also decides which messages may be sent before the save. An answer may be sent only after what it promises is saved
+It also decides which messages may be sent before the save. A response may be sent only after what it promises is saved
 (Raft Figure 2, "updated on stable storage before responding"; Paxos Made Simple §2.5).
 """
 
@@ -74,7 +74,7 @@ class Core(Generic[S]):
         raise NotImplementedError
 
     def restored(self, index: int) -> Restored:
-        """Return what another core needs to continue with the entries up to this index."""
+        """Return the state from which another core can continue, with the log entries up to ``index``."""
         raise NotImplementedError
 
     # ── input ──────────────────────────────────────────────────────────────────────────────────────

@@ -23,7 +23,10 @@ def is_election_due(state: CoreState[Any]) -> bool:
 
 
 def may_campaign(state: CoreState[Any]) -> bool:
-    """Return whether this is a voter that can save, is not fetching a snapshot, and has the entry its epoch needs."""
+    """Return whether this node may start an election.
+
+    It must be a voter whose disk works, that is not fetching a snapshot, and that has the entry ``state.needed``.
+    """
     can_save = state.disk_problem is None and state.fetching is None
     return state.node in state.voters and can_save and state.has_needed
 

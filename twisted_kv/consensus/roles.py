@@ -12,7 +12,7 @@ P = TypeVar("P", bound=PeerProgress)
 
 
 class Follower:
-    """Accepts entries from ``leader``, or from the next elected one if that is NOBODY."""
+    """A node that accepts entries from ``leader``, or from the next elected leader if that is NOBODY."""
 
     __slots__ = ("leader",)
     public_role: ClassVar[Role] = Role.FOLLOWER
@@ -22,7 +22,7 @@ class Follower:
 
 
 class Learner:
-    """Follows like a follower, but never votes or campaigns, and no quorum counts it."""
+    """A node that replicates the log like a follower, but never votes or campaigns, and is in no quorum."""
 
     __slots__ = ("leader",)
     public_role: ClassVar[Role] = Role.LEARNER
@@ -49,7 +49,7 @@ class Transfer:
 
 
 class LeaderBase(Generic[P]):
-    """Leads a term.
+    """The state that Raft and Paxos leaders have in common.
 
     Attributes:
         leader: this node's number.

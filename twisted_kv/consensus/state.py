@@ -96,7 +96,7 @@ class CoreState(Generic[R]):
 
     @property
     def has_needed(self) -> bool:
-        """Whether this node has the entry ``needed``."""
+        """Whether this node has committed the entry ``needed``, which it must have in order to campaign."""
         return self.commit >= self.needed.index
 
     @property

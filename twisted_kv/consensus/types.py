@@ -120,7 +120,7 @@ class Ticket(msgspec.Struct, frozen=True):
 
     Attributes:
         term, index: the term and index of its entry. If an entry of another term is committed at this index, the
-            command never will be.
+            command is lost.
         position: the command's index within the entry.
     """
 

@@ -86,7 +86,7 @@ def step(state: State, message: Any) -> None:
         role = state.role
         route.handlers[type(role)](state, role, message)
     if isinstance(state.role, PreCandidate):
-        # The message may have brought what the campaign was waiting for.
+        # The message may have delivered the entries that the campaign was waiting for.
         election.prepare_if_possible(state)
 
 

@@ -42,7 +42,7 @@ def start_pre_vote(state: State) -> None:
     state.reset_election_timer()
     # Other nodes may notice the loss of the leader a tick later, so ask again soon. A pre-vote uses up no ballot.
     state.timeout = min(state.timeout, state.settings.heartbeat_ticks)
-    # The node that knew of more chosen slots may be gone. The answers will name one that is reachable.
+    # The node that knew of more chosen slots may be gone. The responses will identify a reachable one.
     state.known_commit, state.commit_source = state.commit, NOBODY
     for to in state.others:
         state.outbox.append(PrePromiseRequest(state.node, to, state.role.ballot))
@@ -50,7 +50,7 @@ def start_pre_vote(state: State) -> None:
 
 
 def prepare_if_possible(state: State) -> None:
-    """Start phase 1 once a quorum would promise and this node is missing only a few of the slots known to be chosen.
+    """Start phase 1 if a quorum has granted the pre-vote, and this node is missing only a few chosen slots.
 
     Promises can carry a few missing slots. Many would arrive from every acceptor at the same time, so they are
     requested separately first.
@@ -154,14 +154,16 @@ def add_promise(state: State, role: Candidate, node: NodeID) -> None:
 
 
 def _has_all_chosen(state: State, parts: dict[int, Promise]) -> bool:
-    """Return whether a promise contains all slots that it reports as chosen and this node is missing."""
+    """Return whether a promise contains every slot that it reports as chosen and that this node does not have."""
     received = {entry.index for part in parts.values() for entry in part.entries}
     chosen = max(part.chosen for part in parts.values())
     return all(index in received for index in range(state.commit + 1, chosen + 1))
 
 
 def handle_ballot_refused(state: State, role: object, message: BallotRefused) -> None:
-    """Follow a higher ballot that another node has promised, because that node will accept nothing in this one."""
+    """Become a follower if another node has promised a higher ballot, since that node now rejects this
+    node's ballot.
+    """
     if message.ballot > state.ballot:
         become_follower(state, message.ballot)
 

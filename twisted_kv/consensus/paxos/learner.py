@@ -156,5 +156,5 @@ def handle_snapshot_installed(state: State, event: SnapshotInstalled) -> None:
 
 
 def handle_snapshot_failed(state: State, event: SnapshotFailed) -> None:
-    """Allow another attempt, at the next answer that shows missing entries."""
+    """Allow another attempt to fetch a snapshot, the next time a response shows missing entries."""
     state.fetching = state.new_fetch = None

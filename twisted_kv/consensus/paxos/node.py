@@ -128,7 +128,7 @@ class PaxosNode(Core[State]):
 
     def _has_applied_earlier_terms(self) -> bool:
         state, role = self.state, self.state.role
-        # Other nodes do not know the barrier, but the leader proposes all slots up to it together.
+        # Followers do not know the barrier slot, but the leader proposes all slots up to it together.
         return state.applied >= (
             role.barrier if isinstance(role, Leader) else max(state.known_commit, state.accepted_up_to)
         )

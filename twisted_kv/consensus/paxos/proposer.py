@@ -104,7 +104,7 @@ def handle_accepted(state: State, role: Leader, message: Accepted) -> None:
 
 
 def _resend_missing(state: State, role: Leader, node: NodeID, peer: Progress, last: int) -> None:
-    """Resend, once, the slots before ``last`` that the peer is missing, because they were lost or delayed.
+    """Resend the slots before ``last`` that the peer is missing, but only once. They were lost or delayed.
 
     If they are lost again, the heartbeat answers will show it.
     """
@@ -176,7 +176,7 @@ def start_transfer(state: State, event: TransferLeadership) -> None:
 
 
 def finish_transfer_if_caught_up(state: State, role: Leader) -> None:
-    """Ask the target, once, to campaign when all slots are decided and it has accepted them."""
+    """Once all slots are decided and the target has accepted them, ask it to campaign. It is asked only once."""
     current = role.transfer
     if current is None or current.was_sent or role.batch or role.undecided:
         return

@@ -16,7 +16,7 @@ __all__ = ["Candidate", "Follower", "Leader", "Learner", "PreCandidate", "RoleSt
 
 
 class PreCandidate:
-    """Asks whether the others would promise a new ballot, without taking it.
+    """A node that asks whether the others would promise a new ballot, before it starts that ballot.
 
     Attributes:
         ballot: the ballot that it asks about.

@@ -85,11 +85,11 @@ class Slots:
 
     @property
     def first_unsaved(self) -> int:
-        """The first slot whose entry ``take_unsaved`` has not returned yet, or 0 if there is none."""
+        """The first slot whose entry has not yet been returned by ``take_unsaved``, or 0 if there is none."""
         return min(self._unsaved, default=0)
 
     def take_unsaved(self) -> tuple[Entry, ...]:
-        """Return the entries to save, each once."""
+        """Return the entries that need saving. Each entry is returned only once."""
         if not self._unsaved:
             return ()
         taken = tuple([self._unsaved[index] for index in sorted(self._unsaved)])

@@ -75,5 +75,5 @@ class State(CoreState[RoleState]):
 
     @property
     def last(self) -> int:
-        """A leader's last proposed slot, or for other nodes, the last slot without a gap before it."""
+        """On a leader, the last proposed slot. On other nodes, the last slot before the first gap."""
         return self.slots.last if isinstance(self.role, LeaderBase) else self.accepted_up_to

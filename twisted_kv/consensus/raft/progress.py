@@ -58,7 +58,7 @@ class Progress(PeerProgress):
             self.paused = True
 
     def on_ack(self, index: int, boundary: int) -> bool:
-        """Record that the peer has saved everything up to ``index``. Return whether that was new.
+        """Record that the peer has saved everything up to ``index``. Return whether ``match`` advanced.
 
         Args:
             boundary: the last compacted index of the leader's log. A peer that needs a snapshot gets entries again only

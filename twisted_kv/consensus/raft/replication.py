@@ -106,7 +106,7 @@ def handle_append_refused(state: State, role: Leader, message: AppendRefused) ->
 
 
 def handle_heartbeat_ack(state: State, role: Leader, message: HeartbeatAck) -> None:
-    """Confirm reads, and find out what has arrived if appends may have been lost."""
+    """Confirm reads. If appends may have been lost, ask the peer which entries it has received."""
     peer = record_contact(role, message.sender)
     if peer is None:
         return
@@ -190,7 +190,7 @@ def record_leader_contact(state: State, role: Follower | Learner, leader: NodeID
 
 
 def _is_missing_acked_entry(state: State, message: Heartbeat) -> bool:
-    """Return whether this node's log is missing the entry that the leader knows it acknowledged."""
+    """Return whether this node's log is missing an entry that, according to the leader, it has acknowledged."""
     log, matched = state.log, message.matched
     if matched > log.last:
         return True

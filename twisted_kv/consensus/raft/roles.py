@@ -15,7 +15,7 @@ __all__ = ["Candidate", "Follower", "Leader", "Learner", "PreCandidate", "RoleSt
 
 
 class PreCandidate:
-    """Asks whether it would win an election, without entering a new term."""
+    """A node that asks whether it would win an election, without entering a new term."""
 
     __slots__ = ("granted",)
     public_role: ClassVar[Role] = Role.CANDIDATE
@@ -26,7 +26,7 @@ class PreCandidate:
 
 
 class Candidate:
-    """Has voted for itself in its term and collects votes."""
+    """A node that has voted for itself in its term, and is collecting votes."""
 
     __slots__ = ("granted",)
     public_role: ClassVar[Role] = Role.CANDIDATE
@@ -37,7 +37,7 @@ class Candidate:
 
 
 class Leader(LeaderBase[Progress]):
-    """Leads its term."""
+    """The leader of the current term."""
 
     __slots__ = ()
 

@@ -19,7 +19,7 @@ def start(state: State, event: TransferLeadership) -> None:
 
 
 def finish_if_caught_up(state: State, role: Leader) -> None:
-    """Ask the target, once, to campaign when it has all entries."""
+    """Once the target has all entries, ask it to campaign. It is asked only once."""
     current = role.transfer
     if current is None or current.was_sent or role.batch or role.peers[current.to].match < state.log.last:
         return
