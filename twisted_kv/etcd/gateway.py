@@ -66,8 +66,9 @@ from twisted_kv.state_machine.users import ANONYMOUS, Users
 T = TypeVar("T")
 
 VERSION: Final = "3.6.14"
-"""The etcd version whose API this is. Kubernetes sends progress requests from 3.5.13 on, kubeadm 1.34 requires 3.5.24,
-and the Go client 3.7 with RejectOldCluster requires 3.6. Version 3.7 would promise the RangeStream call."""
+"""The etcd version that this listener reports. Kubernetes sends progress requests from 3.5.13 on, kubeadm 1.34 requires
+3.5.24, and the Go client 3.7 with RejectOldCluster requires 3.6. Version 3.7 would promise the RangeStream call.
+"""
 CLUSTER_VERSION: Final = "3.6.0"
 """etcd reports its cluster and storage versions without the patch number."""
 TTL_SECONDS_MIN: Final = 2
@@ -77,7 +78,7 @@ NAME: Final = "twisted-kv"
 RANGE: Final = "/v3/kv/range"
 KEEP_ALIVE: Final = "/v3/lease/keepalive"
 WATCH_HEALTH: Final = "/v3/maintenance/health/watch"
-"""A stream that needs no authentication."""
+"""The path of the health watch, a stream that needs no authentication."""
 HASHED_KEYS: Final = 100
 """The number of keys read at a time for a checksum."""
 NO_LOGIN: Final = Login(ANONYMOUS)
@@ -85,7 +86,7 @@ NO_LOGIN: Final = Login(ANONYMOUS)
 
 
 class Asked(NamedTuple):
-    """A request.
+    """A client's request, with its login and connection details.
 
     Attributes:
         fields: the fields of its message.
@@ -111,7 +112,7 @@ TwoWayStream = Callable[[Asked, Receive, Send], Coroutine[Any, Any, None]]
 
 
 class Gateway:
-    """The calls to one space.
+    """Handles etcd's calls for one space (the keys that one etcd endpoint serves).
 
     Args:
         members: the listeners of the space, including this one.
@@ -201,7 +202,7 @@ class Gateway:
     async def _guard(
         self, asked: Asked, call: Coroutine[Any, Any, T], is_permitted: Callable[[Users], bool] = lambda users: True
     ) -> T:
-        """Run a call until it completes or its client loses access. Read permissions are checked by the group."""
+        """Run a call, and abort it if its client loses access meanwhile. Read permissions are checked by the group."""
         try:
             return await self._access.revocations.guard(asked.login, Deferred.fromCoroutine(call), is_permitted)
         except InvalidLogin:
@@ -248,7 +249,10 @@ class Gateway:
     async def _execute_keeping(
         self, translate: Callable[[Space, Fields, Present], EtcdOperation], asked: Asked
     ) -> dict[str, Any]:
-        """Execute a put or a transaction. Values and leases that it keeps are read first, and must not change."""
+        """Execute a put or a transaction that may use ``ignore_value`` or ``ignore_lease``.
+
+        The values and leases to keep are read first, and the write is conditional on their being unchanged.
+        """
         kept = operations.kept_keys(self._store.space, asked.fields)
         if not kept:
             return await self._execute(asked.caller, translate(self._store.space, asked.fields, NOTHING_KEPT))
@@ -419,7 +423,7 @@ class Gateway:
             except EtcdError:
                 if revision == wanted:
                     raise
-                # More was written meanwhile than the history holds.
+                # The revision has left the history while the keys were being read, so start again.
                 start, revision, checksum = space.prefix, wanted, 0
                 continue
             for entry in found.entries:
@@ -432,7 +436,7 @@ class Gateway:
     async def _call_with_header(
         self, call: Callable[[str, Fields], Awaitable[dict[str, Any]]], asked: Asked
     ) -> dict[str, Any]:
-        # Do not read the revision: a new cluster has users before it has a group, and thus before it has one.
+        # Do not read the revision: a new cluster can have users before it has a group, and so before it has a revision.
         return await call(asked.caller, asked.fields) | {"header": self._header(self._store.known_revision)}
 
 

@@ -226,12 +226,12 @@ def _encode_field(kind: Any, name: str, value: Any) -> bytes:
 
 
 def _varint(number: int) -> bytes:
-    """Source: https://protobuf.dev/programming-guides/encoding."""
+    """Encode a number as a varint. Source: https://protobuf.dev/programming-guides/encoding."""
     return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
 
 
 def _describe(described: Any, fields: str) -> None:
-    """Add the fields in a line of the table to the descriptor of a message."""
+    """Add fields to a message's descriptor, given the message's line in ``_MESSAGES``."""
     for place, text in enumerate(fields.split(), 1):
         declaration, _, number = text.partition("=")
         name, _, kind = declaration.partition(":")

@@ -70,7 +70,7 @@ ITERATION_BYTES_MAX: Final = 1 * MIB
 MESSAGES_AT_ONCE_MAX: Final = 128
 
 _PREFIX: Final = Struct(">BI")
-"""Whether a message is compressed, and its length."""
+"""The prefix of each gRPC message: its compression flag and its length."""
 _GRPC: Final = b"application/grpc"
 _FIRST_HEADERS: Final = [(b":status", b"200"), (b"content-type", _GRPC)]
 _AUTHORITY: Final = re.compile(r"([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):[0-9]+")
@@ -199,7 +199,7 @@ class GrpcConnection(protocol.Protocol):
         self.transport.pauseProducing()
 
     def resumeProducing(self) -> None:
-        """The client has read everything."""
+        """Called by Twisted when the client has read everything. Resumes reading and sending."""
         self.is_paused = False
         self.transport.resumeProducing()
         self._unblock()
@@ -222,7 +222,7 @@ class GrpcConnection(protocol.Protocol):
             self._unblock()
 
     def _close(self) -> None:
-        """Send the frame that gives the reason, and close the connection. h2 refuses all later frames."""
+        """Send the pending GOAWAY frame with the reason, and close the connection. h2 rejects all later frames."""
         self.connectionLost()
         self._write()
         self.transport.unregisterProducer()
@@ -295,7 +295,7 @@ class GrpcCall:
             await self._receiving
 
     async def send(self, answer: dict[str, Any]) -> None:
-        """Send a message; return when the client can take another one."""
+        """Send a response message, and wait until the client can accept another one."""
         data = bytearray(_PREFIX.size)
         await run_in_slices(self._method.append(answer, data), self._connection.clock)
         _PREFIX.pack_into(data, 0, 0, len(data) - _PREFIX.size)
@@ -377,7 +377,10 @@ class GrpcCall:
         await self._handle(gateway.leader.run_with_leader(stream) if needs_leader else stream)
 
     async def _receive_rate_limited(self, caller: str) -> list[Fields]:
-        """Return a stream's next requests, counted as one. Wait at the rate limit, since an error ends watches."""
+        """Return a stream's next requests, counting them as one for the rate limit.
+
+        At the limit this waits instead of failing, because an error would end the client's watches.
+        """
         if requests := await self.receive():
             await self._connection.listener.access.wait_for_rate_limit(caller)
         return requests

@@ -59,20 +59,20 @@ from twisted_kv.web.restricted_http import (
 IDLE_SECONDS: Final = 120
 """The timeout between two requests on a connection, and between two parts of a request."""
 BODY_BYTES_MAX: Final = 4 * COMMAND_BYTES_MAX // 3 + MIB
-"""A transaction of the largest size, in base64."""
+"""The limit on a request body, which fits the largest transaction in base64."""
 UNAUTHENTICATED_BODY_BYTES_MAX: Final = 64 * KIB
 BODIES_BYTES_MAX: Final = 128 * MIB
 
 HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n"
 JSON: Final = b"application/json"
 OTHER_SERVICES: Final = ("/v3/auth/", "/v3/cluster/", "/v3/maintenance/")
-"""etcd has more calls below these paths."""
+"""The path prefixes of etcd services whose calls are only partly implemented."""
 NOT_FOUND: Final = HttpAnswer(b"Not Found\n", 404)
 NOT_ALLOWED: Final = HttpAnswer(b"Method Not Allowed\n", 405)
 
 
 class IListener(Protocol):
-    """What the connections of a listener share.
+    """The interface that connections need from their listener (EtcdServer).
 
     Attributes:
         held_bytes: the total size of all running calls.
@@ -99,7 +99,8 @@ class EtcdRequest(PlainRequest):
     """A request with a body of limited size.
 
     Attributes:
-        lacks_memory: whether its body was dropped. It is still read to its end, so that the client gets the answer.
+        lacks_memory: whether the body was discarded to save memory. It is still read to its end, so that the client
+            receives the error.
     """
 
     lacks_memory = False
@@ -159,7 +160,7 @@ class EtcdSite(QuietSite):
 
 
 class EtcdConnection(HttpConnection):
-    """A connection that uses HTTP/1.1, with its timeout, unless its first bytes or ALPN select HTTP/2."""
+    """A connection that switches to HTTP/2 if its first bytes or ALPN ask for it, and otherwise uses HTTP/1.1."""
 
     _first_bytes: bytes | None = b""
 
@@ -284,7 +285,7 @@ class Calls(Resource):
             answer = await (
                 gateway.leader.run_with_leader(call(asked)) if needs_leader and path == RANGE else call(asked)
             )
-            # It has the form of a stream, since it is one in gRPC.
+            # The keep-alive response is wrapped like a stream message, because the call is a stream in gRPC.
             return await self._call_answer({"result": answer} if path == KEEP_ALIVE else answer)
         assert stream is not None
         leader = gateway.leader if needs_leader else None
@@ -355,7 +356,7 @@ class MessageStream:
         self.has_begun = False
 
     async def send(self, message: bytes) -> None:
-        """Send a message; return when the client can take another one."""
+        """Send a message, and wait until the client can accept another one."""
         if not self.has_begun:
             self.has_begun = True
             self._request.setHeader(b"content-type", JSON)
@@ -365,17 +366,17 @@ class MessageStream:
             await self._paused
 
     def finish(self) -> None:
-        """End the answer."""
+        """End the response."""
         self._request.unregisterProducer()
         self._request.finish()
 
     def pauseProducing(self) -> None:
-        """The client does not read fast enough."""
+        """Called by Twisted when the client is not reading fast enough. Makes ``send`` wait."""
         if self._paused is None:
             self._paused = Deferred()
 
     def resumeProducing(self) -> None:
-        """The client has read everything."""
+        """Called by Twisted when the client has read everything. Lets ``send`` return."""
         paused, self._paused = self._paused, None
         if paused is not None:
             paused.callback(None)

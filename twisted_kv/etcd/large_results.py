@@ -47,7 +47,7 @@ async def execute(store: EtcdStore, caller: str, operation: EtcdOperation) -> Tr
 
 
 class _ResultReader:
-    """Reads the results of the steps, in their order.
+    """Reconstructs the results of a transaction's steps from the history, in step order.
 
     Args:
         before, after: the revisions around the transaction.
@@ -61,7 +61,7 @@ class _ResultReader:
         self._writes: list[Step] = []
 
     async def complete(self, transaction: Transaction, done: Any) -> tuple[bool, tuple[Any, ...], int]:
-        """Fill in the entries that were omitted from a transaction's result, and return its fields."""
+        """Return a transaction result's fields, with the omitted entries filled in."""
         succeeded, results, revision = done
         steps = zip(transaction.then if succeeded else transaction.otherwise, results, strict=True)
         return succeeded, tuple([await self._complete_step(step, result) for step, result in steps]), revision

@@ -1,7 +1,7 @@
 """Detects whether a space's group has a leader. etcd clients can ask to fail immediately if it has none.
 
-The probe is one read per second. It also makes the Clerk find a new leader if the one that holds its watches' long
-polls stops responding.
+The probe is one read per second. It also makes the Clerk find a new leader if the leader that serves its watches stops
+responding.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class LeaderProbe:
             raise EtcdError(*NO_LEADER)
 
     async def run_with_leader(self, stream: Coroutine[Any, Any, T]) -> T:
-        """Run a stream or a read until it ends; raise the error "no leader" as soon as there is none."""
+        """Run a stream or a read to its end, but abort it with the error "no leader" as soon as the leader is lost."""
         try:
             return await self._streams.add(Deferred.fromCoroutine(stream))
         except CancelledError:

@@ -167,7 +167,10 @@ class LockCalls:
                     following, key = page.positions[0].revision, page.positions[0].key
 
     def _find_leader(self, asked: Fields) -> tuple[str, Condition, int]:
-        """Return the key of the leader in a request, the condition that it still leads, and its lease."""
+        """Parse a request's ``leader`` field.
+
+        Return the leader's key, a condition that it still leads, and its lease.
+        """
         leader = asked.message("leader")
         if leader is None:
             raise EtcdError(*NO_LEADER_FIELD)
@@ -184,7 +187,7 @@ class LockCalls:
         return self._store.space.bounds(name + b"/", name + b"0")
 
     async def _lease(self, caller: str, asked: Fields) -> int:
-        """Return the lease of a request, or a new one."""
+        """Return the lease ID in a request, or grant a new lease if it has none."""
         lease = asked.number("lease")
         if not lease:
             lease = secrets.randbits(62) + 1
@@ -217,7 +220,8 @@ class LockCalls:
                 done = await self._transact(caller, (), (own, earlier))
                 found, others = done.results
                 if not others:
-                    # A key that was deleted and created again is behind others, who may hold the lock.
+                    # A key that was deleted and created again is now behind other waiters, one of which may hold the
+                    # lock.
                     if found is None or Entry(*found).created != place.created:
                         raise EtcdError(*SESSION_EXPIRED)
                     return done.revision

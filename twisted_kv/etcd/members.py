@@ -52,7 +52,7 @@ class ClientRoute(NamedTuple):
     """How a client has reached this listener.
 
     Attributes:
-        url: the URL that its request names.
+        url: the URL given in the client's request.
         host, port: the local address of the connection; "" and 0 for a Unix socket.
         is_exact: whether the client has certainly connected to ``url``. Some gRPC clients name their first endpoint on
             all their connections.
@@ -101,7 +101,7 @@ def make_url(is_secure: bool, host: str, port: int) -> str:
 
 
 class MemberList:
-    """The listeners of one space, and the registration of this one.
+    """The list of a space's etcd listeners. It also keeps this listener registered in the list.
 
     Args:
         space: the name of the space.
@@ -147,7 +147,7 @@ class MemberList:
         }
         if [route.url] in urls.values():
             return urls
-        # Without another member there is no failover to gain, and a DNS name may be that of a proxy.
+        # With no other member, the client gains no failover from the list, and its DNS name may belong to a proxy.
         if route.is_forwarded or (route.is_exact and urls.keys() <= {self.name}):
             return {self.name: [route.url]}
         return urls | {self.name: [route.url, *urls.get(self.name, ())]}

@@ -32,11 +32,11 @@ T = TypeVar("T")
 _NUMBER: Final = re.compile(r"-?[0-9]{1,19}")
 _NOT_BASE64: Final = re.compile(r"[^A-Za-z0-9+/_\r\n-]")
 _BASE64_FORMS: Final = str.maketrans("-_", "+/", "\r\n")
-"""Some libraries use the alphabet for URLs, or add line ends; padding may be missing, too."""
+"""Normalizes base64, since some libraries use the URL-safe alphabet or add line breaks."""
 
 
 class Fields:
-    """The fields of a message in a request. An absent one has its default value.
+    """Typed access to the fields of a request message. An absent field has its default value.
 
     >>> asked = Fields({"key": "YQ==", "rangeEnd": "Yg==", "limit": "3", "order": 1})
     >>> asked.octets("key"), asked.octets("range_end"), asked.number("limit"), asked.flag("prev_kv")
@@ -49,7 +49,7 @@ class Fields:
         self._values = values
 
     def number(self, name: str) -> int:
-        """Return an integer of 64 bits."""
+        """Return a field as a 64-bit integer."""
         value = self._value(name, 0)
         if isinstance(value, str) and _NUMBER.fullmatch(value):
             value = int(value)
@@ -58,7 +58,7 @@ class Fields:
         return value
 
     def octets(self, name: str) -> bytes:
-        """Return bytes."""
+        """Return a field as bytes."""
         value = self._value(name, "")
         if not isinstance(value, str):
             raise _wrong(name, "text in base64")
@@ -71,25 +71,25 @@ class Fields:
             raise EtcdError(INVALID, f"illegal base64 data at input byte {place}") from None
 
     def text(self, name: str) -> str:
-        """Return text."""
+        """Return a field as a string."""
         value = self._value(name, "")
         if not isinstance(value, str):
             raise _wrong(name, "text")
         return value
 
     def flag(self, name: str) -> bool:
-        """Return a boolean."""
+        """Return a field as a boolean."""
         value = self._value(name, False)
         if not isinstance(value, bool):
             raise _wrong(name, "true or false")
         return value
 
     def choice(self, name: str, choices: Sequence[str]) -> str:
-        """Return one of some names, which can also be given by its number."""
+        """Return an enum field as one of the names in ``choices``. The request may give the name or its number."""
         return _choose(name, self._value(name, 0), choices)
 
     def choices(self, name: str, choices: Sequence[str]) -> list[str]:
-        """Return a list of names, like ``choice``."""
+        """Return a repeated enum field as a list of names, like ``choice``."""
         return [_choose(name, value, choices) for value in self._list(name)]
 
     def message(self, name: str) -> Fields | None:
@@ -120,7 +120,7 @@ class Fields:
 
 
 Send = Callable[[dict[str, Any]], Awaitable[None]]
-"""Sends a message of a stream; returns when the client can take another one."""
+"""Sends a message on a stream, and waits until the client can accept another one."""
 Receive = Callable[[], Awaitable[list[Fields]]]
 """Returns the requests that have arrived on a stream, or an empty list if the client has finished sending."""
 
@@ -157,7 +157,7 @@ class Many:
         self.is_encoded = False
 
     def encode(self, encode: Callable[[list[dict[str, Any]]], bytes], into: bytearray) -> Work[None]:
-        """Encode the messages of each part, and append the bytes."""
+        """Encode the messages in batches with ``encode``, and append the bytes to ``into``."""
         part: list[dict[str, Any]] = []
         size = 0
         for each in self._messages:
@@ -174,7 +174,10 @@ class Many:
 
 
 def many(items: list[T], convert: Callable[[T], dict[str, Any]]) -> Many | list[dict[str, Any]]:
-    """Return a repeated field. The list is emptied during encoding, because freeing it in one go could be slow."""
+    """Return a repeated response field made by converting each item.
+
+    ``items`` is emptied gradually during encoding, because freeing a long list in one go could be slow.
+    """
     return Many(map(convert, _take_all(items))) if len(items) > 1 else [*map(convert, items)]
 
 
@@ -185,7 +188,7 @@ def _take_all(items: list[T]) -> Iterator[T]:
 
 
 def _size(fields: dict[str, Any]) -> int:
-    """Return the size of the message of a key, or of an event."""
+    """Return the approximate encoding cost of a key-value or event message, in bytes."""
     if "key" in fields:
         return _KEY_BYTES + len(fields["key"]) + len(fields.get("value", b""))
     return sum([_size(fields[name]) for name in ("kv", "prev_kv") if name in fields], _KEY_BYTES)
@@ -238,7 +241,7 @@ def to_json(answer: dict[str, Any]) -> bytes:
 
 
 def key_value(key: bytes, entry: Entry) -> dict[str, Any]:
-    """Return the message of a key with its value."""
+    """Return the KeyValue message for a key and its entry."""
     return message(
         key=key,
         create_revision=entry.created,
@@ -250,7 +253,7 @@ def key_value(key: bytes, entry: Entry) -> dict[str, Any]:
 
 
 def to_octets(value: str | bytes) -> bytes:
-    """Return a stored value in bytes."""
+    """Return a stored value as bytes."""
     return value.encode() if isinstance(value, str) else value
 
 

@@ -14,7 +14,10 @@ async def read_from_older_server(
     read_step: Callable[[Step], Awaitable[TransactionResult]],
     next_changes: Callable[[KeyRange, int, str], Awaitable[ChangesPage]],
 ) -> PageAt:
-    """Read up to 16 MiB in one request, and undo later changes. The functions are the store's, for one caller."""
+    """Emulate a read at a revision: read up to 16 MiB in one request, then undo the later changes.
+
+    ``read_step`` and ``next_changes`` are the store's methods, bound to one caller.
+    """
     limit = None if query.revision or query.reverse else query.keys_max
     step = Step(READ_STEP, query.start, end=query.end, keys_max=limit, lacks_values=query.lacks_values)
     read = await read_step(step)

@@ -62,12 +62,12 @@ _COMPARE_TARGETS: Final = ("VERSION", "CREATE", "MOD", "VALUE", "LEASE")
 
 
 class EtcdOperation(NamedTuple):
-    """A request on keys.
+    """An etcd request on keys, translated into a transaction step.
 
     Attributes:
         name: the field name of its response within a transaction's response.
-        step: what is executed.
-        answer: returns the answer for a header and the result of the step.
+        step: the step to execute.
+        answer: builds the response from a header and the step's result.
     """
 
     name: str
@@ -81,7 +81,7 @@ class EtcdOperation(NamedTuple):
 
     @property
     def is_writing(self) -> bool:
-        """Whether it can change something."""
+        """Whether the operation can modify the store."""
         return any(isinstance(part, Step) and part.verb != READ_STEP for part in self.transaction.parts())
 
 
@@ -127,14 +127,14 @@ def kept_keys(space: Space, asked: Fields) -> set[str]:
 
 
 def if_unchanged(operation: EtcdOperation, present: Present) -> EtcdOperation:
-    """Return the operation with the condition that none of these entries has changed."""
+    """Return the operation, made conditional on none of the entries in ``present`` having changed."""
     when = [Condition(key, "revision", "=", 0 if entry is None else entry.revision) for key, entry in present.items()]
     transaction = Transaction(tuple(when), (operation.step,))
     return operation._replace(step=Step(TRANSACT, operation.step.key, steps=transaction))
 
 
 def _refused_step(key: str) -> Step:
-    """Return a put that is always refused, with WrongType, and so ends its transaction without a change."""
+    """Return a step that always fails with WrongType, and so aborts its transaction without any change."""
     return Step(TRANSACT, key, steps=Transaction((), (Step(PUT, key, "text"), Step("a", key, None, b"bytes"))))
 
 
@@ -180,7 +180,7 @@ class RangeRequest:
 
     @property
     def keys_max(self) -> int:
-        """The number of keys to read. As in etcd, without an order only the first ones are sorted."""
+        """The number of keys to read. As in etcd, a request without a sort order sorts only the first keys."""
         if self._has_no_keys:
             return 0
         has_limit = self._limit and (self._order == "NONE" or self._target == "KEY") and not self._has_filters
@@ -188,17 +188,17 @@ class RangeRequest:
 
     @property
     def step(self) -> Step:
-        """The step that reads the keys in a transaction. If only the first ones are wanted, it reads no others."""
+        """The step that reads the range in a transaction. With a limit, it reads only the first keys if possible."""
         limit = None if self._end is None else ALL_KEYS if self.is_reversed and self.keys_max else self.keys_max
         return Step(READ_STEP, self._key, end=self._end, keys_max=limit, lacks_values=self.lacks_values)
 
     @property
     def bounds(self) -> tuple[str, str]:
-        """The first key, and the key before which the range ends."""
+        """The range's start key and its exclusive end."""
         return self._key, f"{self._key}\0" if self._end is None else self._end
 
     def answer(self, header: Header, result: Any) -> Work[dict[str, Any]]:
-        """Return the answer for the result of the step."""
+        """Build the response from the step's result."""
         count, stored = result if self._end is not None else (1, [result]) if result else (0, [])
         chosen, more = yield from self.choose([] if self._has_no_keys else stored)
         return {"header": header} | message(kvs=many(chosen, self.key_value), more=more, count=count)
@@ -221,7 +221,7 @@ class RangeRequest:
         return chosen, more
 
     def key_value(self, entry: Entry) -> dict[str, Any]:
-        """Return the message of a key."""
+        """Return the KeyValue message for an entry."""
         found = key_value(self._space.key_of(entry.key), entry)
         if self._has_no_values:
             found.pop("value", None)
@@ -298,7 +298,7 @@ def _compare(space: Space, asked: Fields) -> Condition:
 
 
 def _check_changes(space: Space, steps: Sequence[Step]) -> tuple[set[str], list[KeyRange]]:
-    """Return the keys that are put, and the ranges that are deleted.
+    """Check a branch's steps for conflicting writes. Return the keys that are put and the ranges that are deleted.
 
     As in etcd, ranges that extend to the end of the space are omitted, because clients use them to replace all keys.
 
@@ -349,7 +349,7 @@ def _key_value(space: Space, stored: Any) -> dict[str, Any]:
 
 
 def text_or_data(value: bytes) -> tuple[str | None, bytes | None]:
-    """Return a value as text if it is valid UTF-8, so that other clients can read it; else as bytes."""
+    """Return (text, None) if a value is valid UTF-8, so that other clients can read it, or else (None, bytes)."""
     try:
         return value.decode(), None
     except UnicodeDecodeError:

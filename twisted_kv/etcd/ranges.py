@@ -18,7 +18,7 @@ ENTRY_BYTES: Final = 64
 
 
 class Found(NamedTuple):
-    """Keys of a range.
+    """The keys read from a range.
 
     Attributes:
         entries: the entries, in ascending order.
@@ -58,7 +58,7 @@ async def read_pages(store: EtcdStore, caller: str, query: ReadAt) -> Found:
         page = await store.read_at(caller, rest)
     if query.revision:
         raise EtcdError(*(FUTURE_REVISION if revision > page.present else COMPACTED))
-    # More was written meanwhile than the history holds.
+    # The revision has left the history while the pages were being read, so start again.
     return await read_pages(store, caller, query)
 
 

@@ -94,7 +94,7 @@ class EtcdServer:
         self.gateway = Gateway(store, self._tokens, members, admin_of)
 
     def disconnect(self) -> None:
-        """Refuse new requests; those in progress get their answers."""
+        """Reject new requests. Requests in progress still get their responses."""
         if self.gateway is not None:
             self.gateway.close()
         self.gateway = None
@@ -113,7 +113,7 @@ class EtcdServer:
         return len(self._factory.protocols)
 
     def login_of(self, token: str, transport: Any) -> Login:
-        """Return the login of a call with this token, which may be empty or follow "Bearer".
+        """Return the login for a call's token. The token may be empty, or prefixed with "Bearer".
 
         Raises:
             EtcdError: the client must authenticate first.

@@ -1,4 +1,4 @@
-"""Spaces: each holds the keys of one endpoint, in one shard.
+"""Maps etcd keys to stored keys. A *space* holds all keys that one etcd endpoint serves, in a single shard.
 
 An etcd key is bytes. It is stored as ``{etcd:NAME}`` followed by the key decoded as Latin-1, which preserves the order.
 The hash tag puts all keys of a space into the same shard, so that transactions and revisions can cover all of them.

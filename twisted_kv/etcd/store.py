@@ -93,12 +93,12 @@ class EtcdStore:
 
     @property
     def compacted(self) -> int:
-        """The revision before which this listener serves no history, because a client has asked for that."""
+        """The revision up to which a client has compacted the history. This listener serves no earlier revision."""
         cluster, revision = self._compacted
         return revision if cluster == self.cluster else 0
 
     def compact(self, revision: int) -> None:
-        """Set ``compacted``. The servers forget old changes by themselves."""
+        """Set ``compacted``. This deletes nothing, since the servers discard old changes by themselves."""
         self._compacted = (self.cluster, revision)
 
     async def execute(self, caller: str, operation: EtcdOperation) -> TransactionResult:
@@ -141,7 +141,7 @@ class EtcdStore:
         return page
 
     async def describe(self) -> PageAt | None:
-        """Return a page without keys, for the revisions and the size of the space; None if there is no leader."""
+        """Return a page with no keys, which carries the space's revisions and size, or None if there is no leader."""
         if self.leader.is_lost:
             return None
         reading = Deferred.fromCoroutine(self.read_at(INTERNAL, ReadAt(self.space.prefix, self.space.prefix)))
@@ -158,7 +158,7 @@ class EtcdStore:
     async def change_lease(self, caller: str, change: LeaseChange) -> int | bool | None:
         """Grant, renew or revoke a lease.
 
-        The key that is sent with it selects the shard, and the caller must have the right to write it.
+        The request includes a key, which selects the shard. The caller needs write permission for that key.
         """
         await self._start()
         return await self._clerk_of(caller).router.change_lease(self._lease_key(self._users(), caller), change)
@@ -232,7 +232,8 @@ class EtcdStore:
 def _with_locks_from_reserve(transaction: Transaction) -> Transaction:
     """Return a transaction in which the keys of locks and elections may use the reserve of a full group.
 
-    Such a key has a lease. Its value is empty, or it is short and written on a condition about the key.
+    A key is recognised as such if it has a lease, and its value is either empty, or short and written by a transaction
+    that compares the key.
     """
     compared = {condition.key for condition in transaction.when}
 

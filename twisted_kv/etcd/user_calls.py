@@ -47,7 +47,7 @@ Change = Callable[[ControllerClerk, Users, Fields], Awaitable[None]]
 
 
 class UserCalls:
-    """The calls. All of them are for administrators.
+    """Handles the user and role calls, which only administrators may make.
 
     Args:
         admin_of: returns the ControllerClerk for a caller. It is None if this server may not change users.
@@ -229,7 +229,7 @@ async def _set_permission(admin: ControllerClerk, users: Users, role: User, pref
 
 
 async def _store(admin: ControllerClerk, old: User, new: User) -> User:
-    """Change the permissions of a user or a role, and return it."""
+    """Store a user's or role's new permissions if they differ from the old ones, and return ``new``."""
     if new != old:
         await admin.set_user(new.name, reads=new.reads, writes=new.writes, admin=new.admin, keep_secret=True)
     return new

@@ -60,7 +60,7 @@ class EtcdWatch:
         self._begun: list[bytes] = []
 
     def begins_after(self, revision: int) -> bool:
-        """Return whether resuming after ``revision`` would replay changes from before this watch's position."""
+        """Return whether resuming after ``revision`` would replay changes that precede this watch's position."""
         return self._revision > revision + 1
 
     async def create(self, refused: str = "") -> bool:
@@ -163,7 +163,7 @@ async def serve_watch(store: EtcdStore, caller: str, asked: Fields, header: Head
 
 
 class WatchStream:
-    """The watches of a stream in which the client can send further requests."""
+    """The watches of one bidirectional stream, on which the client can create and cancel watches."""
 
     def __init__(self, store: EtcdStore, caller: str, header: Header, send: Send) -> None:
         self._store = store
@@ -176,7 +176,7 @@ class WatchStream:
         self._failed: Deferred[None] = Deferred()
 
     async def serve(self, receive: Receive) -> None:
-        """Execute the requests in their order. The watches continue after the last one.
+        """Execute the stream's requests in order. The watches keep running after the client's last request.
 
         Raises:
             EtcdError, KVError: a request is invalid, or no server has answered for a while. The client then creates its
