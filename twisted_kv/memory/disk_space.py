@@ -19,11 +19,11 @@ from twisted_kv.constants import MIB
 MARGIN_BYTES: Final = 32 * MIB
 """The fixed part of the margin, for the write-ahead logs, one merge, and writes that are in flight."""
 SMALL_DISK_DIVISOR: Final = 4
-"""The fixed part is at most the size of the disk divided by this."""
+"""The fixed part of the margin is at most 1/SMALL_DISK_DIVISOR of the disk's size."""
 DATA_DIVISOR: Final = 8
-"""The margin also includes the size of the data file divided by this, for obsolete records that await a merge."""
+"""The margin also includes 1/DATA_DIVISOR of the data file's size, for obsolete records that await a merge."""
 LOG_DIVISOR: Final = 16
-"""The log gets at most the free space divided by this, since several replicas may share the disk."""
+"""The log gets at most 1/LOG_DIVISOR of the free space, since several replicas may share the disk."""
 LOG_BYTES_MIN: Final = MIB // 2
 MEASURE_BYTES: Final = MIB // 2
 """The disk is measured again after this many bytes have been logged."""
@@ -54,7 +54,10 @@ class DiskSpace:
         self.measure()
 
     def measure(self) -> None:
-        """Update the reading. An error keeps the previous one: other checks stop a replica that has lost its files."""
+        """Update the reading.
+
+        On an error, keep the previous one: other checks stop a replica that has lost its files.
+        """
         self._unmeasured_bytes = 0
         if self.read is not None:
             with suppress(OSError):
@@ -63,7 +66,7 @@ class DiskSpace:
                 self.spare_bytes = None if size == sys.maxsize else free - margin
 
     def on_logged(self, size: int) -> None:
-        """Count bytes that were added to the log, and measure again if they are many."""
+        """Count bytes that were added to the log, and measure the disk again after every MEASURE_BYTES."""
         self._unmeasured_bytes += size
         if self._unmeasured_bytes >= MEASURE_BYTES:
             self.measure()

@@ -13,12 +13,12 @@ from typing import Final, NamedTuple
 from twisted_kv.constants import MIB
 
 KEY_BYTES: Final = 250
-"""Memory that a key needs beside its name and its value, if its server sends no estimate."""
+"""The memory overhead per key beyond its name and value, used if a server sends no estimate."""
 OVERFLOW_ADVICE: Final = "first delete keys, add a group, or give its servers more disk space or memory (--memory-max)"
 
 
 class GroupRoom(NamedTuple):
-    """The memory of a group.
+    """A group's memory capacity, and how much of it each shard needs.
 
     Attributes:
         capacity_bytes: the size of the data that it can hold, or 0 if it has no known limit.

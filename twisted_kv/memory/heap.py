@@ -13,7 +13,7 @@ from typing import Final
 from twisted_kv.constants import MIB
 
 MAPPED_BYTES_MIN: Final = 8 * MIB
-"""Larger than the buffers of requests and log entries, and smaller than the block of a password hash."""
+"""Blocks of this size are mapped separately: more than a request or log buffer, but less than a password hash uses."""
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
@@ -44,10 +44,10 @@ def return_free_memory() -> None:
 
 
 def visit_new_objects() -> None:
-    """Let the garbage collector visit the containers that were filled since its last run.
+    """Run a young-generation garbage collection now, so that later collections stay short.
 
-    It is triggered by the number of new containers, not by their size, so it could otherwise visit a million names in
-    one run.
+    The collector is triggered by the number of new containers, not by their size, so it could otherwise visit a million
+    names in one run.
     """
     if gc.isenabled():
         gc.collect(0)

@@ -25,7 +25,7 @@ from twisted_kv.memory.heap import return_free_memory
 
 LIMIT_BYTES_MIN: Final = 96 * MIB
 RESOURCE_BYTES_MIN: Final = 128 * MIB
-"""The lowest resource limit, which also counts the stacks of threads."""
+"""The lowest resource limit (ulimit) with which a server starts. Such limits also count thread stacks."""
 BASE_BYTES: Final = 96 * MIB
 """What a server needs without any data: the interpreter, the modules and SQLite's caches."""
 DATA_SHARE: Final = 0.7
@@ -34,13 +34,13 @@ FILLING_SHARE: Final = 0.8
 """A group counts as filling up at this fraction of its capacity. Status then warns, and hosts move shards away."""
 LOG_DIVISOR: Final = 32
 HISTORY_DIVISOR: Final = 16
-"""By default, the log and the history get at most the limit divided by these."""
+"""By default, the log and the history each get at most the memory limit divided by their divisor."""
 MARGIN_DIVISOR: Final = 8
 MARGIN_BYTES_MAX: Final = 256 * MIB
 """New data is refused when the free memory is below both this and the limit divided by MARGIN_DIVISOR."""
 TRIM_SECONDS: Final = 0.5
 TRIM_SHARE: Final = 0.05
-"""While memory is short, the minimum interval between collections, and their maximum share of the time."""
+"""While memory is short: the minimum interval between garbage collections, and their maximum share of the time."""
 
 _UNREADABLE: Final = (OSError, LookupError, ValueError)
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
@@ -88,7 +88,7 @@ def check_resource_limits() -> None:
 
 
 class ProcessMemory:
-    """Reads the limits and the use of this process. Limits that change while it runs take effect.
+    """Reads this process's memory limits and usage. Changes to the limits take effect at run time.
 
     Args:
         given_bytes: overrides the detected limit, unless it is None.
@@ -97,7 +97,7 @@ class ProcessMemory:
         processor_seconds: returns this thread's CPU time. If it is None, ``now`` is used instead.
 
     Attributes:
-        share_bytes: a further limit, which a host sets for its servers.
+        share_bytes: an additional limit, which a host sets for its servers.
     """
 
     def __init__(
@@ -139,7 +139,7 @@ class ProcessMemory:
         return self.limit_and_free()[1]
 
     def limit_and_free(self) -> tuple[int, int]:
-        """Return the limit, and by how much the process can grow before it meets that or any other limit."""
+        """Return the memory limit, and how much the process can grow before it reaches that or any other limit."""
         virtual, resident, _, _, _, heap, *_ = self._sizes_of("self")
         found = [self._of_machine(), *self._of_cgroups()]
         for kind, used in ((resource.RLIMIT_DATA, heap), (resource.RLIMIT_AS, virtual)):
@@ -150,7 +150,10 @@ class ProcessMemory:
         return limit, min(limit - used for limit, used in [*found, (limit, used)])
 
     def shared_limit(self) -> int:
-        """Return the limit of this process and its children together. Resource limits apply to each by itself."""
+        """Return the memory limit for this process and its children together.
+
+        Resource limits are per process, so are omitted.
+        """
         return self._given_bytes or min(limit for limit, _ in (self._of_machine(), *self._of_cgroups()))
 
     def private_bytes(self, pid: str) -> int:
@@ -166,7 +169,7 @@ class ProcessMemory:
             return [0] * 7
 
     def _of_children(self) -> int:
-        """Return the memory of the servers of a host and of the processes for scripts."""
+        """Return the total memory of this process's children: a host's servers and the script processes."""
         children = []
         with suppress(*_UNREADABLE):
             children = (self._root / f"proc/self/task/{os.getpid()}/children").read_text().split()
@@ -180,7 +183,10 @@ class ProcessMemory:
             return _PAGE_BYTES * os.sysconf("SC_PHYS_PAGES"), 0
 
     def _of_cgroups(self) -> Iterator[tuple[int, int]]:
-        """Yield each limit with its use. Caches are not counted, since the kernel gives them up."""
+        """Yield (limit, usage) for each cgroup with a limit.
+
+        Caches are not counted, since the kernel can reclaim them.
+        """
         for file in self._cgroups:
             with suppress(*_UNREADABLE):  # version 2 writes "max" for no limit
                 if (limit := int(file.read_text())) < 1 << 62:
@@ -199,9 +205,10 @@ def _used_by_cgroup(stat: Counter[str]) -> int:
 def find_cgroup_files(
     root: Path, controller: str, of_version_1: Sequence[str], of_version_2: Sequence[str]
 ) -> Iterator[Path]:
-    """Yield the files with these names of the control group of this process, and of those above it.
+    """Yield the files with the given names in this process's cgroup and its ancestors.
 
-    A container may have its own group mounted at the top, while the path names it as the machine sees it.
+    A container may have its own group mounted at the top, although ``/proc`` gives the group's path as the machine sees
+    it.
     """
     mounted = root / "sys/fs/cgroup"
     with suppress(*_UNREADABLE):

@@ -1,7 +1,7 @@
-"""Keeps requests and answers in transit within the memory that is really free (docs/operate/memory.md).
+"""Keeps the buffers for requests and responses within the memory that is really free (docs/operate/memory.md).
 
-Each kind of buffer has a fixed limit, which suits a large machine. Together they can exceed what the data of a small or
-full server have left. There is one guard for the whole process, since all buffers take from the same memory.
+Each kind of buffer has a fixed limit, which suits a large machine. Together they can exceed the memory that is left on
+a small or full server. There is one guard for the whole process, since all buffers take from the same memory.
 
 Beyond 8 MiB, each kind of buffer gets at most a quarter of the free memory. When memory is short, a Clerk retries its
 request. The Redis clients with the most unexecuted requests are disconnected, commands wait while others have many
@@ -22,13 +22,16 @@ if TYPE_CHECKING:  # clients import this module, too
 ALWAYS_BYTES: Final = 8 * MIB
 """Each kind of buffer may always hold this much, so that deletions, backups and snapshots continue."""
 COPIES: Final = 4
-"""A request or response needs this many times its size free, since decoding and encoding copy it."""
+"""Handling a request or response needs this multiple of its size in free memory, since coding it makes copies."""
 READING_SECONDS: Final = 0.01
 """A reading of the free memory is reused for this long."""
 
 
 class RequestMemory:
-    """The guard. Without ``memory``, as in a client or a simulation, only the fixed limits apply."""
+    """Checks buffer sizes against the free memory.
+
+    Without ``memory`` (in a client or simulation), only fixed limits apply.
+    """
 
     def __init__(self) -> None:
         self.memory: ProcessMemory | None = None
@@ -40,7 +43,7 @@ class RequestMemory:
         return self.has_less_free(COPIES * size)
 
     def has_less_free(self, wanted_bytes: int) -> bool:
-        """Return whether less than this is free."""
+        """Return whether less than ``wanted_bytes`` of memory is free."""
         if self.memory is None:
             return False
         if (now := self.memory.now()) >= self._read_at + READING_SECONDS:
