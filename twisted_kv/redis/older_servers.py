@@ -1,4 +1,4 @@
-"""The rules of the listener for groups in which a server has an older version, as during an upgrade.
+"""How the listener handles groups in which some server runs an older version, as during a rolling upgrade.
 
 Such a group may refuse collection edits, large transactions and cross-shard transactions. A Clerk would retry some of
 them until the upgrade ends, so the listener withdraws them and sends the commands in an older form.
@@ -17,9 +17,9 @@ from twisted_kv.redis.replies import RedisError
 from twisted_kv.state_machine.transactions import LEVEL_1_CROSS_SHARD_BYTES_MAX
 
 WITHDRAW_SECONDS: Final = 1.0
-"""A transaction that may be too new is checked after this long."""
+"""After this long, a pending transaction is checked for whether it is waiting for an upgrade."""
 DIVIDED_SECONDS: Final = 10.0
-"""For this long after older servers refuse a transaction, commands are divided to suit them."""
+"""For this long after older servers reject a transaction, commands are split into parts that they accept."""
 OLD_MSET_BYTES_MAX: Final = LEVEL_1_CROSS_SHARD_BYTES_MAX - MIB
 
 

@@ -1,7 +1,7 @@
-"""Replies, and their form in RESP2 and RESP3 (https://redis.io/docs/latest/develop/reference/protocol-spec/).
+"""Reply types, and their encoding in RESP2 and RESP3 (https://redis.io/docs/latest/develop/reference/protocol-spec/).
 
 A reply is None, an int, a float, bytes, a str (a status), a list, a dict, NO_ARRAY, a RedisError, or one of the other
-classes here. Errors have Redis' texts where it has the same error, since clients compare them.
+classes here. An error that Redis also has uses Redis's wording, since clients compare them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ Reply = Any
 
 OK: Final = "OK"
 NO_ARRAY: Final = object()
-"""RESP2 distinguishes a missing array from a missing string."""
+"""The null array reply. RESP2 distinguishes it from a null string, which is None here."""
 REPLY_BYTES_MAX = 128 * MIB
 
 SYNTAX: Final = "ERR syntax error"

@@ -33,7 +33,7 @@ _ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\
 
 
 class RequestLimits(NamedTuple):
-    """Limits of a request: the number of its words, and their size together."""
+    """The limits on a request: the number of its words, and their total size."""
 
     words_max: int
     bytes_max: int
@@ -88,9 +88,10 @@ class RequestParser:
         self._buffer += data
 
     def take(self, is_authenticated: bool = True) -> list[Request]:
-        """Return the next requests; none if more bytes are needed.
+        """Return the next complete requests, or an empty list if more bytes are needed.
 
-        Before authentication the limits are lower, and only one request is returned, since it can raise them.
+        Before authentication the limits are lower, and only one request is returned, since it may be a login, which
+        raises the limits.
 
         Raises:
             ProtocolError: after all requests before the error have been returned.
@@ -174,7 +175,7 @@ class RequestParser:
         return request
 
     def _find_end(self, what: str) -> int:
-        """Return where the first line ends; -1 if it is not complete."""
+        """Return the offset at which the buffer's first line ends, or -1 if the line is incomplete."""
         end = self._buffer.find(b"\r", 0, LINE_BYTES_MAX)
         if end < 0 and len(self._buffer) >= LINE_BYTES_MAX:
             raise ProtocolError(f"too big {what}")

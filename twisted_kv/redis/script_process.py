@@ -27,15 +27,15 @@ if TYPE_CHECKING:
     from twisted_kv.redis.commands.process_commands import ProcessCommands
 
 MEMORY_FACTOR: Final = 16
-"""The process may grow by this many times the memory of Lua, since the libraries make copies in Python."""
+"""The process may grow by this multiple of Lua's memory limit, since the libraries make copies in Python."""
 PROGRESS_CALLS: Final = 1000
 """After this many commands, the process reports progress and the listener gives the script more time."""
 IDLE_BYTES_MAX: Final = 32 << 20
-"""The limit for the Lua states of users other than the current one."""
+"""The total memory limit for the Lua states of all users except the current one."""
 SANDBOX_BYTES: Final = 64 << 10
 """The approximate size of a state's Python objects."""
 RECURSION_MAX: Final = 4000
-"""cjson allows 1,000 levels, and each takes a few calls."""
+"""Python's recursion limit. cjson allows 1,000 levels of nesting, and each level takes a few calls."""
 
 
 class _Parent:
@@ -59,14 +59,14 @@ class _Parent:
 
 
 class _Aborted(Exception):
-    """The listener has given up this run."""
+    """The listener has aborted this run of the script."""
 
 
 class _ScriptCommands:
-    """Executes the commands of a run: at the listener at first, and here if there are many.
+    """Executes a script's Redis commands: the first ones in the listener, and any beyond them in this process.
 
     Args:
-        local_after: how many of them go to the listener.
+        local_after: how many commands are sent to the listener.
         seconds: the listener's SCRIPT_SECONDS_MAX.
     """
 
@@ -99,7 +99,7 @@ class _ScriptCommands:
             return b"-ERR this run of the script is aborted\r\n"
 
     def end(self) -> None:
-        """Send the effects of the commands."""
+        """Finish a run: send the changes made by locally executed commands to the listener, and stop the CPU timer."""
         with suppress(_Aborted):
             if self._local is not None:
                 self._local.send_changes()
@@ -220,7 +220,7 @@ def limit_growth(size: int) -> None:
 
 
 def main(memory_bytes: int) -> None:
-    """Answer the messages of the listener."""
+    """Handle the listener's messages until it closes the connection."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the listener ends this process
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     limit_growth(MEMORY_FACTOR * max(memory_bytes, 1 << 25))

@@ -56,7 +56,7 @@ class RedisListener:
         self.started_at = self.clock.seconds()
 
     def close(self) -> Deferred[None]:
-        """End its tasks and processes."""
+        """Stop the listener's background tasks and Lua processes."""
         self.lua.close()
         return self.shared.background.close()
 
@@ -96,7 +96,7 @@ class RedisClient:
         on_waiting: called when a blocking command starts to wait.
         activity: returns the state of its connection.
         command: the name of its latest command, or of the first one in its latest batch.
-        certified: the login that it has without a password.
+        certified: the login that it has without sending a password, for example from its certificate.
         login: its current login, or None if it must authenticate.
         protocol: the version of RESP.
         names: its name, and its library's name and version.
@@ -140,29 +140,29 @@ class RedisClient:
 
     @property
     def caller(self) -> str:
-        """The user (state_machine/users)."""
+        """The client's user, as a caller string (state_machine/users)."""
         assert self.login is not None, "only authenticated clients get so far"
         return self.login.caller
 
     @property
     def prefix(self) -> str:
-        """The prefix of the stored keys in its database."""
+        """The prefix of the stored keys in the client's selected database."""
         return PREFIXES[self.database]
 
     def key(self, word: bytes) -> str:
-        """Return the stored form of a key in its database."""
+        """Return the stored form of a key in the client's selected database."""
         return self.prefix + word.decode("latin-1")
 
     def may_read(self, key: str) -> bool:
-        """Return whether its user may read a stored key, as far as this server knows."""
+        """Return whether the client's user may read a stored key, according to this server's user table."""
         return self.has_valid_login() and self.listener.access.users().may_read(self.caller, key)
 
     def has_valid_login(self) -> bool:
-        """Return whether it has authenticated, with a password or certificate that is still valid."""
+        """Return whether the client has authenticated, with a password or certificate that is still valid."""
         return self.login is not None and self.listener.access.is_valid(self.login)
 
     def may_keep_waiting(self, users: Users) -> bool:
-        """Return whether this user table permits its subscriptions and its blocking command."""
+        """Return whether this user table still permits the client's subscriptions and its blocking command."""
         read = [] if self.waiter is None else [*self.waiter.blocked.keys]
         for kind, names in self.subscriptions.items():
             read += [self.listener.shared.channels.key_of(kind, name) for name in names if name != SWITCH_CHANNEL]
@@ -175,12 +175,12 @@ class RedisClient:
         return RedisError("NOAUTH Authentication required.")
 
     def unsubscribe_all(self) -> None:
-        """End its subscriptions."""
+        """End all of the client's subscriptions."""
         for kind, names in self.subscriptions.items():
             for name in names:
                 self.listener.shared.channels.remove(kind, name, self)
         self.subscriptions = {}
 
     def using_store(self) -> RedisStore:
-        """Return the store of its user. It stays open within a ``with`` block."""
+        """Return a context manager for the RedisStore of the client's user, which keeps the store open."""
         return self.listener.store_of(self.caller)

@@ -77,7 +77,7 @@ class RedisStore:
         return closed
 
     async def get_all(self, keys: Sequence[str]) -> list[Reply]:
-        """Return the replies to a GET of each key of a database, as ``execute`` but faster."""
+        """Return the replies to a GET of each key. This is a faster equivalent of ``execute``."""
         values = await self._reader.read_strings(keys, self._now())
         return values or await self.execute([QueuedCommand(string_commands.get, (key,), (key,)) for key in keys])
 
@@ -132,10 +132,10 @@ class RedisStore:
             queue.withdraw_cancelled()
 
     def start_soon(self, queue: CommandQueue) -> None:
-        """Start a queue when the reactor has read its connections once more.
+        """Start a queue after the reactor has read from its connections once more.
 
-        Clients that have just got replies send their next commands meanwhile. Otherwise they would alternate with the
-        others for ever, and each transaction would have half of the commands.
+        The delay lets clients that have just received replies send their next commands. Otherwise the clients would
+        stay split into two alternating sets, and each transaction would carry only half of the commands.
         """
         self._ready.append(queue)
         if self._timer is None:
@@ -162,7 +162,10 @@ class RedisStore:
         self._aside.discard(queue)
 
     def on_conflict(self, name: QueueName, batch: CommandBatch, keys: Iterable[str]) -> QueueName:
-        """Return the queue for the batch's and its contender's groups, and route its keys there for a while."""
+        """Return the name of the queue in which to retry a batch after a conflict.
+
+        That queue covers the groups of both conflicting batches. The batch's keys are routed to it for a while.
+        """
         if isinstance(name, int) or batch.is_long:
             return name
         name = name.union(self._groups_of([*batch.view.used]), batch.contender_groups)

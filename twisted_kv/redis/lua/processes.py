@@ -253,8 +253,8 @@ class LuaProcesses:
     async def compile(self, caller: str, digest: bytes, text: bytes) -> None:
         """Raise a RedisError if a script is not valid Lua.
 
-        Texts are compiled one at a time. After a failover all clients load their scripts at once, and to start a
-        process for each of them takes much longer.
+        Scripts are compiled one at a time. After a failover all clients load their scripts simultaneously, and starting
+        a process for each of them would take much longer.
         """
 
         async def talk(process: _Process, deadline: float) -> bytes:
@@ -272,7 +272,7 @@ class LuaProcesses:
             raise RedisError(f"ERR Error compiling script (new function): {error.decode('latin-1')}")
 
     async def run(self, caller: str, script: ScriptCall, protocol: int, local_after: int, host: IScriptHost) -> bytes:
-        """Run a script; return its reply, encoded in this protocol. Raises the exception of the host, if it has one.
+        """Run a script, and return its reply encoded in ``protocol``. If ``host`` raises an exception, re-raise it.
 
         Args:
             local_after: the number of commands sent to the host before the process executes them itself.
