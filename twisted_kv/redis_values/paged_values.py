@@ -22,7 +22,7 @@ _GENERATION_AND_NUMBER: Final = re.compile(f"[0-9a-f]{{{GENERATION_LENGTH + 2 * 
 
 
 def owner_of_page(key: str) -> str | None:
-    """Return the key of the collection if this is the key of a page."""
+    """If ``key`` is a page's key, return the key of the collection that owns the page. Otherwise return None."""
     owner, mark, _ = key.partition(PAGE_MARK)
     if mark and owner.startswith(PREFIXES) and key.startswith(prefix := prefix_of_pages(owner)):
         return owner if _GENERATION_AND_NUMBER.fullmatch(key, len(prefix)) else None
@@ -30,7 +30,7 @@ def owner_of_page(key: str) -> str | None:
 
 
 def decode_page(data: Value) -> TreeNode | None:
-    """Return the node of a page; None if something else was stored under its key."""
+    """Decode a page into its node, or return None if the data is not a page."""
     try:
         return _NODES.decode(data) if isinstance(data, bytes) else None
     except msgspec.DecodeError:
@@ -38,12 +38,12 @@ def decode_page(data: Value) -> TreeNode | None:
 
 
 def has_pages(key: str, value: Value) -> bool:
-    """Return whether this is a collection that refers to pages."""
+    """Return whether a stored value is a collection that refers to pages."""
     return isinstance(value, bytes) and key.startswith(PREFIXES) and bool(from_stored(key, value).pages)
 
 
 def damage_text(key: str) -> str:
-    """Return the beginning of each message about a collection that lacks a page."""
+    """Return the start of the error message for a collection with a missing page."""
     return f"the collection {quote(key)} is damaged: some of its pages are missing"
 
 

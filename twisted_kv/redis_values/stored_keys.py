@@ -4,13 +4,14 @@ A stored key is its database's prefix followed by its bytes decoded as Latin-1. 
 hash tag, so all keys of a database are in one shard. Database 0 is spread over all shards.
 
 A value is text if it is valid UTF-8, else bytes. The store deletes a key up to a second after its time to live, and
-knows the remaining time only roughly, whereas Redis' clients count on milliseconds. So the value of a key that expires
-begins with a line that has its deadline. A command that finds a key after its deadline deletes it before it treats it
-as absent (redis/execution/key_reader).
+knows the remaining time only roughly, whereas Redis' clients count on milliseconds. The value of an expiring key
+therefore begins with a line that contains its exact deadline. A command that finds a key after its deadline deletes it
+before it treats it as absent (redis/execution/key_reader).
 
 The value of a collection begins with this line too, which then also names its type. The roots of its trees follow
-(``tree``). Each other node is a *page*: a key that begins with the key of the collection, so that the same permissions
-apply, and that has a tag, so that it is in the same shard. The pages of one collection share a random *generation*.
+(``tree``). Every other node is stored as a *page*, under a separate key. A page's key begins with the collection's key,
+so that the same permissions apply, and contains a hash tag, so that it is in the same shard. The pages of one
+collection share a random *generation*.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ PREFIXES: Final = REDIS_PREFIXES
 DATABASES: Final = len(PREFIXES)
 
 PAGE_MARK: Final = REDIS_PAGE_MARK
-"""Follows the key of a collection in the keys of its pages. Latin-1 has no such character."""
+"""The character that follows the collection's key in a page's key. It is outside Latin-1, so no Redis key has it."""
 GENERATION_LENGTH: Final = 12
 STRING: Final = "string"
 
@@ -64,9 +65,9 @@ class Item(msgspec.Struct, frozen=True, gc=False):
 
 
 def prefix_of_pages(key: str) -> str:
-    r"""Return the prefix of the pages of all generations of a key.
+    r"""Return the common key prefix of a collection's pages, across all generations.
 
-    A few keys with stray braces get their pages in other shards. Their transactions are slower, but as correct.
+    A few keys with stray braces get their pages in other shards. Their transactions are slower, but still correct.
 
     >>> prefix_of_pages("redis:a"), prefix_of_pages("{redis:1}a")
     ('redis:a\uffff{redis:a}', '{redis:1}a\uffff')

@@ -1,12 +1,12 @@
 """A B+ tree that counts its entries and is never modified: a change returns a new tree, which shares the other nodes.
 
-All collections of Redis are such trees. An entry is found by its key or by its position, in O(log n). A node is removed
-when it is empty, and never merged with its neighbour, so a change reads only the nodes on its path
-(Johnson and Shasha, "B-trees with inserts and deletes: why free-at-empty is better than merge-at-half", 1993).
+Every Redis collection is stored as such a tree. An entry is found by its key or by its position, in O(log n). A node is
+removed when it is empty, and never merged with its neighbour, so a change reads only the nodes on its path (Johnson and
+Shasha, "B-trees with inserts and deletes: why free-at-empty is better than merge-at-half", 1993).
 
-A small change by key does not rewrite the pages on its path. It is kept as a *patch* in the reference to the first of
-them, and moves down a level when that patch or its node is full. So one write of a page serves several changes (Brodal
-and Fagerberg, "Lower bounds for external memory dictionaries", 2003).
+A small change by key does not rewrite the pages on its path. It is kept as a *patch* in the reference to the topmost of
+these pages, and moves down a level when that patch or its node is full. So one write of a page serves several changes
+(Brodal and Fagerberg, "Lower bounds for external memory dictionaries", 2003).
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ NODE_BYTES_MAX = 8 * KIB
 """A node with more entries or bytes is split. These are not Final, because tests lower them."""
 PATCH_CHANGES_MAX = 24
 PATCH_BYTES_MAX = 8 * KIB
-"""The limits on the changes in one stored patch, and on the size of all patches of a stored node.
+"""The limits on the number of changes in one stored patch, and on the total size of a stored node's patches.
 
-Until it is stored, a patch can be twice as long, so that few commands must read a page.
+Until it is stored, a patch can be twice as large, so that few commands have to read a page.
 """
 NUMBER_BYTES: Final = 8
 
 _Change = tuple[bytes | None, bool]
-"""The new value of a key (None: it is removed), and whether it was present."""
+"""A key's new value (None if the key is removed), and whether the key was present before."""
 _Patch = dict[bytes, _Change]
 _PATCHES: Final = msgspec.msgpack.Decoder(_Patch)
 
@@ -41,11 +41,14 @@ R = TypeVar("R")
 
 
 class NotRead(Exception):
-    """A key or a page is needed that has not been read. The view has noted it, and the command runs again later."""
+    """Raised when a command needs a key or page that has not been read. The view reads it, and the command is rerun."""
 
 
 def each(function: Callable[[T], R], arguments: Iterable[T]) -> list[R]:
-    """Call a function with each argument. NotRead is raised only at the end, so that one read serves all calls."""
+    """Return the results of calling a function with each argument.
+
+    If any calls raise NotRead, the rest are still made before it is re-raised, so that one read serves them all.
+    """
     results, is_complete = [], True
     for argument in arguments:
         try:
@@ -83,7 +86,7 @@ EMPTY: Final = TreeNode(0, [], [], [])
 
 
 class Tree:
-    """Entries in order. Each has a key and a value.
+    """An immutable ordered collection of key/value entries.
 
     Args:
         load: returns the page with a number, or raises NotRead.
@@ -139,7 +142,7 @@ class Tree:
         return keys, values
 
     def update(self, changes: Mapping[bytes, bytes | None], present: Container[bytes] | None = None) -> Tree:
-        """Return the tree with these values for these keys; None removes a key.
+        """Return a new tree with ``changes`` applied. A value of None removes the key.
 
         Args:
             present: the changed keys that are already in the tree, or None to look them up.
@@ -155,7 +158,7 @@ class Tree:
         return self._with_root(self._splice(self.root, start, stop, keys or [b""] * len(values), values))
 
     def flush(self) -> Tree:
-        """Return the tree without patches that are too long to be stored."""
+        """Return a tree in which the patches that are too long to be stored have been applied to their pages."""
         return self._with_root(self._flush(self.root))
 
     def _child(self, node: TreeNode, place: int) -> TreeNode:
@@ -189,7 +192,7 @@ class Tree:
         return _with_children(changed, opened, lambda place: self._update(self._child(node, place), by_child[place]))
 
     def _update_one(self, node: TreeNode, key: bytes, change: _Change) -> TreeNode | None:
-        """As ``_update``, faster; return None if a page must be read, or a node would be split or left out."""
+        """A faster ``_update`` for one key. Return None if a page must be read, or a node would be split or emptied."""
         if not node.height:
             leaf = self._update(node, {key: change})
             return leaf if leaf.keys and not _is_too_large(leaf) else None
@@ -262,7 +265,7 @@ def _patch_length(reference: bytes) -> int:
 
 
 def _with_patch(reference: bytes, later: _Patch) -> bytes | None:
-    """Return a reference with further changes; None if its patch would be too long."""
+    """Return a page reference with the changes in ``later`` added to its patch, or None if that would be too long."""
     patch = _patch_of(reference)
     for key, (value, is_present) in later.items():
         is_stored = patch.pop(key)[1] if key in patch else is_present
@@ -306,7 +309,7 @@ def _split(node: TreeNode) -> list[TreeNode]:
 
 
 def _bound(left: TreeNode, right: TreeNode) -> bytes:
-    """Return a short key that separates two neighbours."""
+    """Return a short key that separates two adjacent nodes."""
     last, first, length = left.keys[-1], right.keys[0], 1
     while length < len(first) and (right.height or first[:length] <= last):
         length *= 2
