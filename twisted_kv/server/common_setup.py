@@ -47,7 +47,7 @@ def make_service(options: ServiceOptions, make_server: Callable[[Settings, Any, 
 
 
 class IFrontEnd(Protocol):
-    """An optional listener that executes the calls of another protocol with Clerks."""
+    """An optional listener (etcd or Redis) that translates another protocol's requests into Clerk calls."""
 
     def listen(self) -> Deferred[None]:
         """Fires when the endpoint is bound; fails with StartRefused if that is not possible."""
@@ -56,14 +56,14 @@ class IFrontEnd(Protocol):
         """Start serving requests. The arguments are as in ``CommonSetup.connect``."""
 
     def drain(self) -> Deferred[None]:
-        """Fires when the listener no longer needs the members."""
+        """Stop accepting work. Fires when the listener no longer needs this server's replicas."""
 
     def close(self) -> Deferred[None]:
         """End all connections and calls, after ``drain``; also works after a failed start."""
 
 
 class CommonSetup:
-    """The parts of a server that exist before its members. It imports an optional part only if that is configured.
+    """The parts of a server that are created before its replicas. Optional parts are imported only if configured.
 
     Attributes:
         access: the logins and limits of all listeners.
@@ -108,7 +108,7 @@ class CommonSetup:
         )
 
     def observe(self, lag: ReactorLag, *members: tuple[Settings, Member]) -> None:
-        """Connect the members with ``web``, if there is one."""
+        """Give the web server or the host's monitor access to the replicas, if there is either."""
         if self.web is not None:
             self.web.set_members(lag, *members)
 
@@ -135,7 +135,7 @@ class CommonSetup:
             front_end.connect(clients, own_endpoint)
 
     def drain(self) -> Deferred[None]:
-        """Fires when the front ends no longer need the members."""
+        """Drain the etcd and Redis listeners. Fires when they no longer need this server's replicas."""
         return close_in_order(*[front_end.drain for front_end in self.front_ends])
 
     def close(self) -> Deferred[None]:

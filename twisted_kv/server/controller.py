@@ -69,7 +69,7 @@ def controller_server(
         return ServerParts(
             (member,),
             (arranger, clerks, lag, events),
-            # A server that waits to be added knows no controller.
+            # A controller that is still waiting to be added knows no other controllers.
             lambda caller: {**(clerks.names(caller) if member.peers else {}), **own},
             UserTable(member),
             {**unjoined.handlers, **events.handlers, **arranger.handlers},

@@ -23,7 +23,7 @@ from twisted_kv.transport.network import ITlsContext
 
 
 class EtcdSetup:
-    """An IFrontEnd (server/common_setup). With ``security`` it uses HTTPS."""
+    """The etcd listener as an IFrontEnd (server/common_setup). It uses HTTPS if ``security`` is given."""
 
     def __init__(self, settings: Settings, reactor: Any, security: ITlsContext | None, access: AccessControl) -> None:
         assert settings.etcd is not None
@@ -52,7 +52,7 @@ class EtcdSetup:
             self._tasks.start(self._register(members, clients, host_name_in(own_endpoint), bound))
 
     def drain(self) -> Deferred[None]:
-        """Leave the member list."""
+        """Remove this listener from the etcd member list."""
         self._tasks.cancel()
         members, self._members = self._members, None
         return succeed(None) if members is None else ensureDeferred(members.close())

@@ -187,7 +187,7 @@ def _open_parts(
     directory: ReplicaDirectory | None,
     memory: ProcessMemory,
 ) -> Iterator[MemberParts]:
-    """Yield the parts of a member on real disks; close directory and disks if the member refuses to start."""
+    """Yield a member's parts, using real disks. If the member fails to start, close its directory and disks."""
     core, core_settings = CORES[settings.consensus], settings_for(settings.round_trip_ms / 1000)
     directory, random = directory or open_directory(str(settings.data)), fresh_random()
     log_disk, read_disk = choose_disks(str(settings.data), reactor, 2)
@@ -230,8 +230,8 @@ def _open_parts(
 class UserTable:
     """A callable that returns the user table that a member has applied, for logins and calls.
 
-    A starting member knows only the users in its last checkpoint, which can be old. Until it has caught up, a refusal
-    is not final.
+    A starting member knows only the users in its last checkpoint, which can be old. Until it has caught up, a rejected
+    login or call is not final.
     """
 
     def __init__(self, member: Member) -> None:

@@ -75,7 +75,7 @@ def makeService(options: Options) -> ServerService:
 
 
 class HostServer:
-    """A host, from its start to its stop. It counts as started while it still waits for a cluster."""
+    """A running host. It counts as started even while it is still waiting to found or join a cluster."""
 
     log = Logger()
 
@@ -175,7 +175,7 @@ class HostServer:
 
     @asynccontextmanager
     async def _answering_health_checks(self) -> AsyncIterator[None]:
-        """Serve ``--web`` while the host waits for its cluster: it is alive, and not ready."""
+        """Serve ``--web`` while the host waits for a cluster. Health checks report it as alive, but not ready."""
         if self._settings.web is None:
             yield
             return
@@ -207,7 +207,10 @@ class HostServer:
             return supervisor.record.assignment.cluster
 
         def status() -> dict[str, Any]:
-            """Return the host's status. Commands continue at its ``peers``; ``leader`` is 1 while it reaches them."""
+            """Return the host's status.
+
+            ``peers`` lists the controllers, which commands query next. ``leader`` is 1 while the host can reach them.
+            """
             facts = {"role": supervisor.record.row.state, "leader": int(not supervisor.problem), "cluster": cluster()}
             servers = self._children.problems(supervisor.record.row)
             return {"kind": "host", "peers": supervisor.peers_of(CONTROLLERS), "server_problems": servers, **facts}
@@ -226,7 +229,10 @@ class HostServer:
         return ServerParts((), (admins, clerks, lag), plain, lambda: supervisor.users, gateway.handlers)
 
     def _call_as_guest(self, endpoint: str, verb: str, body: bytes, timeout: float) -> Deferred[bytes]:
-        """Make one call on a new connection, since servers close connections that do not log in."""
+        """Make one call without logging in.
+
+        It uses a new connection, since servers close connections that never log in.
+        """
         credentials = None if self._certificates is None else Credentials(self._certificates.files("host")[0])
         network = PBNetwork(self._reactor, security=load_security(credentials))
         if network.security is not None and self._supervisor is not None:

@@ -130,7 +130,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
             }
             return {**admins.names(caller), **clerks.names(caller), **own}
 
-        # It only answers that there are no hosts.
+        # In a kv-node, the arranger only responds that there are no hosts.
         arranger = make_arranger(controller, settings.data, reactor, network, failed)
         helpers = (announcement, arranger, admin, admins, clerks, lag, events)
         members = single_members(controller.handlers[ADM_MEMBERS], group.handlers[ADM_MEMBERS])
@@ -184,7 +184,7 @@ def single_members(of_controller: Handler, of_group: Handler) -> Handler:
 
 
 class Announcement:
-    """Puts the endpoint for clients into the configuration; retries until the controller has answered.
+    """Keeps retrying to record this server's client endpoint in the configuration, until the controller responds.
 
     Args:
         endpoint: client endpoint.
@@ -252,9 +252,12 @@ def client_endpoint(host: Any, closed: bool = False) -> str:
 def stop_if_grown(
     on_handshake: Handler, record: MemberRecord, handshakes: Handshakes, failed: Callable[[Failure], None]
 ) -> Handler:
-    """Return a PEER_HELLO handler that calls ``on_handshake``, and stops a node whose copy has grown to a cluster.
+    """Return a PEER_HELLO handler that calls ``on_handshake``, and stops this node if it has been superseded.
 
-    The node learns of that cluster if it has the address of a controller, because the other controllers contact it.
+    That happens if a copy of the node's data has been grown into a cluster.
+
+    The node learns of that cluster if it runs at the address of one of its controllers, because the other controllers
+    contact it.
 
     Args:
         record, handshakes: the controller's membership record and handshakes.

@@ -1,4 +1,4 @@
-"""Command lines of the services, made from the table of options in ``server_settings``.
+"""Command-line parsers for the services, generated from the option table in ``server_settings``.
 
 A mistake exits the program with one line on standard error and status 1. With a UsageError, twistd would first print
 its whole help text on standard output.
@@ -116,7 +116,7 @@ class PeerOptions(ServiceOptions):
 
 
 class ControllersOption(ServiceOptions):
-    """Option of a service that gets its configurations from controllers."""
+    """The ``--controller`` option, for services that get their configurations from controllers."""
 
     def opt_controller(self, endpoint: str) -> None:
         """Controller endpoint, such as tcp:HOST:PORT. Repeat for each controller."""

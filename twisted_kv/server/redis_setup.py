@@ -29,7 +29,7 @@ from twisted_kv.transport.network import PBNetwork
 
 
 class RedisSetup:
-    """An IFrontEnd (server/common_setup). It uses TLS if the network has a certificate.
+    """The Redis listener as an IFrontEnd (server/common_setup). It uses TLS if the network has a certificate.
 
     Attributes:
         listener: the listener's state, including its clients and counters.

@@ -42,7 +42,7 @@ class IMember(Protocol):
 
 
 class IRunnable(Protocol):
-    """What ``ServerService`` runs: a ``ListeningServer``, or a host."""
+    """A server that ``ServerService`` can run: a ``ListeningServer`` or a host."""
 
     def start(self) -> Deferred[None]: ...
     def describe(self) -> str: ...
@@ -66,7 +66,7 @@ class ServerParts:
         helpers: closed before the members.
         plain_functions: returns the functions for scripts, for a caller.
         users: returns the table of users, as applied by the members.
-        handlers: further handlers.
+        handlers: additional request handlers.
     """
 
     members: Sequence[IMember]
@@ -77,7 +77,9 @@ class ServerParts:
 
 
 class PresentFunctions(Mapping[str, ScriptFunction]):
-    """A live view of the functions for scripts. A controller gets most of them only once it has been added.
+    """A live mapping of the functions that Perspective Broker scripts can call.
+
+    A controller offers most of them only after it has been added to its group.
 
     Args:
         find: returns the current functions.
@@ -143,7 +145,7 @@ class ListeningServer:
         return "; ".join(describe_member(member.status()) for member in self._parts.members)
 
     def use_peers(self, peers: Mapping[int, str]) -> None:
-        """Replace the option ``--peer`` of the members while they run."""
+        """Replace the members' ``--peer`` endpoints at run time."""
         for member in self._parts.members:
             member.use_peers(peers)
 
@@ -153,7 +155,7 @@ class ListeningServer:
             self._network.security.revoke(hosts)
 
     def drain(self) -> Deferred[None]:
-        """Fires when the optional listeners no longer need the members. ``stop`` calls this first."""
+        """Drain the optional listeners. Fires when they no longer need the members. ``stop`` calls this first."""
         return succeed(None) if self._listeners is None else self._listeners.drain()
 
     def stop(self) -> Deferred[None]:
@@ -171,8 +173,8 @@ class ListeningServer:
         )
 
     async def _start(self) -> None:
-        # A server with an unusable directory must not listen. New directories are made after it listens: the port may
-        # be known only then, and a port in use leaves no empty store behind.
+        # A server with an unusable directory must not listen. New directories are created only after it listens,
+        # because the port may be known only then, and so that a port conflict leaves no empty store behind.
         if self._directories is not None:
             self._directories.open_existing()
         handlers: dict[str, Handler] = {}

@@ -40,7 +40,8 @@ _DIRECTORIES = re.compile(r"/[^\s:;,]*/")
 class StartFailed(SystemExit, Exception):
     """Ends twistd with status 1 and without a traceback.
 
-    It is also an ``Exception``, because a daemon reports only those to the shell, and removes its pid file.
+    It is also an ``Exception``, because only then does a daemonized twistd report it to the shell and remove its pid
+    file.
     """
 
     # twistd reports at most 100 bytes, including the name of the class, and its module unless that is builtins.
@@ -62,7 +63,7 @@ def keep_memory_out_of_dumps() -> None:
 
 
 def ignore_stray_signals() -> None:
-    """Keep running after the signals with which other programs ask a service to reopen its log or read its files."""
+    """Ignore SIGHUP, SIGUSR1 and SIGUSR2, which other programs send to make a service reload or reopen its files."""
     for signum in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         if signal.getsignal(signum) is signal.SIG_DFL:
             signal.signal(signum, signal.SIG_IGN)
@@ -203,7 +204,7 @@ def error_text(error: BaseException) -> str:
 
 
 def shorten_error(line: str, bytes_max: int) -> str:
-    """Return an error message in ASCII, without directories and advice if it would be too long.
+    """Return an error message as ASCII within ``bytes_max``, dropping directory names and advice if necessary.
 
     >>> shorten_error("kv-node: /srv/twisted-kv/node-1/lock: Permission denied; name another directory", 50)
     'kv-node: .../lock: Permission denied'

@@ -46,7 +46,7 @@ MemberWithSettings = tuple[Settings, Member]
 
 
 class WebSetup:
-    """Access to the web server of ``--web``, or to the monitor of a server that a host runs.
+    """Sets up the ``--web`` server, or the monitor that replaces it in a server that a host runs.
 
     Args:
         endpoint: the web server's endpoint, or None if there is no web server.
@@ -88,7 +88,7 @@ class WebSetup:
         *members: MemberWithSettings,
         placement: Callable[[], Overview | None] = lambda: None,
     ) -> None:
-        """Connect the web server or the monitor with the members; their directories are open."""
+        """Give the web server or the monitor access to the members. Their directories must be open."""
         views = [
             MemberView(
                 "group" if settings.gid else "controller",
@@ -197,7 +197,7 @@ def _controllers(members: Sequence[MemberWithSettings]) -> tuple[str, ...]:
 
 
 def _controllers_of_group(settings: Settings, member: Member) -> Sequence[str]:
-    """Return the endpoints of the controllers, as a group knows them; none for a controller."""
+    """Return the controllers' endpoints that a group member knows, or () if ``member`` is a controller."""
     machine = member.machine
     return KnownControllers(machine, settings.controllers) if isinstance(machine, GroupMachine) else ()
 
