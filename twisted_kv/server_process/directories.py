@@ -1,8 +1,8 @@
-"""Opens the directories of a server, and checks while it runs that they are still there.
+"""Opens a server's directories, and checks periodically that they still exist.
 
-Existing directories are opened before the port is bound, so that other servers never see a refused start. New ones are
-created afterwards, so that a start whose port is in use leaves no empty store behind. If a directory is deleted or
-replaced, writes still succeed but a restart would not find them, so the server must stop.
+Existing directories are opened before the port is bound, so that other servers never connect to a server that then
+fails to start. New ones are created afterwards, so that a start whose port is in use leaves no empty store behind. If a
+directory is deleted or replaced, writes still succeed but a restart would not find them, so the server must stop.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ _OMITTED_FIELDS: Final = ("message", "traceback")
 
 @implementer(ILogObserver)
 class RecentEvents:
-    """The last events since this object was made."""
+    """Collects the most recent log events, starting when this object is created."""
 
     def __init__(self) -> None:
         self._lines: deque[str] = deque(maxlen=EVENTS_MAX)
@@ -44,7 +44,7 @@ class RecentEvents:
         return {ADM_EVENTS: self._answer}
 
     def __call__(self, event: LogEvent) -> None:
-        """Store a log event. Those without a name come from other libraries."""
+        """Store a log event. Events without a name come from other libraries, and are skipped."""
         if "event" not in event or event.get("log_level") is LogLevel.debug:
             return
         fields = {name: _shorten(field) for name, field in event_fields(event).items() if name not in _OMITTED_FIELDS}

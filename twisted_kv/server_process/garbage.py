@@ -17,12 +17,15 @@ COLLECT_SECONDS: Final = 60.0
 COLLECT_SHARE: Final = 0.0002
 """The fraction of time spent collecting. Collections block the reactor, so a server with many objects has fewer."""
 TRIMMED_BYTES_MAX: Final = 128 * MIB
-"""A larger process keeps the gaps in its heap, because each takes a system call, even if it was returned before."""
+"""Only a process up to this size returns the gaps in its heap to the system.
+
+Each gap takes a system call, even if it was returned before.
+"""
 _YOUNG_OBJECTS_MAX: Final = 10_000
 
 
 def manage_memory(clock: IReactorTime) -> None:
-    """Take over the collector and the heap of a process that runs nothing but a server."""
+    """Tune the garbage collector and the allocator. Only for a process that runs nothing but a server."""
     use_one_arena()
     map_large_blocks()
     freeze_gc()

@@ -1,7 +1,7 @@
 """Measures how long the reactor is blocked, during which the server neither responds nor sends heartbeats.
 
-The lag is the longest iteration of the server's loop (reactor_setup), which a timer collects. With any other loop it is
-the delay of that timer, and blocks that are shorter than its interval may not be noticed.
+With the server's own loop (reactor_setup), the lag is the longest iteration, which a timer collects periodically. With
+any other loop, it is how late that timer fires, so blocks shorter than its interval may be missed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from twisted.logger import Logger
 
 PROBE_SECONDS: Final = 0.02
 COLLECT_SECONDS: Final = 0.2
-"""The interval if the loop times its iterations. Frequent wake-ups would take much of an idle server's CPU time."""
+"""The sampling interval if the loop times its own iterations. Frequent wake-ups would waste an idle server's CPU."""
 RECENT_SECONDS: Final = 60.0
 WARN_SECONDS: Final = 0.25
 """A lag of this length is logged: a longer one may cause an election."""
@@ -38,7 +38,7 @@ class ReactorLag:
         self._take_longest_iteration: Callable[[], float] = take or (lambda: 0.0)
         self._take_longest_iteration()  # the start of the process does not count
         self.longest = 0.0
-        # The (time, lag) samples that no longer lag has followed. The first is the longest of the last minute.
+        # The (time, lag) samples that no later sample exceeds. The first is the longest lag of the last minute.
         self._recent: deque[tuple[float, float]] = deque()
         self._due = 0.0
         self._schedule()

@@ -1,4 +1,4 @@
-"""Prepares the reactor of a server: a monotonic clock, and fewer steps for each request."""
+"""Prepares a server's reactor: gives it a monotonic clock, and a faster path for calls without a delay."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from twisted_kv.scheduling.undelayed_call import UndelayedCall
 QUIET_POLLS: Final = 8
 """Requests count as arriving alone after this many consecutive polls have found only one connection ready."""
 CHAINED_SECONDS_MAX: Final = 0.002
-"""The limit on chaining undelayed calls.
+"""The time limit for running calls without a delay back to back, without polling.
 
-They also separate slices of long work, between which connections are served.
+Such calls also run the slices of long work, and connections must be served between slices.
 """
 
 
 def prepare_reactor(reactor: Any) -> None:
-    """Replace methods of the reactor. This is only for a process that runs nothing but our server."""
+    """Patch the reactor's clock and loop methods. Only for a process that runs nothing but a server."""
     use_steady_clock(reactor, time.monotonic)
     # Other reactors, such as that for asyncio, have their own loop.
     if type(reactor).callLater is ReactorBase.callLater and "callLater" not in vars(reactor):
@@ -34,7 +34,9 @@ def prepare_reactor(reactor: Any) -> None:
 
 
 class ServerLoop:
-    """Runs undelayed calls when the reactor would: after the timers that are due, and before it waits again.
+    """A faster implementation of ``callLater(0, …)``.
+
+    The calls run when the reactor would run them: after the timers that are due, and before the next poll.
 
     A request passes through several such calls. Each delays it by one iteration, so that others can join its batch.
     While requests arrive alone, none would join, so the calls run back to back.

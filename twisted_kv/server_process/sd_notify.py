@@ -1,4 +1,4 @@
-"""Notifies the supervisor of this process, like systemd, by sd_notify(3): READY=1, STATUS=…, WATCHDOG=1, STOPPING=1.
+"""Sends state notifications to a supervisor such as systemd (sd_notify(3)): READY, STATUS, WATCHDOG and STOPPING.
 
 Ready means that the server listens and its directory is open, not that it serves requests: a group forms once all its
 members run, so a start that waits until the first member serves would never start the second. STATUS says whether it
@@ -19,7 +19,7 @@ from twisted_kv.scheduling.tasks import Periodic
 
 STATUS_SECONDS: Final = 1.0
 WATCHDOG_MESSAGES: Final = 4
-"""Watchdog messages in the time that the supervisor allows."""
+"""The number of watchdog messages sent per watchdog timeout."""
 
 Describe = Callable[[], str]
 """Returns the state of the server in a few words, without keys and values."""
@@ -99,7 +99,7 @@ class NotifySocket:
 
 
 def one_line(text: str) -> str:
-    """Return text in one line: a line break would start another variable.
+    """Join a text into one line, since a line break would start another sd_notify variable.
 
     >>> one_line("a leader\\nREADY=1")
     'a leader READY=1'
