@@ -1,4 +1,7 @@
-"""The controllers and credentials of a client whose program names none. The command line reads the same variables."""
+"""Finds a client's controllers and credentials in the environment, if the program specifies none.
+
+The command line reads the same variables.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ class CredentialsFile(msgspec.Struct, frozen=True):
 
 
 def read_credentials_file(path: str) -> tuple[Sequence[str], Credentials | None]:
-    """Return the controllers and the credentials in such a file. Raises BadRequest if it cannot be used."""
+    """Return the controllers and the credentials in a CredentialsFile. Raises BadRequest if it cannot be used."""
     try:
         path = expand_home(path)
         file = msgspec.convert(read_toml(path), CredentialsFile)
@@ -68,7 +71,7 @@ def read_credentials_file(path: str) -> tuple[Sequence[str], Credentials | None]
 
 
 def with_secret_file(credentials: Credentials, path: str | None) -> Credentials:
-    """Return credentials that follow the file from which their password was read, if there is one."""
+    """Return credentials that reread their password from ``path`` when needed, if it came from a file."""
     if path is None or path == "-":
         return credentials
     return with_source(credentials, partial(_reread_secret_file, credentials, os.path.abspath(expand_home(path))))
@@ -87,7 +90,7 @@ def _reread_secret_file(credentials: Credentials, path: str) -> Credentials | No
 
 
 def find_controllers(controllers: Endpoints | None, credentials: Credentials | None = None) -> Sequence[str]:
-    """Return the endpoints of the controllers: as given, or from the environment, or a kv-node of this machine."""
+    """Return the controllers' endpoints: the given ones, else the environment's, else a local kv-node's."""
     if controllers is None and stand_ins and credentials is None:  # a stand-in has no TLS, which credentials need
         controllers = stand_ins[-1]()
     if controllers is None and os.environ.get(CREDENTIALS_VARIABLE) and not os.environ.get(CONTROLLERS_VARIABLE):

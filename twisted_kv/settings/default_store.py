@@ -4,4 +4,4 @@ from collections.abc import Callable
 from typing import Final
 
 stand_ins: Final[list[Callable[[], str | None]]] = []
-"""The last of these functions returns the endpoint that replaces the controllers in the environment, or None."""
+"""Functions that return a test store's endpoint, or None. The last one overrides the environment's controllers."""

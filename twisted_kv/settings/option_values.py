@@ -1,4 +1,4 @@
-"""Reads the value of a server's option, as the command line or a TOML file gives it.
+"""Parses and validates the values of server options, from the command line or a TOML file.
 
 Each reader raises ValueError with a text that says what is expected.
 """
@@ -41,7 +41,7 @@ def split_numbered(text: str) -> tuple[int, str]:
 
 
 def read_text(raw: Any) -> str:
-    """Return text that is not empty."""
+    """Validate a non-empty string."""
     if isinstance(raw, str):
         if not raw:
             raise ValueError("it is empty")
@@ -50,7 +50,7 @@ def read_text(raw: Any) -> str:
 
 
 def read_texts(raw: Any) -> list[str]:
-    """Return a list of texts."""
+    """Validate a list of non-empty strings."""
     if isinstance(raw, str):
         raise ValueError(f"one text, not an array: write [{_format_value(raw)}]")
     if not isinstance(raw, list):
@@ -59,7 +59,7 @@ def read_texts(raw: Any) -> list[str]:
 
 
 def number(least: int, most: int | None = None) -> Callable[[Any], int]:
-    """Return a reader of integers in a range; they may be text, as on the command line."""
+    """Return a reader that accepts integers from ``least`` to ``most``, given as numbers or as strings."""
 
     def read(raw: Any) -> int:
         if isinstance(raw, bool) or not isinstance(raw, str | int):
@@ -95,7 +95,7 @@ def _or_never(raw: Any, unit: str) -> int:
 
 
 def read_memory(raw: Any) -> int:
-    """Return a number of bytes. As for systemd and Docker, K, M, G and T are powers of 1,024; KB, MB … are of 1,000.
+    """Parse a memory size into bytes. K, M, G and T are powers of 1,024, as in systemd; KB, MB … are powers of 1,000.
 
     >>> read_memory("1.5G"), read_memory("512 MiB"), read_memory("2gb")
     (1610612736, 536870912, 2000000000)
@@ -210,7 +210,7 @@ def read_controllers(raw: Any) -> tuple[str, ...]:
 
 
 def read_space(raw: Any) -> str:
-    """Return the name of a zone, or of a space of keys, which becomes a tag in braces."""
+    """Validate the name of a zone or of an etcd space. A space's name becomes part of a hash tag."""
     text = read_text(raw)
     if _SPACE_NAME.fullmatch(text) is None:
         raise ValueError(f"{text!r} is not a valid name: use 1 to 64 letters, digits and . _ -")
@@ -221,7 +221,7 @@ _SPACE_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
 def read_names(raw: Any) -> tuple[str, ...]:
-    """Return the addresses and DNS names in an array, or in a text with commas."""
+    """Parse addresses and DNS names, given as an array or as a comma-separated string."""
     return tuple(dict.fromkeys(map(read_address, raw.split(",") if isinstance(raw, str) else read_texts(raw))))
 
 
@@ -259,7 +259,7 @@ def read_contact(raw: Any) -> tuple[str, int | None]:
 
 
 def one_of(*words: str) -> Callable[[Any], str]:
-    """Return a reader of one of two words."""
+    """Return a reader that accepts only the given words."""
 
     def read(raw: Any) -> str:
         word = read_text(raw)

@@ -244,7 +244,7 @@ def _check_together(settings: Settings) -> None:
 
 
 def _check_tls_endpoints(settings: Settings) -> None:
-    """Check that a server with TLS listens and connects by TLS only: otherwise it would start, and reach nobody."""
+    """Check that a server with TLS has only TLS endpoints. Otherwise it would start, but reach no other server."""
     if not is_plain_tcp(settings.listen):
         raise BadSettings(
             f"--listen {settings.listen} cannot be used with --tls-cert: give tcp:PORT, which is then served "
