@@ -30,7 +30,7 @@ _log: Final = Logger("twisted_kv.web.cluster_watch.Watch")
 
 
 class IBrowser(Protocol):
-    """A browser that watches."""
+    """A browser that is subscribed to the cluster's state."""
 
     def send(self, parts: bytes) -> None:
         """Send the changed parts, as JSON."""
@@ -40,7 +40,7 @@ class IBrowser(Protocol):
 
 
 class ClusterWatch:
-    """The state of one cluster, and the browsers that watch it.
+    """Polls a cluster's state while browsers are subscribed, and sends them the changes.
 
     Args:
         network: queries the servers.
@@ -111,7 +111,10 @@ class ClusterWatch:
         return _join_parts(self._sent)
 
     async def activity(self) -> Activity:
-        """Return the activity with the names of all users and keys. It is collected at most once per interval."""
+        """Return the cluster's activity, with user and key names unredacted.
+
+        It is collected at most once per interval.
+        """
         async with self._activity_lock:
             if self._activity is None or self._clock.seconds() - self._activity[0] >= SAMPLE_SECONDS:
                 found = await collect_activity(self._network, self.report)
@@ -189,7 +192,7 @@ class ClusterWatch:
 
 
 def _loads_by_shard(flat: Sequence[int]) -> dict[int, Sequence[int]]:
-    """Return shard → keys, bytes, writes, reads; the sum if a server has several copies of a shard.
+    """Return [keys, bytes, writes, reads] by shard, summing the copies if a server has several of one shard.
 
     >>> _loads_by_shard([7, 1, 10, 3, 4, 7, 1, 1, 1, 1])
     {7: [2, 11, 4, 5]}

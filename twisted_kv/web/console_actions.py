@@ -33,14 +33,14 @@ and on a host, also ``hosts``, ``remove_host`` and ``keep_host``, which call a H
 
 
 class HostRemoval(NamedTuple):
-    """The removal of the host with this id, or the cancellation of its removal."""
+    """A request to remove the host with this ID, or to cancel its removal."""
 
     id: str
     cancels: bool
 
 
 async def plan(names: ControllerFunctions, wanted: Mapping[str, Any], report: ClusterReport) -> dict[str, Any]:
-    """Return the effect of a change: ``configuration`` of the plan, ``changes``, and ``lines`` to be shown.
+    """Return a preview of a change: the ``configuration`` it is based on, whether it ``changes`` it, and ``lines``.
 
     For a change of servers, ``configuration`` is the number of membership changes so far.
 
@@ -83,7 +83,7 @@ def _host_function(names: ControllerFunctions, name: str) -> Callable[..., Defer
 
 
 async def list_servers(names: ControllerFunctions, wanted: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the ``servers`` of the group ``gid``: node, endpoint, text; and ``next_node``, the first unused number.
+    """Return a group's ``servers`` (each with node, endpoint and text), and ``next_node``, the first unused number.
 
     Raises:
         KVError: there is no such group, or its leader does not answer.
@@ -150,7 +150,10 @@ def parse_change(wanted: Mapping[str, Any]) -> Move | Leave | ServerChange | Hos
 
 
 def _parse_server_change(wanted: Mapping[str, Any]) -> ServerChange:
-    """Return the change from ``gid`` (0: the controllers), ``removed`` and ``node`` (0: none), and ``endpoint``."""
+    """Parse a ServerChange from the fields ``gid``, ``removed``, ``node`` and ``endpoint``.
+
+    A ``gid`` of 0 means the controllers. A ``removed`` or ``node`` of 0 means no server.
+    """
     numbers = [wanted.get(name) for name in ("gid", "removed", "node")]
     if not all(type(number) is int for number in numbers):
         raise WrongType("the numbers of a group and its servers are integers")

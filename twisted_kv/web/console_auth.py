@@ -1,9 +1,10 @@
 """Decides who may see keys and make changes in the console, and keeps the sessions.
 
 Without TLS, everybody who can connect through loopback is an administrator. But a browser also connects for the pages
-of other sites. So a request must come from the console's own page: its Host is an address, not a name that a site could
-point here; its Origin is that Host; its arguments are in a header that pages of other sites cannot set; and the user
-has pressed a button to log in. With TLS, a user needs a certificate, or a name and a secret.
+of other sites. A request is therefore accepted only from the console's own page. Its Host must be an address, because
+another site could point a name here. Its Origin must match that Host. Its arguments must be in a header that other
+sites' pages cannot set. The user must also have pressed a button to log in. With TLS, a user needs a certificate, or a
+name and a secret.
 """
 
 from __future__ import annotations
@@ -52,7 +53,9 @@ class ConsoleAuth:
         return self.allows_changes and self.access.users().has_all_permissions(login.caller)
 
     def find(self, token: str, transport: Any, renews: bool = True) -> Login | None:
-        """Return a request's user. A user whose certificate allows no changes can log in under another name.
+        """Return the login of a request, from its certificate or session.
+
+        A user whose certificate allows no changes can log in under another name.
 
         ``renews`` is False for background requests, which must not keep a session alive.
         """
@@ -67,7 +70,7 @@ class ConsoleAuth:
         return self._store_session(login, token)[0] if renews else login
 
     async def log_in(self, peer: object, name: str, secret: str) -> tuple[Login, str]:
-        """Start a session, and return its token too. The errors are those of ``AccessControl.log_in``."""
+        """Start a session, and return its login and token. Raises the same errors as ``AccessControl.log_in``."""
         if self.is_open:
             login = Login(ANONYMOUS)
         elif self.access.is_enabled:

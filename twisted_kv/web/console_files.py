@@ -28,7 +28,7 @@ _NO_PAGES: Final[Mapping[bytes, Page]] = {}
 
 
 class Console(Resource):
-    """The path ``/console/``."""
+    """The resource for ``/console/``."""
 
     def __init__(
         self, watch: Callable[[], ClusterWatch | None], clock: IReactorTime, pages: Mapping[bytes, Page] = _NO_PAGES

@@ -1,4 +1,4 @@
-"""Reads keys and queues for the console, and changes failed jobs, with the permissions of the user who is logged in.
+"""Reads keys and queues for the console, and retries or cancels failed jobs, with the logged-in user's permissions.
 
 Keys arrive in Base64, because they can have 4,096 bytes and the header that carries the arguments has a size limit.
 """
@@ -49,7 +49,7 @@ def key_functions(clerk: Clerk) -> KeyFunctions:
 
 
 async def read_keys(functions: KeyFunctions, users: Users, caller: str, asked: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the next keys with the prefix ``asked["prefix"]``, from ``asked["start"]`` on.
+    """Return a page of the keys with the prefix ``asked["prefix"]``, starting at ``asked["start"]``.
 
     Returns:
         ``keys``, with a dictionary for each key; ``next``, the next page's ``start``, or None at the end; and ``only``,
@@ -121,7 +121,7 @@ async def change_job(functions: KeyFunctions, asked: Mapping[str, Any]) -> dict[
 
 
 def readable_prefixes(users: Users, caller: str, prefix: str) -> list[str]:
-    """Return the prefixes of the keys that begin with ``prefix`` and that the caller may read, in ascending order.
+    """Return the parts of ``prefix`` that the caller may read, as a sorted list of prefixes.
 
     >>> from twisted_kv.state_machine.users import User
     >>> users = Users(1, (User("bob", reads=("b/", "a/", "b/c/")),))
