@@ -27,7 +27,7 @@ COMMANDS_OF_OTHER_STORES: Final = {
     "export": "dump",
     "snapshot": "backup",
 }
-"""Our equivalents of other stores' command names."""
+"""Maps the command names of other stores to their equivalents here."""
 
 COMMON_OPTIONS_HELP: Final = (
     "This command also takes -c EP, --timeout, --json, and the TLS and login options; see 'twisted-kv --help'. "

@@ -168,7 +168,7 @@ def ask_for(word: str, purpose: str) -> bool:
 
 
 def interrupted_status(signum: int, endless: bool, result: Any = None) -> int:
-    """Return the exit status of a command that a signal ended, as shells report it.
+    """Return the exit status for a command that was ended by a signal: normally 128 plus the signal number.
 
     >>> interrupted_status(signal.SIGTERM, endless=True), interrupted_status(signal.SIGINT, endless=True)
     (143, <ExitStatus.DONE: 0>)

@@ -168,7 +168,7 @@ class Demo:
     # ── the steps ──────────────────────────────────────────────────────────────────────────────────
 
     async def _found(self) -> str:
-        """Do what ``twisted-kv host init`` does."""
+        """Start the first host and found the cluster, as ``twisted-kv host init`` does."""
         if self._consensus == MIXED:
             # All of a cluster's new groups use one algorithm, but an adopted kv-node keeps its own.
             node = self._cluster.start_node("host-1")
@@ -247,7 +247,7 @@ class Demo:
         return f"all {len(keys)} values are as they were written"
 
     async def _write_during(self, clerk: Any, step: Awaitable[str]) -> str:
-        """Write until a step is complete; return its result, and a line about the writes."""
+        """Keep writing keys while a demo step runs. Return the step's result, and a line that summarizes the writes."""
         durations: list[float] = []
         is_complete = False
 

@@ -48,7 +48,7 @@ class ConnectionOptions:
         tls_ca, tls_cert, tls_key: file names, as in ``Credentials``.
         tls_label: the same as ``Credentials.label``.
         user, secret_file: the user name, and the file containing its secret (- for standard input).
-        credentials_file, data: a credentials file, or a host's directory. Either one provides the controllers and
+        credentials_file, data: a credentials file, or a host's directory. Either one supplies the controllers and
             credentials unless other options do.
     """
 

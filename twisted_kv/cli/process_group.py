@@ -28,7 +28,7 @@ REQUESTS_FD = 3
 GROUP_FD = 4
 """The descriptor to which the process group's ID is written."""
 REQUEST = Struct("<Bd")
-"""A signal for the group (0 for none), and the seconds for which it may still run (0 for no change)."""
+"""The format of a request: a signal for the group (0 for none), and its remaining seconds (0 for no change)."""
 POLL_SECONDS = 0.05
 """The polling interval. No event reports that an orphan has exited, or that the shell has returned the terminal."""
 CLOCK_SECONDS = 1.0
@@ -37,11 +37,11 @@ NOT_EXECUTED = 1
 PR_SET_CHILD_SUBREAPER = 36
 CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 LEFT_TO_PARENT = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
-"""Signals that twisted-kv also receives. It forwards the relevant ones to the group."""
+"""The signals that this process leaves to twisted-kv, which receives them too and forwards them as needed."""
 
 
 def encode_command(path: str, command: Sequence[str]) -> bytes:
-    """Return the first data for the pipe: the program and its arguments."""
+    """Encode the program's path and arguments, which are sent first on the request pipe."""
     encoded = b"\0".join([os.fsencode(word) for word in (path, *command)])
     return len(encoded).to_bytes(4, "little") + encoded
 
@@ -182,7 +182,7 @@ class _Group:
                     if os.WSTOPSIG(ended[1]) in (signal.SIGTTIN, signal.SIGTTOU):
                         self._waits_for_terminal = True
                     else:
-                        self._send(signal.SIGCONT)  # it would keep the lock
+                        self._send(signal.SIGCONT)  # # a suspended program would keep the lock
                 elif ended[0] == self._program:
                     code = os.waitstatus_to_exitcode(ended[1])
                     self._status = code if code >= 0 else 128 - code

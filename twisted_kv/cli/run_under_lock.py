@@ -1,4 +1,4 @@
-"""Runs a program while a lock is held, and ends it before somebody else can hold the lock.
+"""Runs a program while a lock is held, and terminates it before another client can acquire the lock.
 
 The program and its descendants form a process group (process_group.py). The lock is released when the whole group has
 exited, and the group is killed if this process dies.
@@ -53,7 +53,7 @@ class Interrupted(CancelledError):
 
 
 async def despite_interrupt(finishing: Deferred[None]) -> None:
-    """Wait for a call that records finished work. The first interrupt takes effect only when that is done."""
+    """Wait for a call that records finished work, deferring the first interrupt until the call has completed."""
     done: Deferred[None] = Deferred()
     finishing.addBoth(lambda result: result if done.called else done.callback(result))
     try:
@@ -152,7 +152,7 @@ async def run_while_held(lock: Lock, command: Sequence[str]) -> int:
 async def run_guarded(
     held: Lock | Lease, noun: str, command: Sequence[str], variables: Mapping[str, str], stdin: int = 0
 ) -> int:
-    """Run a program, and end it before a lock or a job's lease is lost. Messages call that ``noun``."""
+    """Run a program, and terminate it before the lock or job lease ``held`` is lost. ``noun`` names it in messages."""
     from twisted.internet import reactor as installed
 
     reactor: Any = installed
@@ -205,8 +205,8 @@ class _Guard:
 async def _end(child: _Child) -> int:
     """End a running program, and return its status. The lock must not be released until then.
 
-    It gets the signal that this process received, since many programs clean up only after Ctrl-C. A second interrupt
-    kills it.
+    The program gets the signal that this process received, since many programs clean up only after Ctrl-C. A second
+    interrupt kills it.
     """
     signum = last_interrupt()
     while True:

@@ -41,7 +41,7 @@ PLAN: Final = "everything"
 LINE_EVERY: Final = 100
 """Without a terminal, progress is printed after this many runs, or after each tenth of a shorter series."""
 RARE_FACTOR: Final = 3
-"""While rare events are missing, a series continues up to this multiple of its seeds or minutes."""
+"""While some rare events have not occurred, a series continues up to this multiple of its seeds or minutes."""
 RARE_ROUND_RUNS: Final = 4
 RANDOM_SEED_MAX: Final = 1_000_000_000
 """The upper bound for the first seed with ``--new-seeds``."""
@@ -150,7 +150,7 @@ def run_many(asked: SimulateOptions) -> int:
         return asked.minutes is None or time.monotonic() < began + factor * 60 * asked.minutes
 
     def until_rare_events(first_reports: Generator[Report]) -> Generator[Report]:
-        """Continue with seeds whose plans often reach the missing events.
+        """Yield ``first_reports``, then keep running seeds whose plans are likely to reach the missing rare events.
 
         The seeds are chosen between rounds, so the choice does not depend on which process is faster.
         """
@@ -234,7 +234,7 @@ def write_text(text: str) -> None:
 
 
 def digest_line(report: Report) -> str:
-    """Return a line that must be the same on every Python version."""
+    """Return the line with a run's digest, which must be the same on every Python version."""
     return f"{report.plan} {report.seed} {report.digest}"
 
 

@@ -37,7 +37,7 @@ class ClosedStream(io.RawIOBase):
 
 
 class ErrorStream(io.FileIO):
-    """Standard error. If its reader has exited or the disk is full, the command continues and keeps its status."""
+    """Standard error, with write errors ignored. A closed pipe or full disk does not change the command's result."""
 
     def write(self, data: Any) -> int:
         try:

@@ -80,7 +80,7 @@ class _TargetParameter(PathParameter):
 
 
 class _Problems(list[str]):
-    """The parts of its work that a command could not do."""
+    """Collects descriptions of the work that a command could not do."""
 
     def report(self, problem: str) -> None:
         """Write a problem to standard error, and keep it."""
@@ -506,7 +506,8 @@ class _Restore:
         clerk, manifest, timeout = clients.clerk, self._manifest, self._timeout
         if not (self.archive.directory / MANIFEST).exists():
             raise CommandRefused(f"{self.archive.directory} was deleted meanwhile; nothing was written")
-        # Raising the revisions discards every watch's history. A partial repair spares other applications that.
+        # Raising the revisions discards every watch's history, which would disturb other applications. A partial
+        # restore into the original cluster therefore skips it.
         is_repair = not self._selection.is_all and manifest.cluster == clerk.cluster
         if not is_repair and (revision := following_revision(manifest, datetime.now(UTC))):
             await announce_revision(clients.admin, revision, timeout)
@@ -546,7 +547,10 @@ class _Restore:
         return {"begun": self._manifest.begun, "backup_keys": self._manifest.keys}
 
     def _report_unused_prefixes(self) -> None:
-        """Report prefixes that the backup lacks. This is no error for a queue, or if ``--replace`` deletes keys."""
+        """Report the requested prefixes that have no keys in the backup.
+
+        This is not an error for a queue, or if ``--replace`` deletes keys.
+        """
         selection = self._selection
         for prefix in [prefix for prefix in self.names if prefix and prefix not in selection.in_backup]:
             is_meant = prefix not in self.prefixes or (self.mode == "replace" and prefix in selection.in_cluster)

@@ -109,7 +109,7 @@ async def move(options: ConnectionOptions, clients: CommandClients, shard: int, 
 async def _warn_of_outages(clients: CommandClients, newest: Configuration, change: ConfigurationChange) -> None:
     """Warn of outages that a change may cause.
 
-    Collecting the status waits for failed servers, so avoid it if possible.
+    The full status is collected only if necessary, because collecting it waits for failed servers.
     """
     gids = {gid for _, *owners in change_plan.moving_shards(newest, change) for gid in owners} - {NO_GROUP}
     with suppress(KVError, CommandRefused):

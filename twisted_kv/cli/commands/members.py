@@ -79,7 +79,7 @@ def member() -> None:
 async def open_servers(
     options: ConnectionOptions, clients: CommandClients, gid: int, report: ClusterReport | None = None
 ) -> GroupServers:
-    """Return the servers of a group. If a report shows hosts, changes respect their maintenance."""
+    """Return the object that changes a group's servers. If ``report`` shows hosts, it respects their maintenance."""
     call_leader: LeaderCall = LeaderPool(clients.reactor, Random(), clients.network)
     if report is not None and report.placement is not None:
         call_leader = HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds).call_leader
@@ -99,7 +99,7 @@ async def _collect(options: ConnectionOptions, clients: CommandClients) -> Clust
 def run_member_command(
     options: ConnectionOptions, gid: int, work: Callable[[GroupServers], Awaitable[MembersReport]], sets: bool = False
 ) -> int:
-    """Run ``work`` on a group's servers, and print them. ``sets`` means that it changes the number of voters needed."""
+    """Run ``work`` on a group's servers, and print them. ``sets`` is true if it changes the target number of voters."""
 
     async def command(clients: CommandClients) -> int:
         report = await _collect(options, clients) if sets else None

@@ -198,7 +198,7 @@ def retry(options: ConnectionOptions, name: str, ids: tuple[str, ...], everythin
 async def _change(
     options: ConnectionOptions, call: Callable[..., Any], ids: Sequence[str], done: str, refusal: str
 ) -> int:
-    """Call a method of a queue with each id."""
+    """Call a queue method for each job ID, report the results, and return the exit status."""
     status = ExitStatus.DONE
     for id in ids:
         if not (is_done := await call(id, timeout=options.timeout_seconds)):

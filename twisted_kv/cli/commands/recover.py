@@ -130,7 +130,10 @@ async def recover_group(
     yes: bool,
     check: Callable[[LostGroup], Awaitable[None]] = lambda group: succeed(None),
 ) -> dict[str, Any]:
-    """Show what is left of a group, and recover it if the user agrees. Return the report, with ``recovered``."""
+    """Show a group's surviving directories, and recover the group if the user confirms.
+
+    Returns the report, with the additional field ``recovered``.
+    """
     with ExitStack() as resources:
         try:
             # A directory may be given twice, possibly by different paths.
@@ -212,7 +215,7 @@ def format_age(seconds: float) -> str:
 
 
 def warnings(report: Mapping[str, Any]) -> list[str]:
-    """Return what is lost, and what a recovery would do."""
+    """Return the lines that say what data has been lost, and what a recovery would do."""
     name = "the controllers" if report["group"] == "controller" else f"group {report['group']}"
     lost = report["lost"]
     is_combined = any(

@@ -27,7 +27,7 @@ STATUS = cli.add_section("Status")
 
 INTERVAL_SECONDS = 2.0
 INTERVAL = NumberRange(0.1, SECONDS_MAX)
-"""More frequent requests would slow the servers down."""
+"""The range of a polling interval. More frequent requests would slow the servers down."""
 
 
 @STATUS.command()
