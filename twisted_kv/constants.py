@@ -22,7 +22,10 @@ NODE_ENDPOINT: Final = "tcp:127.0.0.1:7000"
 TLS_NODE_ENDPOINT: Final = "tls:127.0.0.1:7000"
 """The same endpoint with TLS, which credentials need."""
 NO_CLUSTER: Final = "?"
-"""An ID that no cluster has. A controller or host answers a query for it with its own ID, even without a leader."""
+"""A cluster ID that no cluster has. A controller or host responds to a query for it with its real cluster ID.
+
+This works even without a leader.
+"""
 CONNECTION_REFUSED: Final = "connection refused"
 """The end of the error message if nothing listens at an endpoint. The Clerk adds advice to it."""
 

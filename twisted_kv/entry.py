@@ -1,4 +1,4 @@
-"""A value with its revision, as reads return it and as the error ``Conflict`` contains it."""
+"""The Entry class: a key's value and metadata, as returned by reads and carried by ``Conflict``."""
 
 from __future__ import annotations
 

@@ -144,7 +144,7 @@ DISK_FULL_TEXT: Final = (
     "group {gid} is full: its servers' disks are almost out of space. Delete keys, free up disk space, or add a group "
     "or a host"
 )
-"""Clients show this instead of a FULL_TEXT with that limit."""
+"""The message that clients show instead of a FULL_TEXT whose limit is DISK_LIMIT_BYTES."""
 USAGE_ADVICE: Final = "; twisted-kv usage shows the largest prefixes"
 """Clients append this to FULL_TEXT."""
 _FULL: Final = re.compile(r"group (\d+) is full: ")
@@ -230,11 +230,11 @@ class StartRefused(KVError):
 
 
 LEAVE_OUT_ADVICE: Final = "leave it out"
-"""Follows the description of a directory that a recovery cannot use."""
+"""The advice appended to the description of a directory that a recovery cannot use."""
 MOVE_AWAY_ADVICE: Final = "move the whole directory away"
-"""Follows the description of a damaged directory. A host and ``recover`` replace it with their own advice."""
+"""The advice appended to the description of a damaged directory. A host and ``recover`` substitute their own."""
 START_AGAIN_ADVICE: Final = "Start the server again"
-"""Follows the description of diverged data. A host replaces it with its own advice."""
+"""The advice appended to the description of diverged data. A host substitutes its own."""
 REPLACE_DIRECTORY_ADVICE: Final = (
     "if the other members are a majority, start the server with an empty directory, and it receives the data from "
     "them. Otherwise recover the group, or restore a backup"

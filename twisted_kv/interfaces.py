@@ -42,7 +42,7 @@ T = TypeVar("T")
 
 
 class SaveRefused(Exception):
-    """The disk is full, and nothing from this save was written. After any other error, that is unknown."""
+    """The disk is full, and nothing from this save was written. After any other error, part of it may have been."""
 
 
 class NotSent(Exception):
@@ -123,7 +123,10 @@ class IConsensus(Protocol):
         """Confirm that everything in this Ready was saved durably, sent and applied."""
 
     def apply_later(self) -> None:
-        """Defer applying the committed entries. Call it before ``advance``. Later Readys contain no such entries."""
+        """Defer applying this Ready's committed entries. Call it before ``advance``.
+
+        Later Readys contain no committed entries until ``finish_applying`` is called.
+        """
 
     def finish_applying(self, index: int) -> None:
         """Confirm after ``apply_later`` that the entries up to this index are applied."""
@@ -132,7 +135,7 @@ class IConsensus(Protocol):
         """Delete the entries up to this applied index, which a checkpoint on disk covers."""
 
     def restored(self, index: int) -> Restored:
-        """Return what another core needs to continue with the entries up to this index.
+        """Return the state from which another core can continue, with the log entries up to ``index``.
 
         The log on disk may have other entries, if messages have arrived since the last Ready.
         """
@@ -158,7 +161,7 @@ class IStateMachine(Protocol):
         """
 
     def query(self, query: Any) -> Any:
-        """Answer a query without any change of state, sessions included."""
+        """Respond to a query without changing any state, not even the sessions."""
 
     def apply_in_slices(self, index: int, command: bytes) -> Work[Any]:
         """Like ``apply``, but in slices. Until it ends, nothing else may change or query the state, or take changes."""
@@ -206,7 +209,9 @@ class ILogStore(Protocol):
     """
 
     def identity(self) -> Mapping[str, str]:
-        """Return the owner of this directory: cluster, kind, gid, node, incarnation, consensus, voters and others."""
+        """Return the identity of this directory's replica: cluster, kind, gid, node, incarnation, consensus
+        and more.
+        """
 
     def bind(self, identity: Mapping[str, str]) -> None:
         """Add or replace fields of the identity, durably, in one transaction."""
@@ -279,7 +284,9 @@ class IDataStore(Protocol):
         """
 
     def compaction(self, copies: Collection[tuple[int, int]]) -> IMaintenance:
-        """Return the work that deletes all outdated rows of these copies (shard, num), and then shrinks the file."""
+        """Return a maintenance task that deletes the outdated rows of these (shard, num) copies and shrinks
+        the file.
+        """
 
     def snapshot(self) -> ISnapshot:
         """Return a consistent read-only view, from which rows can be streamed while writes continue."""
@@ -292,7 +299,7 @@ class ICheckpoint(Protocol):
 
     @property
     def replaced(self) -> Sequence[SpaceKey]:
-        """The spaces whose stored keys the commit deletes, so that the unchanged ones must be written again."""
+        """The key spaces whose stored keys the commit deletes. Their unchanged keys must be written again."""
 
     def write(self, batches: Sequence[Batch], unchanged: bool = False) -> None:
         """Insert or replace rows; a row with the value None is deleted. Each key may be written once.
@@ -301,7 +308,7 @@ class ICheckpoint(Protocol):
         """
 
     def append(self, runs: Sequence[Run]) -> None:
-        """Add runs of another store, oldest first."""
+        """Add sorted runs of rows that were copied from another data store, oldest first."""
 
     def drop(self, shard: int, num: int) -> None:
         """Delete all rows of a shard copy, except those that are written after this."""
@@ -314,13 +321,13 @@ class ICheckpoint(Protocol):
 
 
 class IMaintenance(Protocol):
-    """Work on a data file that changes no rows."""
+    """Incremental work on a data file, such as a merge, that does not change its logical contents."""
 
     def step(self) -> bool:
         """Do some of the work; return whether any is left."""
 
     def end_soon(self) -> None:
-        """Leave the rest to the maintenance after the next checkpoint, once some progress is stored."""
+        """Stop as soon as some progress is stored, and leave the rest until after the next checkpoint."""
 
     def abort(self) -> None:
         """Roll back what is unfinished."""
@@ -396,7 +403,7 @@ class IConnections(Protocol):
         """Return the latest ``handshake_due`` of any endpoint. Until then, optional connections should wait."""
 
     def handshake_due(self, endpoint: str) -> float:
-        """Return the time until which the last handshake can explain an endpoint's silence, or minus infinity."""
+        """Return the time until which an endpoint's silence may be due to its last handshake, or minus infinity."""
 
     def ping_due(self, endpoint: str) -> float:
         """Return the time by which a connection in use is pinged unless it receives data, or infinity."""
@@ -423,5 +430,5 @@ class _NoConnections:
 
 
 def connections_of(network: INetwork) -> IConnections:
-    """Return the connections of a network. One that delivers single messages has none."""
+    """Return a network's IConnections, or a stand-in without connections if it delivers single messages."""
     return getattr(network, "connections", _NoConnections())

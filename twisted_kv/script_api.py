@@ -1,4 +1,4 @@
-"""Remote functions for scripts that have only Twisted: plain values in, plain values out.
+"""Remote functions for Perspective Broker scripts that use only Twisted. They take and return plain values.
 
 Each call goes through a Clerk of this server, which finds the leader or the owner of the shard. The Clerk checks the
 arguments. See docs/other-clients/perspective-broker.md.
@@ -85,7 +85,10 @@ def group_functions(clerk: Clerk) -> dict[str, ScriptFunction]:
 
 
 def _operation(clerk: Clerk, name: str) -> ScriptFunction:
-    """Return the function of an operation. It takes the arguments of the Clerk's method in order, but no timeout."""
+    """Return the remote function for an operation.
+
+    It takes the Clerk method's arguments in order, except the timeout.
+    """
     parameters = [*signature(getattr(KeyCalls, name)).parameters.values()][1:]
     plain = [each.replace(kind=each.POSITIONAL_OR_KEYWORD) for each in parameters if each.name != "timeout"]
 
@@ -151,7 +154,7 @@ async def _read_changes(clerk: Clerk, prefix: str, after: str | None) -> dict[st
 
 
 async def _next_changes(watch: KeyWatch) -> list[dict[str, Any]]:
-    """Return changes up to one that has a position.
+    """Return the next changes of a watch, continuing until the watch has a position from which it can be resumed.
 
     A watch has no position while it reads the existing keys, so the next call would restart from the first key.
 
@@ -198,7 +201,7 @@ def _size(value: Value) -> int:
 
 
 def _check_size(value: Any) -> Any:
-    """Return a write's result, or a value in it. Raise OutcomeUnknown if it is too large to transmit.
+    """Return a value from a write's result unchanged, or raise OutcomeUnknown if it is too large to transmit.
 
     Otherwise the transport would raise ValueTooLarge, which says that nothing was written.
     """
