@@ -24,7 +24,7 @@ from twisted_kv.state_machine.rows import Value
 Map = Callable[[str, Any], Iterable[tuple[str, Any]]]
 Reduce = Callable[[str, list[Any]], Any]
 Bucket = tuple[int, bytes]
-"""The number of a bucket of intermediate keys, and what one task has yielded for these keys, serialized."""
+"""A bucket of intermediate keys: its number, and the serialized values that one map task yielded for its keys."""
 
 BUCKETS_PER_TASK: Final = 8
 """Dask assigns buckets to reduce tasks by a hash; with several for each, the tasks are of similar size."""
@@ -82,9 +82,10 @@ class Functions:
         return [(number, _serialize(bucket, "a value of the map function")) for number, bucket in buckets.items()]
 
     def reduce(self, buckets: Iterable[tuple[int, Iterable[Bucket]]]) -> list[bytes]:
-        """Call the reduce function with each intermediate key of these buckets; ``decode_results`` reads the result.
+        """Call the reduce function for each intermediate key in these buckets, and return the encoded results.
 
-        Dask would take longer to send a list of all keys and values than to compute it.
+        ``decode_results`` decodes them. Dask would take longer to send a plain list of keys and values than to compute
+        it.
         """
         function = _deserialize(self._reduce, "the reduce function")
         return [msgpack.encode([*self._reduce_bucket(function, parts)]) for _, parts in buckets]
@@ -122,7 +123,7 @@ def decode_results(encoded: Iterable[bytes]) -> Iterator[tuple[str, Value]]:
 
 
 class _Invalid(Exception):
-    """A function has returned or yielded something that it must not."""
+    """A map or reduce function has returned or yielded an invalid value."""
 
 
 def _merge(parts: Iterable[Bucket]) -> Iterator[tuple[str, list[Any]]]:
@@ -151,10 +152,11 @@ def _deserialize(serialized: bytes, what: str) -> Any:
 
 
 def _failed(step: str, key: str, error: BaseException, function: Any, pairs: Any = None) -> JobFailed:
-    """Return the error of a job, with the last line that ran in the file of the function.
+    """Return the JobFailed for an error in a map or reduce function, naming the last line that ran in its file.
 
     Args:
-        pairs: the result of a map function. If it is a generator, it may wait at the line of an invalid pair.
+        pairs: the result of a map function. If it is a generator, it may be suspended at the line that yielded an
+            invalid pair.
     """
     if not isinstance(error, _Invalid):
         lines = [(frame.f_globals, line) for frame, line in traceback.walk_tb(error.__traceback__)][1:]

@@ -1,4 +1,4 @@
-"""Locks the prefix of a job's results, collects them in a temporary file, and replaces the keys with that prefix.
+"""Writes a job's results: locks the output prefix, collects the results in a temporary file, and replaces the keys.
 
 Only the driver writes, and only when it has all results. The lock has a key in each shard, and each batch of writes is
 a transaction on the condition that this key is still the driver's. So a batch can be repeated, and has no effect after
@@ -27,7 +27,7 @@ from twisted_kv.state_machine.transactions import LEVEL_0_STEPS_MAX
 
 JOBS_PREFIX: Final = "mapreduce/"
 BATCH_BYTES_MAX: Final = 256 * KIB
-"""A single value may be larger."""
+"""The size limit of a batch of writes. A single larger value gets its own batch."""
 BATCHES_IN_FLIGHT_MAX: Final = 16
 REPEAT_SECONDS: Final = 0.1
 
@@ -72,7 +72,7 @@ def open_output(clerk: Clerk, into: str, shards: int, ttl: float) -> Iterator[Ou
         Unavailable: another job writes into this prefix, or into one that overlaps it.
         NotAuthorized: the user lacks a permission.
     """
-    # SQLite keeps a database without a name in a file that it has deleted already, so nothing can be left behind.
+    # SQLite keeps an unnamed database in an already deleted file, so nothing can be left behind.
     with clerk.lease(ttl) as lease, closing(sqlite3.connect("")) as results:
         output = Output(clerk, into, shards, lease, results)
         output.lock()
@@ -121,7 +121,9 @@ class Output:
         self._insert("INSERT", results)
 
     def replace(self, on_progress: Callable[[int, int], object]) -> Replaced:
-        """Write the results, and delete all other keys. After the first write, one Ctrl-C takes effect at the end.
+        """Write the results, and delete all other keys under ``into``.
+
+        Once writing has started, a single Ctrl-C is deferred until it has finished.
 
         Args:
             on_progress: called with the number of keys done, and the total.
@@ -230,7 +232,7 @@ def _busy(prefix: str) -> Unavailable:
 
 
 def _key_in_each_shard(prefix: str, shards: int) -> list[str]:
-    """Return the keys of a lock, by shard.
+    """Return one key with this prefix in each shard, indexed by shard. Together they form the output lock.
 
     >>> [shard_of(key, 3) for key in _key_in_each_shard("mapreduce/count/", 3)]
     [0, 1, 2]

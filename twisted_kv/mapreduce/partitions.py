@@ -1,4 +1,4 @@
-"""Divides the keys with a prefix into ranges of one shard each, and reads these on Dask's workers.
+"""Splits the keys with a prefix into partitions, each within one shard, and reads them on Dask's workers.
 
 Servers do not know the size of a range, so workers read the data twice: first to measure it.
 """
@@ -29,7 +29,7 @@ Consume = Callable[[Iterable[tuple[str, Value]]], list[Any]]
 
 PARTITION_BYTES_MAX: Final = 16 * MIB
 ITEM_BYTES: Final = 100
-"""Counted for each key besides its text and value: the memory of Python's objects."""
+"""The memory overhead of Python's objects per key, which is added to the size of the key and value."""
 MEASURING_TASKS: Final = 32
 OUTAGE_TIMEOUTS: Final = 3
 """A job survives a group outage that lasts this many call timeouts."""
@@ -101,7 +101,7 @@ def read(store: ClerkArguments, runs: Sequence[Sequence[Partition]], consume: Co
 
 
 def combine(partitions: Sequence[Partition], tasks: int) -> list[list[Partition]]:
-    """Combine small partitions into about ``tasks`` runs; more if a run would exceed the size of a partition.
+    """Combine small partitions into about ``tasks`` runs, or more if a run would exceed PARTITION_BYTES_MAX.
 
     >>> [[each.size for each in run] for run in combine([Partition(0, "", size=size) for size in (1, 2, 6, 3)], 3)]
     [[1, 2], [6], [3]]
@@ -119,7 +119,7 @@ def combine(partitions: Sequence[Partition], tasks: int) -> list[list[Partition]
 
 
 def _divide(whole: Partition, store: ClerkArguments) -> list[Partition]:
-    """Return the partitions of a shard, without gaps. An empty shard has one too, since it can get keys later."""
+    """Split a shard into contiguous partitions. An empty shard gets one too, since keys may be added later."""
     found: list[Partition] = []
     start, size = None, 0
     for key, value in store.items(whole):

@@ -1,8 +1,8 @@
-"""Connects the driver to a Dask cluster: that of the user, or one that is started on this machine.
+"""Connects the driver to a Dask cluster: either the user's, or a local one that is started for the job.
 
-A child process runs the latter, until the driver closes a pipe or dies. If the driver started the workers itself, each
-would import its main script again, and get Ctrl-C. The cluster listens on loopback, and accepts only TLS with a
-certificate made for it: Dask runs the code of every client.
+A child process runs the local cluster, until the driver closes a pipe or dies. If the driver started the workers
+itself, each would import its main script again, and get Ctrl-C. The cluster listens on loopback, and accepts only TLS
+with a certificate made for it: Dask runs the code of every client.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class ClosingClient(Client):
 
 @contextmanager
 def dask_client(scheduler: str | None, workers: int | None) -> Iterator[Client]:
-    """Yield a client of the scheduler, or else of ``workers`` new local workers, by default one per core."""
+    """Yield a Dask client for ``scheduler``, or for ``workers`` new local workers (by default, one per core)."""
     with ExitStack() as stack:
         security = None
         if scheduler is None:
