@@ -149,7 +149,7 @@ def _describe(entry: Entry) -> dict[str, Any]:
 
 
 def _key(asked: Mapping[str, Any], name: str) -> str:
-    """Return a key, or the beginning of one, from the arguments of a request; "" if it is missing."""
+    """Decode a key or key prefix from a request's Base64 argument. Return "" if the argument is missing."""
     encoded = asked.get(name) or ""
     try:
         return b64decode(encoded, validate=True).decode()

@@ -1,4 +1,4 @@
-"""Prepares the status of a cluster for the console: groups, moving shards, load of each shard, problems.
+"""Converts a cluster's status into the console's state: groups, moving shards, shard loads and problems.
 
 The result has several parts, since only changed parts are sent to the browsers. cluster_status/ calculates lag, rates
 and progress, and finds the problems.
@@ -42,7 +42,7 @@ _GROUP_TROUBLES: Final = (
     ProblemKind.SILENT_SERVERS,
     ProblemKind.MEMBER,
 )
-"""The kinds of problems that the console shows for a group. It shows only one, of the first kind that occurs."""
+"""The kinds of problems that the console shows for a group, by priority. Only the first one found is shown."""
 
 _FIGURES: Final = ("term", "voter", "lag", "keys", "bytes", "shards", "operations_per_second", "stall_ms", "pending")
 _NO_FIGURES: Final = dict.fromkeys((*_FIGURES, "configuration", "node"))
@@ -79,9 +79,10 @@ def state_parts(seen: StatusSample, loads: Loads, loads_before: Loads) -> Parts:
 
 
 def placement_part(overview: Overview, report: ClusterReport) -> Parts:
-    """Return the part ``placement``: the overview of the hosts, and the groups whose members the cluster chooses.
+    """Return the console's ``placement`` part: the host overview, and the groups whose members are placed
+    automatically.
 
-    A group with a member on no host is left to the administrators.
+    A group with a member that runs on no managed host is managed manually.
     """
     report = msgspec.structs.replace(report, placement=judge(overview))
     found = [each for each in problems(report) if each.kind is ProblemKind.PLACEMENT]
@@ -137,7 +138,7 @@ def _host(host: HostReport, found: Sequence[Problem]) -> dict[str, Any]:
 
 
 def _group(name: GroupName, seen: StatusSample, found: Sequence[Problem]) -> dict[str, Any]:
-    """Return the figures of ``top`` for a group, with its problems and with all its servers."""
+    """Return a group's row as in ``top``, adding its problems and a row for each of its servers."""
     report = seen.report
     members = report.controller if name == "controller" else report.groups[name]
     group = group_line(name, members, seen)
@@ -171,7 +172,7 @@ def _group(name: GroupName, seen: StatusSample, found: Sequence[Problem]) -> dic
 
 
 def _trouble(name: GroupName, is_listed: bool, found: Sequence[Problem]) -> str | None:
-    """Return the message for the first problem of a group and for the moves that wait for it, or None.
+    """Return the text that describes a group's most important problem and the moves that wait for it, or None.
 
     A group that has left may be shut down; the report has its outage only while its data is needed.
     """
@@ -195,7 +196,7 @@ def _silent_member(endpoint: str, node: int | None) -> dict[str, Any]:
 
 
 def _joining_member(learner: LearnerStatus) -> dict[str, Any]:
-    """Return the line of a server that is being added and is in no configuration yet."""
+    """Return the row for a server that is being added, and is not in the configuration yet."""
     known = {"node": learner.node, "endpoint": learner.endpoint, "lag": learner.behind}
     return {**_NO_FIGURES, **known, "role": "joining", "wrong": None if learner.answers else "does not answer"}
 

@@ -101,13 +101,16 @@ class _WithServerLabel(Collector):
 
 
 class _ValueCollector(Collector):
-    """The values to format."""
+    """A Prometheus collector that yields the samples to be formatted."""
 
     def __init__(self) -> None:
         self.samples: list[Sample] = []
 
     def describe(self) -> Iterable[Metric]:
-        """Return the names only: otherwise the registry would collect all values at registration."""
+        """Return the metrics without values.
+
+        Without this method, the registry would collect all values at registration.
+        """
         return [_family(name) for name in METRICS]
 
     def collect(self) -> Iterator[Metric]:
@@ -126,7 +129,7 @@ class _ValueCollector(Collector):
 
 
 def _frozen(sample: Sample) -> Sample:
-    """Return a sample that does not change while it is formatted."""
+    """Return a sample that cannot change while a thread formats it, by copying it if it is a histogram."""
     return sample._replace(value=sample.value.copy()) if isinstance(sample.value, Histogram) else sample
 
 

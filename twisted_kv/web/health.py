@@ -43,7 +43,7 @@ class Check(NamedTuple):
 def run_checks(
     server: ServerView | None, probes: Probes | None, statuses: Sequence[Mapping[str, Any]] = ()
 ) -> list[Check]:
-    """Run all checks of a server; there is only one until its directories are open.
+    """Run all of a server's health checks. Until its directories are open, return a single failed check.
 
     Args:
         statuses: the current status of each member, if the caller already has them.

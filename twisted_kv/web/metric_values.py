@@ -1,7 +1,7 @@
 """Current values of all metrics of a server, read when Prometheus scrapes.
 
-Unknown values are left out, not reported as 0: a member of a group that has not formed has no leader and no log, a
-controller no shards.
+Unknown values are left out, not reported as 0: a member of a group that has not formed has no leader and no log, and a
+controller has no shards.
 """
 
 from __future__ import annotations
@@ -53,7 +53,10 @@ OUTCOMES: Final[Mapping[type, str]] = {
 """The request outcome for each response type. Any other response is "done", and an exception is "error"."""
 
 ALERTED: Final = ("busy", "error")
-"""The outcomes that have alerts. They start at 0, since Prometheus misses the first event of a series starting at 1."""
+"""The outcomes that alerts depend on.
+
+Their series start at 0, since Prometheus misses the first event of a series that starts at 1.
+"""
 NOT_COUNTED: Final = frozenset({PEER_HELLO, PEER_STEP, PEER_ROWS, WHO})
 """The verbs whose responses are not counted."""
 
@@ -75,7 +78,7 @@ Values = Iterator[tuple[str, tuple[str, ...], float | Histogram]]
 
 
 def samples_of(server: ServerView | None, probes: Probes | None) -> Iterator[Sample]:
-    """Return all values; before the directories are open, only the versions."""
+    """Yield the samples of all metrics. Until the directories are open, yield only the build information."""
     yield Sample("twisted_kv_build_info", _versions(), 1)
     if server is None or probes is None:
         return
@@ -129,7 +132,7 @@ def _of_placement(overview: Overview) -> Values:
 
 
 def _of_refusals(guard: IRefusalCounters | None) -> Values:
-    """Return the refusals, the calls of etcd's clients, and the state of the certificate."""
+    """Yield the samples for rejected requests, etcd calls, and the state of the certificate."""
     if guard is None:
         return
     for labels, count in sorted(guard.refused.items()):

@@ -27,7 +27,7 @@ class ServerMonitor:
         self.view: ServerView | None = None
 
     def start(self, view: ServerView) -> None:
-        """Add the parts of the server, whose directories are open, and begin to probe its peers."""
+        """Start monitoring a server whose directories are open, and begin probing its peers."""
         self.view = view
         self._probes = Probes(partial(other_servers, view.members), view.network, self._clock)
 

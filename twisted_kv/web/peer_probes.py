@@ -1,4 +1,4 @@
-"""Measures whether the peers of a server, and the controllers of a group, answer, and how fast.
+"""Probes a server's peers and controllers, to measure whether they respond and how quickly.
 
 A probe is a small request without a quorum, over the connections that all requests use. So the duration includes
 queues at both ends, and for the first probe the time to connect.
@@ -24,7 +24,7 @@ assert TIMEOUT_SECONDS < PROBE_SECONDS
 
 
 class Probes:
-    """Probes each endpoint every PROBE_SECONDS, from now on.
+    """Probes each endpoint every PROBE_SECONDS, starting when it is created.
 
     Args:
         endpoints: returns the current endpoints.

@@ -18,15 +18,15 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 PROC: Final = Path("/proc/self")
-# Places in /proc/self/stat, counted from the state, which follows the name of the program (proc_pid_stat(5)).
+# Field positions in /proc/self/stat, counted from the state field after the program name (proc_pid_stat(5)).
 _STARTED, _VIRTUAL_BYTES, _RESIDENT_PAGES = 19, 20, 21
 
 
 class ProcessMetrics(Collector):
-    """Collects them at each scrape; what the system does not provide is left out.
+    """Collects the process metrics at each scrape, omitting any that the system does not provide.
 
     Args:
-        proc: where the kernel describes this process.
+        proc: this process's directory in /proc.
     """
 
     def __init__(self, proc: Path = PROC) -> None:

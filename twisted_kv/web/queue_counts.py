@@ -1,7 +1,7 @@
 """Counts the jobs of the queues that a leader serves, for its metrics.
 
-The counting runs between the entries of the log, and must first sort the keys of each shard that has queues. If it
-has to wait or takes longer than one slice of work, the metrics show the last complete result meanwhile.
+Counting is interleaved with applying log entries, and must first sort the keys of each shard that has queues. If it has
+to wait or takes longer than one slice of work, the metrics show the last complete result meanwhile.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ QUEUES_MAX: Final = 100
 
 
 class QueueCounts:
-    """The queues of one member.
+    """The job counts of the queues that one group member serves.
 
     Attributes:
         has_more: whether the last result leaves out some queues.
@@ -33,7 +33,7 @@ class QueueCounts:
         self._counting: Work[None] | None = None
 
     def read(self) -> dict[str, JobCounts]:
-        """Return the counts by the names of the queues; none unless this member leads a group."""
+        """Return the job counts by queue name. The result is empty unless this member leads a group."""
         machine, replica = self._member.machine, self._member.replica
         if not isinstance(machine, GroupMachine) or replica is None or not replica.is_leader:
             self._found, self.has_more = {}, False

@@ -8,7 +8,7 @@ from typing import Any
 
 
 def request_rates(before: Mapping[str, Any], now: Mapping[str, Any], seconds: float) -> dict[str, Any] | None:
-    """Return the figures between two samples, which map endpoints to their responses to ``loads``.
+    """Return latencies and error rates between two samples, each of which maps endpoints to ``loads`` responses.
 
     Servers that are too old or have restarted are left out; the result is None if no server remains.
 

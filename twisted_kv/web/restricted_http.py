@@ -47,7 +47,7 @@ TOO_LARGE: Final = b"\r\n".join(
 
 
 class HttpAnswer(NamedTuple):
-    """Content of an answer."""
+    """The status, content type and body of an HTTP response."""
 
     body: bytes
     status: int = 200
@@ -58,7 +58,7 @@ Page = Callable[[Request], "HttpAnswer | Deferred[HttpAnswer]"]
 
 
 class PageResource(Resource):
-    """A path without paths below it."""
+    """A resource without children."""
 
     log = Logger()
 
@@ -101,12 +101,12 @@ class Root(Resource):
 
 
 class PlainRequest(Request):
-    """A request whose answer has the headers of ``HEADERS``; otherwise Twisted would send its version.
+    """A request whose response carries the headers in ``HEADERS``, which also hide Twisted's version.
 
     Query and cookies are not parsed: Twisted needs about a microsecond for each of their characters, in the reactor.
 
     Attributes:
-        query: what follows the question mark.
+        query: the raw query string.
     """
 
     query = b""
@@ -142,7 +142,8 @@ class BodylessRequest(PlainRequest):
     _has_body = False
 
     def gotLength(self, length: int | None) -> None:
-        # Otherwise Twisted would read the whole body, however long, before it handles the request. None: chunked.
+        # Otherwise Twisted would read the whole body, however long, before it handles the request. A length of None
+        # means chunked encoding.
         if length != 0:
             self._has_body = True
             connection: Any = self.channel.transport
@@ -151,7 +152,7 @@ class BodylessRequest(PlainRequest):
         super().gotLength(0)
 
     def handleContentChunk(self, data: bytes) -> None:
-        """Drop data that was already on its way."""
+        """Discard any body data that the client has already sent."""
 
     def process(self) -> None:
         if self._has_body:
@@ -184,10 +185,10 @@ class QuietSite(Site):
         super().__init__(root, timeout=idle_seconds, reactor=clock, parsePOSTFormSubmission=False)
 
     def startFactory(self) -> None:
-        """Open no log file of requests."""
+        """Do nothing, so that no access log is opened."""
 
     def stopFactory(self) -> None:
-        """Close no log file of requests."""
+        """Do nothing, since there is no access log to close."""
 
     def log(self, request: Any) -> None:
         """Log nothing: monitoring sends a request every few seconds."""
@@ -197,7 +198,7 @@ class HttpConnection(ProtocolWrapper):
     """A connection.
 
     Attributes:
-        is_idle: whether no complete request waits for its answer.
+        is_idle: whether no request is being handled.
     """
 
     is_idle = True
@@ -222,7 +223,7 @@ class BoundedFactory(WrappingFactory):
     vanished_seconds = VANISHED_SECONDS
 
     def close_excess(self) -> None:
-        """Close a connection if there is one too many."""
+        """Close the oldest idle connection if the limit is exceeded."""
         if len(self.protocols) > self.connections_max:
             oldest = next(connection for connection in self.protocols if connection.is_idle)
             del self.protocols[oldest]
@@ -259,7 +260,7 @@ def header_text(request: Request, header: str) -> str:
 
 
 def send_answer(answer: HttpAnswer, request: Request, gone: list[Failure]) -> None:
-    """Send an answer, unless the client has disconnected: ``gone`` has the failure of ``request.notifyFinish()``."""
+    """Send a response, unless the client has disconnected. ``gone`` is non-empty if ``notifyFinish`` has failed."""
     if gone:
         return
     request.setResponseCode(answer.status)

@@ -149,7 +149,7 @@ class WebServer:
         return await self._watch.activity()
 
     def _own_state(self) -> dict[str, Any]:
-        """Return the state of this server that the console shows beside that of the cluster."""
+        """Return this server's own state, which the console shows next to the cluster's."""
         checks = self._monitor.checks()
         names = [check.member for check in checks if check.name == "directory"] or [checks[0].member]
         wrong = [check.text for check in checks if check.problem is not None]

@@ -1,4 +1,4 @@
-"""Changes the servers of groups for administrators who use the console.
+"""Adds, removes and replaces a group's servers on behalf of console administrators.
 
 A new server may have many gigabytes to copy, so a request returns once the group has accepted the new server, and the
 change continues in the background. If this server stops meanwhile, repeating the request resumes it.
@@ -55,7 +55,7 @@ class ServerChanges:
         }
 
     def close(self) -> Deferred[None]:
-        """Stop all changes where they are."""
+        """Cancel all running changes, without undoing them."""
         self._running.cancel()
         return succeed(None)
 

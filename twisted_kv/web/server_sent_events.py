@@ -1,7 +1,7 @@
 """Sends the state of the cluster to browsers, as server-sent events.
 
-A browser that does not read gets nothing more until it does, then the whole state; after a while it is disconnected. So
-at most one event per browser waits beyond the buffer of its connection.
+While a browser is not reading, it gets no events. If it resumes, it gets the whole state, and if it does not, it is
+eventually disconnected. At most one event per browser is therefore queued beyond its connection's buffer.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ RETRY_MS: Final = 1000
 
 
 class EventStream(Resource):
-    """The path of the events.
+    """The resource that serves the event stream.
 
     Args:
         watch: returns the source of the events, or None until it exists.
@@ -56,7 +56,7 @@ class EventStream(Resource):
 
 @implementer(IPushProducer)
 class BrowserStream:
-    """One browser."""
+    """The event stream to one browser."""
 
     def __init__(self, request: Any, watch: ClusterWatch, clock: IReactorTime) -> None:
         self._request = request
@@ -85,13 +85,13 @@ class BrowserStream:
             self._request.write(b"event: tick\ndata:\n\n")
 
     def pauseProducing(self) -> None:
-        """The browser does not read fast enough."""
+        """Called by Twisted when the browser is not reading fast enough. Starts the disconnect timer."""
         if not self._paused:
             self._paused = True
             self._timeout.start(UNREAD_SECONDS_MAX, self._request.channel.forceAbortClient)
 
     def resumeProducing(self) -> None:
-        """The browser reads again."""
+        """Called by Twisted when the browser reads again. Sends the whole state if it missed an event."""
         self._paused = False
         self._timeout.stop()
         if self._missed:

@@ -1,6 +1,7 @@
-"""The parts of a server that the web server reads. Unless they return a Deferred, they answer from memory.
+"""Read-only views of a server for the web server. Their functions do no I/O unless they return a Deferred.
 
-The protocols describe classes of ``server``, ``etcd`` and ``redis``: those packages import this one.
+The protocols describe classes in ``server``, ``etcd`` and ``redis``, which cannot be imported here because they import
+this one.
 """
 
 from __future__ import annotations
@@ -99,11 +100,11 @@ class MemberView:
 
 @dataclass(frozen=True)
 class HostView:
-    """A host.
+    """The view of a host.
 
     Attributes:
-        controllers: returns their endpoints.
-        problem: returns why the host cannot report to them; "" if it can.
+        controllers: returns the controllers' endpoints.
+        problem: returns why the host cannot report to the controllers; "" if it can.
         servers: returns why each of the host's servers is not ready, or "" if it is, by name.
         metrics: returns the metrics of those servers that answer, as text.
         overview: asks the controllers about all hosts. Raises a KVError.

@@ -1,6 +1,6 @@
 """Derives events for the console from the differences between two samples of the cluster's status.
 
-Events between two samples are missed. A time without samples is an event, too.
+A change that is undone between two samples is missed. A gap in the samples is itself recorded as an event.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from twisted_kv.web.console_state import Parts
 
 KEPT_MAX: Final = 300
 MOVES_SHOWN_MAX: Final = 5
-"""Pairs of groups that are listed in the event of a configuration."""
+"""The maximum number of (source, destination) pairs listed in a configuration event."""
 GAP_SECONDS: Final = 10.0
 
 Event = dict[str, Any]
 
 
 class Timeline:
-    """The last events."""
+    """The most recent events in a cluster."""
 
     def __init__(self) -> None:
         self._kept: deque[Event] = deque(maxlen=KEPT_MAX)
