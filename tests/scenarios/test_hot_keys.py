@@ -261,6 +261,26 @@ def test_a_transaction_with_a_short_timeout_ends_a_long_turn(bank, target):
     assert cluster.run(bank.transfer(bank.ann, bank.bob, timeout=0.5))
 
 
+@pytest.mark.parametrize("share", [0.65, 0.7, 0.75])
+def test_a_late_retry_on_replicated_groups_has_a_known_outcome(share):
+    with opened_bank(members=3) as bank:
+        cluster, other, attempts = bank.cluster, bank.cluster.clerk(), count()
+        cluster.pass_time(1)
+        cluster.run(other.increment(bank.bob))
+        cluster.network(delay=(0.025, 0.0275))
+        cluster.run(bank.clerk.increment(bank.bob))
+        ends_at = cluster.now + share
+
+        async def late(tx):
+            await tx.get_many([bank.ann, bank.bob])
+            await (cluster.sleep(max(0, ends_at - cluster.now)) if next(attempts) else other.increment(bank.bob))
+            tx.put(bank.ann, "2")
+            tx.put(bank.bob, "2")
+
+        ended = bank.clerk.transaction(late, timeout=1.0)
+        assert cluster.run(ended.addCallbacks(lambda _: True, lambda failure: failure.value.definite))
+
+
 def test_one_slow_write_does_not_make_a_contended_function_give_up(bank):
     cluster, other, attempts = bank.cluster, bank.cluster.clerk(), count()
 

@@ -54,10 +54,10 @@ class Run:
 
 
 @lru_cache(maxsize=1 + len(PEAK_CALLERS))
-def run_callers(workload, latency, timeout, callers):
+def run_callers(workload, members, latency, timeout, callers):
     """Run callers in a closed loop, each of which adds 1 to ``bob``, beside a few other calls."""
     run, numbers, added = Run(), count(), count()
-    with opened_bank() as bank:
+    with opened_bank(members) as bank:
         cluster = bank.cluster
         clerks, other = [cluster.clerk() for _ in range(CLERKS)], cluster.clerk()
         cluster.pass_time(1)  # until the groups have raised their feature level
@@ -100,19 +100,20 @@ def run_callers(workload, latency, timeout, callers):
 
 
 def grid():
-    """Yield the cases. A timeout is at least 20 round trips, or there would be no time to wait for anything."""
-    shapes = [(0.002, 0.5), (0.025, 1.0), (0.1, 4.0), (0.1, 10.0)]
-    for workload, (latency, timeout), callers in product((transfer, update, order), shapes, (30, 1000)):
+    """Yield the cases. A timeout lasts for at least 20 writes, or there would be no time to wait for anything."""
+    shapes = [(1, 0.002, 0.5), (1, 0.025, 1.0), (1, 0.1, 4.0), (1, 0.1, 10.0), (3, 0.025, 2.2), (3, 0.1, 10.0)]
+    for workload, shape, callers in product((transfer, update, order), shapes, (30, 1000)):
+        members, latency, timeout = shape
         is_sample = (latency, timeout, callers) == (0.025, 1.0, 30)
-        name = f"{workload.__name__}-{1000 * latency:g}ms-{timeout:g}s-{callers}"
+        name = f"{workload.__name__}-{members}members-{1000 * latency:g}ms-{timeout:g}s-{callers}"
         marks = pytest.mark.slow if is_sample else pytest.mark.long
-        yield pytest.param(workload, latency, timeout, callers, id=name, marks=marks)
+        yield pytest.param(workload, *shape, callers, id=name, marks=marks)
 
 
-@pytest.mark.parametrize(("workload", "latency", "timeout", "callers"), [*grid()])
-def test_an_overloaded_key_keeps_the_contract(workload, latency, timeout, callers):
-    peak = max(run_callers(workload, latency, timeout, few).successes.total() for few in PEAK_CALLERS)
-    run = run_callers(workload, latency, timeout, callers)
+@pytest.mark.parametrize(("workload", "members", "latency", "timeout", "callers"), [*grid()])
+def test_an_overloaded_key_keeps_the_contract(workload, members, latency, timeout, callers):
+    peak = max(run_callers(workload, members, latency, timeout, few).successes.total() for few in PEAK_CALLERS)
+    run = run_callers(workload, members, latency, timeout, callers)
 
     assert [str(error) for error in run.errors if not error.definite] == [], "errors are definite"
     assert run.unaccounted == 0, "a failed call has no effect"

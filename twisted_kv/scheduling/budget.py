@@ -20,8 +20,10 @@ SAFETY_FACTOR: Final = 1.5
 """Work may take this many times as long as it has recently."""
 ESTIMATE_SHARE_MAX: Final = 1 / 2
 """An estimate reserves at most this share of a timeout, so that an outdated one cannot reject every call."""
-COMMIT_SHARE_MAX: Final = 1 / 4
+COMMIT_SHARE_MAX: Final = 3 / 8
 """The same limit for a call that has already waited or run its function."""
+ANSWER_SHARE_MAX: Final = 1 / 4
+"""The same limit for the response to a write that a leader has been holding."""
 CROSS_GROUP_WRITES: Final = 3
 """A cross-group commit takes about as long as this many writes."""
 OVERLOAD_SHARE: Final = 1 / 8
@@ -45,7 +47,8 @@ OLD_CLERK_SECONDS: Final = 0.1
 
 assert SEND_SECONDS < JITTER_SECONDS <= OLD_CLERK_SECONDS
 assert QUEUE_SHARE + ESTIMATE_SHARE_MAX < 1, "a queued call must still have time when it is sent"
-assert ADMISSION_SHARE + COMMIT_SHARE_MAX < 1, "a large request must learn that it was not admitted"
+assert ANSWER_SHARE_MAX < COMMIT_SHARE_MAX < ESTIMATE_SHARE_MAX, "a call that has come further reserves less"
+assert ADMISSION_SHARE + ANSWER_SHARE_MAX < 1, "a large request must learn that it was not admitted"
 assert TURN_SHARE < POLL_SHARE, "a turn must end during the poll of the call that ends it"
 assert OVERLOAD_SHARE < ESTIMATE_SHARE_MAX < OVERLOAD_SHARE_MAX < 1, "a call that gets its key may still commit"
 
@@ -70,7 +73,7 @@ class CallBudget(NamedTuple):
         It reserves a smaller share of the timeout, because one slow write must not waste what the call has done.
 
         >>> CallBudget(10, 10).latest_commit(0.1), CallBudget(10, 10).latest_commit(60)
-        (9.8, 7.5)
+        (9.8, 6.25)
         """
         return self.deadline - min(seconds_needed(work_seconds), COMMIT_SHARE_MAX * self.timeout)
 
@@ -82,7 +85,7 @@ class CallBudget(NamedTuple):
         >>> CallBudget(10, 10).latest_answer(0.1), CallBudget(10, 10).latest_answer(60)
         (9.65, 7.5)
         """
-        return self.latest_commit(2 * write_seconds)
+        return self.deadline - min(seconds_needed(2 * write_seconds), ANSWER_SHARE_MAX * self.timeout)
 
     def give_up_at(self, work_seconds: float) -> float:
         """Return when the call stops waiting for an overloaded key, if it needs this long once it has the key.

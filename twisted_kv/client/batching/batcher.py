@@ -239,6 +239,8 @@ class Batcher(ABC):
     def _measure(self, answer: Any, request: Request, seconds: float, in_flight: int) -> None:
         time = self.request_time
         if type(answer) is Outcomes:
+            if seconds < time.seconds and all(type(each) is WrongGroup for each in answer.outcomes):
+                return  # nothing was logged, so a write takes longer than this
             # A request that was not executed has spent all its time waiting for other clients.
             time.record(seconds, in_flight if Done in map(type, answer.outcomes) else 1)
         elif request_seconds(request.seconds_max, seconds) <= 0:  # it has timed out, and would have taken even longer

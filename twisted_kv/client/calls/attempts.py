@@ -343,7 +343,7 @@ class Attempts:
         seconds = (1 + self._commit_writes) * self._write_seconds()
         if turn.is_overloaded:
             return self._budget.give_up_at(seconds + self._work_seconds)
-        return self._budget.latest_start(seconds)
+        return self._budget.latest_commit(seconds)
 
     async def _take(self, attempt: Attempt, turn: Turn, wanted: Wanted) -> None:
         began = self._clock.seconds()

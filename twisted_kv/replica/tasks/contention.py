@@ -16,7 +16,7 @@ from twisted_kv.replica.contention_settings import CoordinatorSettings
 from twisted_kv.replica.tasks.key_queues import KeyQueues
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.replica.tasks.voting import Voting
-from twisted_kv.scheduling.budget import CallBudget, can_be_served
+from twisted_kv.scheduling.budget import CallBudget, can_be_served, poll_seconds
 from twisted_kv.scheduling.deadlines import Deadlines
 from twisted_kv.scheduling.tasks import ROUNDING_SECONDS
 from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED, QUEUE_IS_FULL, REDIRECT
@@ -133,7 +133,7 @@ class Contention:
         if now + ROUNDING_SECONDS < voting.deadline and not self._is_overloaded(voting):
             self._deadlines.add(voting, voting.deadline)
         elif self._has_time(voting, voting.deadline - now):
-            self._deadlines.add(voting, (now + voting.deadline) / 2)
+            self._deadlines.add(voting, now + poll_seconds(voting.deadline - now))
         else:
             cause = QUEUE_IS_FULL if voting.is_queued else KEY_IS_LOCKED
             self._give_up(voting, "" if key is None else cause + quote(key))
