@@ -1,8 +1,9 @@
 """Checks that a group has a leader whenever a majority of its members is working (Raft §5.2).
 
-A majority works if its members run, have healthy log disks, and can reach each other over links that lose at most one
-message in ten. A violation is reported if there was such a majority for ``LEADERLESS_SECONDS``, and no leader in the
-whole group. Groups that change their voters by themselves are checked only when the faults end (runner/recovery.py).
+A majority counts as working if its members run, have healthy log disks, and can reach each other over links that lose
+at most one message in ten. A violation is reported if there was such a majority for ``LEADERLESS_SECONDS``, and no
+leader in the whole group. Groups that change their voters by themselves are checked only when the faults end
+(runner/recovery.py).
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from twisted_kv.simulation.world.network import Hub
 
 CHECK_SECONDS: Final = 0.1
 LEADERLESS_SECONDS: Final = 20 * ELECTION_TICKS * TICK_SECONDS
-"""Twenty election timeouts: time for at least ten elections, most of which have a winner."""
+"""How long a working majority may have no leader. This allows at least ten elections, most of which succeed."""
 
 
 class IObservedCluster(Protocol):
-    """A cluster as this checker sees it."""
+    """The parts of a simulated cluster that this checker reads."""
 
     hub: Hub
     self_changing: set[int]

@@ -47,7 +47,7 @@ LIMIT_FACTOR: Final = 3
 
 
 class ServiceChecker:
-    """Checks at each tick of a core whether its member may still serve.
+    """Checks at each tick of a consensus core that its member steps down and fails waiting calls when it should.
 
     Args:
         replica: returns the replica that runs the core; None until it exists.
@@ -75,7 +75,7 @@ class ServiceChecker:
         self._role: Any = None
         self._answered: dict[int, int] = {}
         self._saving_since: float | None = None
-        # Ticks, not seconds: a member that was paused could not answer meanwhile.
+        # Counted in ticks, not seconds, because a paused member cannot respond while it is paused.
         self._not_serving_since: int | None = None
         self._no_follower_reads_at = 0
         self._led_term: int | None = None
@@ -98,7 +98,7 @@ class ServiceChecker:
         self._check_service()
 
     def before_step(self, message: Any) -> None:
-        """Record a message before it is stepped."""
+        """Record a message before it is passed to the core's ``step``."""
         if self._state.role.public_role is Role.LEADER and self._led_term != self.term:
             self._led_term, self._not_serving_since = self.term, None  # it may lose this term before its next tick
         sender = getattr(message, "sender", None)
@@ -117,7 +117,10 @@ class ServiceChecker:
         self._saving_since = None
 
     def _check_majority(self, role: Any) -> None:
-        """Allow two election timeouts; a leader should step down after one."""
+        """Check that a majority has responded to the leader within two election timeouts.
+
+        It should step down after one.
+        """
         state = self._state
         if role is not self._role:
             self._role = role
@@ -163,7 +166,7 @@ def waiting_calls(replica: Replica) -> int:
 
 
 def check_stopped(replica: Replica | None, report: ReportViolation, name: str) -> None:
-    """Check that no call waits at a replica that had stopped before its process ended."""
+    """Check that a replica which stopped before its process ended has left no call waiting."""
     if replica is not None and replica.is_stopped and waiting_calls(replica):
         report(NO_STUCK_CALLS, f"{waiting_calls(replica)} calls wait at {name}, which has stopped")
 
@@ -194,7 +197,9 @@ class SaveCheckedDisk:
 
 
 class ForwardingChecker:
-    """Wraps a controller's network and handlers to check that an unanswered forwarded change is reported as unknown.
+    """Checks that a controller reports an unknown outcome if a change that it forwarded gets no response.
+
+    It wraps the controller's network and handlers.
 
     A query may be reported as refused, because it changes nothing.
 

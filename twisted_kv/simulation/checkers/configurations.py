@@ -47,7 +47,7 @@ from twisted_kv.state_machine.controller_commands import (
 
 
 class ConfigurationChecker:
-    """Checks the configurations made so far, and the results of administrators.
+    """Checks each configuration that the controllers create, and the results that administrators receive.
 
     Args:
         report: called with the checker's name and the text of each violation.
@@ -102,14 +102,14 @@ class ConfigurationChecker:
             self._report(CONFIGURATIONS, f"{name} has another configuration {configuration.num} than was made")
 
     def is_known(self, configuration: Configuration) -> bool:
-        """Whether the controllers have made exactly this configuration."""
+        """Return whether the controllers have created exactly this configuration."""
         num = configuration.num
         return num < len(self._known) and self._known[num] == configuration
 
     def is_valid_view(self, view: Configuration) -> bool:
-        """Whether the controllers have made this configuration, apart from cancelled moves to one group.
+        """Return whether a group's view of a configuration matches the controllers', except for cancelled moves.
 
-        A group that starts below feature level 4 does not see these moves.
+        A group that starts below feature level 4 does not see the cancelled moves to itself.
         """
         if view.num >= len(self._known) or len(view.shards) != len(self._known[view.num].shards):
             return False
@@ -125,7 +125,7 @@ class ConfigurationChecker:
         return is_older and view == replace(made, shards=(*shards,), holders=(*holders,), sources=(*sources,))
 
     def _on_first_applied(self, value: Any, reply: Any, newest: Configuration, machine: Any) -> None:
-        """Check a command at the first controller that applies it."""
+        """Check a command when it is applied for the first time, on any controller."""
         if isinstance(value, Arrive) and value.level < 4:
             self._older.add((value.gid, value.joined))
         if not self._known:
@@ -202,7 +202,7 @@ class ConfigurationChecker:
         self._on_received(configuration, name)
 
     def on_numbered_received(self, num: int, newest_before: int, configuration: Configuration, name: str) -> None:
-        """Check the result of a query for a number.
+        """Check the result of a query for a configuration by number.
 
         Args:
             num: the requested number, from 0. A number beyond the newest returns the newest configuration.
@@ -241,7 +241,7 @@ def find_error(
     replaces_claim: bool = False,
     is_claimed: Callable[[GroupEntry], bool] = lambda member: True,
 ) -> str:
-    """Return what is wrong with the configuration that a change made, or "".
+    """Return what is wrong with the configuration that a change produced, or "" if it is correct.
 
     Args:
         after: the resulting configuration, which is ``before`` if nothing changed.

@@ -23,11 +23,11 @@ from twisted_kv.consensus.types import (
 from twisted_kv.simulation.checkers.event_coverage import Coverage
 
 Observer = Callable[[Any, Any], Callable[[], None] | None]
-"""Called with the observer of a core and a message before it is stepped. May return a function to call afterwards."""
+"""A hook that is called with the CoreCoverage and a message before ``step``. It may return a function to call after."""
 
 
 class CoreCoverage:
-    """Observes one core from its start to its end.
+    """Counts the rare events of one consensus core, from its start to its end.
 
     Attributes:
         observers: type of a message → its observer.
@@ -86,7 +86,7 @@ class CoreCoverage:
     # ── implemented for each kind of core ──────────────────────────────────────────────────────────
 
     def is_read_too_early(self) -> bool:
-        """Whether the leader does not know yet what was committed before its term."""
+        """Return whether the leader does not yet know what was committed before its term, and so cannot serve reads."""
         raise NotImplementedError
 
     def on_save(self, ready: Ready) -> None:

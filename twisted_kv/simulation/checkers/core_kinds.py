@@ -30,7 +30,7 @@ MESSAGE_PURPOSES = (
 
 
 class DurableState(msgspec.Struct):
-    """What a member has on disk.
+    """The state that a member is known to have saved on disk.
 
     Attributes:
         term, vote: the last saved term and vote.
@@ -74,7 +74,7 @@ class CoreKind(NamedTuple):
         term: returns the term of a core's state or of a message.
         vote_in: returns the term of a hard state, and the node that is voted for, or 0.
         is_durable: returns whether everything that a message promises is on disk.
-        chained: True if an entry confirms all entries before it, as in Raft: then an entry has the same term in all
+        chained: True if an entry implies all entries before it, as in Raft. An entry then has the same term in all
             logs, and installing a snapshot removes entries that follow another history. False if each slot is
             independent, as in Paxos.
         messages: purpose (``MESSAGE_PURPOSES``) → message types.

@@ -1,7 +1,7 @@
 """Counts a cluster's rare events (simulation/world/rare_events.py) at points where they have certainly happened.
 
-It observes the calls through the wrappers in nemesis/observed_member.py and the state of the cores, without changing
-anything. Events of a group are counted at the first replica that applies an entry.
+This module observes the calls through the wrappers in nemesis/observed_member.py and the state of the cores, without
+changing anything. Events of a group are counted at the first replica that applies an entry.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from twisted_kv.transport.protocol import ROWS_ANSWER
 
 
 class Coverage:
-    """The observed state of a whole cluster, across all restarts.
+    """Observes a whole cluster, across all restarts, and counts its rare events.
 
     Groups have the same gids as in the cluster, and gid 0 stands for the controllers.
 
@@ -166,7 +166,7 @@ class Coverage:
                 self._permitted.add(command)
 
     def was_permitted(self, command: bytes) -> bool:
-        """Whether all operations of a write were permitted when it was logged."""
+        """Return whether all operations of a write were permitted when it was logged."""
         return command in self._permitted
 
     def on_applied(self, gid: int, position: LogPosition, machine: Any, command: bytes, reply: Any, name: str) -> None:
@@ -197,7 +197,7 @@ class Coverage:
 
 
 class _GroupCoverage:
-    """The observed state of one group, at the first replica that applies an entry."""
+    """Counts one group's rare events. Each entry is observed at the first replica that applies it."""
 
     def __init__(self, coverage: Coverage, gid: int) -> None:
         self._coverage = coverage
@@ -334,7 +334,7 @@ class _GroupCoverage:
 
 
 class _ControllerCoverage:
-    """The observed state of the controllers, at the first replica that applies an entry."""
+    """Counts the controllers' rare events. Each entry is observed at the first replica that applies it."""
 
     def __init__(self, coverage: Coverage) -> None:
         self._coverage = coverage

@@ -26,8 +26,9 @@ class RecordedCall(msgspec.Struct):
     Attributes:
         client: name of the client.
         verb, key, argument: the operation; get and delete have no argument.
-        invoked, returned: numbers of the two events; ``returned`` is NEVER if the outcome is unknown.
-        at: virtual seconds of the invocation.
+        invoked, returned: the sequence numbers of the call's start and end events. ``returned`` is NEVER if the outcome
+            is unknown.
+        at: the virtual time of the invocation, in seconds.
         result: for a get, the value, or None if the key is missing. For a delete, whether the key existed. For a
             put_hash, the previous value, or "".
     """
@@ -125,8 +126,9 @@ class CallHistory:
     def lose(self, is_affected: Callable[[str], bool], is_lost: Callable[[RecordedCall], bool]) -> None:
         """Record that some acknowledged writes may have been lost at this moment.
 
-        The calls so far are checked as one history. In the next history, each lost write may or may not have taken
-        effect, and earlier reads are left out. A pending call may still return a result from before the loss.
+        The calls so far are checked as a separate history. In the history that continues from here, each lost write may
+        or may not have taken effect, and earlier reads are left out. A pending call may still return a result from
+        before the loss.
 
         Args:
             is_affected: returns whether writes to a key may be lost.

@@ -29,7 +29,7 @@ ENDS_TTL: Final = "pd"
 def shard_of_key(key: str, shards: int) -> int:
     """Return a key's shard.
 
-    It depends on the text between the first "{" and the next "}", or on the whole key if there is no such text.
+    The shard depends on the text between the first "{" and the next "}", or on the whole key if there is no such text.
 
     >>> shard_of_key("{a}b", 7) == shard_of_key("a", 7), shard_of_key("{}b", 7) == shard_of_key("{}c", 7)
     (True, False)
@@ -45,7 +45,7 @@ def has_all_permissions(users: Users, caller: str) -> bool:
 
 
 def is_permitted(users: Users, caller: str, verb: str, key: str, end: str | None = None) -> bool:
-    """Whether this caller may execute the operation with this letter in ``RIGHTS``.
+    """Return whether a caller may execute an operation. ``verb`` is the operation's letter in ``RIGHTS``.
 
     If ``end`` is given, the operation covers the keys from ``key`` up to but excluding ``end``.
 
@@ -67,12 +67,12 @@ def is_permitted(users: Users, caller: str, verb: str, key: str, end: str | None
 
 
 def may_execute(users: Users, caller: str, operation: Operation) -> bool:
-    """Whether this caller may execute an operation of the log."""
+    """Return whether a caller may execute every part of a logged operation."""
     return all(is_permitted(users, caller, *part) for part in parts_of(operation))
 
 
 def _covers(prefixes: Iterable[str], start: str, end: str | None) -> bool:
-    """Whether a single one of the prefixes covers the whole range."""
+    """Return whether any one of the prefixes covers the whole range by itself."""
     for prefix in prefixes:
         if start[: len(prefix)] != prefix:
             continue
@@ -84,7 +84,7 @@ def _covers(prefixes: Iterable[str], start: str, end: str | None) -> bool:
 
 
 def parts_of(operation: Operation) -> Iterator[Part]:
-    """Yield everything that an operation does; reads and conditions have the verb "r", and "h" reads and writes."""
+    """Yield the (verb, key, end) of each key access in an operation. Reads and conditions have the verb "r"."""
     if operation.verb in ("t", "x"):
         yield from _parts_of_transaction(TRANSACTIONS.decode(operation.value))
     elif operation.verb == "b":
@@ -109,7 +109,7 @@ def _parts_of_transaction(transaction: Transaction) -> Iterator[Part]:
 
 
 def is_refused_as_full(outcome: object) -> bool:
-    """Whether an outcome is the refusal of a full group."""
+    """Return whether an outcome is the error with which a full group rejects a write."""
     return isinstance(outcome, ErrorOutcome) and outcome.error == "Unavailable" and " is full" in outcome.text
 
 

@@ -56,13 +56,14 @@ class InvariantChecker:
         on_violation: called with each violation when it is found.
         now: returns virtual seconds.
         elections: time and group of every election, except the first one of an epoch, which begins without a leader.
-        boots: when each member last joined in after starting, by name.
+        boots: when each member last restored its log after starting, by name.
         configurations: checks the configurations of the controllers.
         storage: checks the content of directories.
         migrations: checks what groups do with configurations, shards and client requests.
         permissions: checks permissions.
         wiped: members that lost their directory and may now be non-voting copies.
-        excluded: members of a group that was recovered without all of their entries. What they apply is not compared.
+        excluded: members of a group that was recovered without all of their entries. The entries that they apply are
+            not compared.
     """
 
     def __init__(self, kind_of: Callable[[str], CoreKind] = lambda name: RAFT) -> None:
@@ -100,7 +101,7 @@ class InvariantChecker:
             self.on_violation(violation)
 
     def on_restored(self, name: str, restored: Restored) -> None:
-        """Check what a replica reads from its disk at start: terms, votes and entries that were saved must be there."""
+        """Check that the state which a replica reads at startup has every term, vote and entry that it had saved."""
         known, found = self._durable.get(name, DurableState()), restored.hard_state
         term, vote = self.kind_of(name).vote_in(found)
         last = restored.entries[-1].index if restored.entries else restored.boundary.index
@@ -126,11 +127,13 @@ class InvariantChecker:
         return self._durable.get(name, DurableState()).last
 
     def committed_entries(self, gid: int) -> Mapping[int, int]:
-        """Return index → checksum of the commands of all entries that a replica of this group has committed."""
+        """Return the checksum of each entry that any replica of this group has committed, by index."""
         return {index: checksum for (group, index), (_, checksum) in self._committed.items() if group == gid}
 
     def on_group_recovered(self, gid: int, name: str, restored: Restored, position: Position, saved: Ready) -> None:
-        """Record a recovery, given what it read from a replica's directory and what it saved in that replica's log.
+        """Record that a group was recovered from one replica's directory.
+
+        ``restored`` and ``position`` are what the recovery read from it, and ``saved`` is what it wrote to the log.
 
         The other replicas never rejoin the group. They may already have used the next terms, so the group's known
         leaders are forgotten.
@@ -144,7 +147,7 @@ class InvariantChecker:
         """Record that a group was recovered without the entries from ``first`` on, and continues at ``start``.
 
         Args:
-            lost: the other members, which may have those entries.
+            lost: the other members, which may have the lost entries.
         """
         self.excluded.update(lost)
         self._committed = {key: known for key, known in self._committed.items() if key[0] != gid or key[1] < first}
@@ -154,7 +157,7 @@ class InvariantChecker:
         return self.migrations.on_entries_lost(gid, first, start)
 
     def on_saved(self, name: str, ready: Ready) -> None:
-        """Record a save that was executed, whether or not it is reported as done."""
+        """Record a save that reached the disk, even if the member was told that it failed."""
         durable = self._durable[name]
         durable.term_before = durable.term
         if ready.hard_state is not None:
@@ -281,10 +284,10 @@ class InvariantChecker:
                 self._one_group_per_shard(gid, serving)
 
     def digest_of(self, machine: Any) -> int:
-        """Return a digest of what must be equal on all members: the state, and the common parts of its histories.
+        """Return a digest of the state that must be equal on all members, including the shards' change histories.
 
-        Each member shortens a common part that is too large at its own time (state_machine/keys/history). From the
-        first time that a member has done so, all digests leave out the history of that shard.
+        Members shorten an oversized history at different times (state_machine/keys/history). Once any member has done
+        so, all digests therefore leave out that shard's history.
         """
         histories = {copy.unchecked.keys.history: copy.shard for copy in getattr(machine, "copies", ())}
         if limited := {shard for history, shard in histories.items() if history.was_limited} - self._limited_shards:
@@ -297,12 +300,18 @@ class InvariantChecker:
             return int(machine.digest())
 
     def on_overtaken(self, gid: int, position: LogPosition) -> None:
-        """Record that a leader applied a later command before this long one, which is checked once it is applied."""
+        """Record that a leader applied a later command before the long-running one at ``position``.
+
+        The overtaken command is checked when it is eventually applied.
+        """
         self.migrations.on_overtaken(gid, position)
         self.permissions.on_overtaken(gid, position)
 
     def _on_abandoned(self, gid: int) -> None:
-        """Record that an abandoned group serves nothing. If it applies another entry, its shards count again."""
+        """Record that an abandoned group serves no shards.
+
+        If it applies another entry, its shards are counted again.
+        """
         if gid in self._served:
             self._served[gid] = (self._served[gid][0], frozenset())
 

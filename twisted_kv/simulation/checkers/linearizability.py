@@ -36,7 +36,7 @@ class Verdict(enum.Enum):
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """The verdict on one key.
+    """The result of the linearizability check for one key.
 
     Attributes:
         reason: why it is not OK.
@@ -73,7 +73,7 @@ def check_key(key: str, calls: Sequence[RecordedCall], steps_max: int = STEPS_MA
 
 
 def step(value: Value, call: RecordedCall) -> tuple[bool, Value]:
-    """Apply one call to the register. Returns whether the client's result is right, and the new value."""
+    """Apply one call to the register. Return whether the client's result was correct, and the register's new value."""
     match call.verb:
         case "get":
             return call.result == value, value
@@ -91,7 +91,7 @@ def step(value: Value, call: RecordedCall) -> tuple[bool, Value]:
 
 
 def without_unobserved_writes(calls: Iterable[RecordedCall]) -> list[RecordedCall]:
-    """Leave out writes of unknown outcome that no client can have observed.
+    """Return the calls without the writes of unknown outcome that no client can have observed.
 
     If such a write is part of a valid order, no read comes between it and the next write that replaces the value,
     because the read would contain its argument. So the order is also valid without it. This does not hold if the key
@@ -106,7 +106,7 @@ def without_unobserved_writes(calls: Iterable[RecordedCall]) -> list[RecordedCal
 
 
 def check_prefixes(calls: Sequence[RecordedCall]) -> tuple[str, float | None]:
-    """Check the reads of a key to which clients only append. Returns the violation and its time, or "" and None.
+    """Check the reads of an append-only key. Return a violation and its time, or ("", None) if there is none.
 
     These conditions are necessary, cheap to check, and give readable messages: of two reads the shorter is a prefix of
     the longer, and no read is shorter than one that had returned before it was invoked.
@@ -213,7 +213,10 @@ class _ObservableValues:
 
 
 class _Memo:
-    """Lowe's memoization, extended: if a state fails, it also fails with more of the unknown calls already used."""
+    """Remembers the search states that were already tried (Lowe's memoization).
+
+    As an extension, a state that failed is assumed to fail too when more calls of unknown outcome are used up.
+    """
 
     def __init__(self) -> None:
         self._used_unknown: dict[tuple[int, Value], list[int]] = {}
@@ -264,19 +267,19 @@ class _Timeline:
                 yield number
 
     def lift(self, number: int) -> None:
-        """Remove both events of a known call."""
+        """Remove a call's invocation and return from the timeline, if its outcome is known."""
         if self._calls[number].known:
             for event in (number, self._count + number):
                 self._link(self._previous[event], self._next[event])
 
     def restore(self, number: int) -> None:
-        """Insert both events again."""
+        """Put back the events that ``lift`` removed."""
         if self._calls[number].known:
             for event in (self._count + number, number):
                 self._next[self._previous[event]] = self._previous[self._next[event]] = event
 
     def explain(self, value: Value) -> tuple[str, float]:
-        """Return why no call can come next, and the time of the call that should."""
+        """Return a message that says why no call can be placed next, and the time of the call that has to be."""
         event = self._next[self._end]
         while event < self._count:
             event = self._next[event]

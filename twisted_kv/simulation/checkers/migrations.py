@@ -70,7 +70,7 @@ class MigrationChecker:
 
     Args:
         report: called with the checker's name and the text of each violation.
-        is_made: returns whether the controllers have made this configuration.
+        is_made: returns whether the controllers have created a given configuration.
 
     Attributes:
         model: checks the results of client operations.
@@ -100,7 +100,7 @@ class MigrationChecker:
                 )
 
     def on_overtaken(self, gid: int, position: LogPosition) -> None:
-        """Check this command later, unless another member has applied it already."""
+        """Note that the command at ``position`` was overtaken, so that it is checked when it is eventually applied."""
         if position > self._groups[gid].latest:
             self._groups[gid].overtaken.add(position)
 
@@ -141,7 +141,7 @@ class MigrationChecker:
     def on_entries_lost(self, gid: int, first: int, start: int) -> LostWrites:
         """Record that a group was recovered without the entries from ``first`` on, and continues at ``start``.
 
-        From now on, only moves are checked for the shards that it had.
+        From now on, the moves of the group's shards are still checked, but their contents are not.
         """
         held = {shard: holder.since for shard, holder in self._holders.items() if holder.gid == gid}
         before = self._groups.get(gid, _GroupHistory())
@@ -151,7 +151,7 @@ class MigrationChecker:
         return LostWrites([*held], received, {(key, value) for index, key, value in before.writes if index >= first})
 
     def shards_held_by(self, gid: int) -> list[int]:
-        """Return the shards of which a group has the newest whole copy."""
+        """Return the shards whose newest complete copy is in this group."""
         return sorted(shard for shard, holder in self._holders.items() if holder.gid == gid)
 
     def _on_served(self, gid: int, index: int, shard: int, machine: Any, name: str) -> None:
@@ -168,7 +168,7 @@ class MigrationChecker:
             self._holders[shard] = holder._replace(num=num)
 
     def _is_outdated(self, shard: int, num: int) -> bool:
-        """Whether a group has a newer copy of this shard."""
+        """Return whether some group has a copy of this shard from a later configuration than ``num``."""
         return shard in self._holders and self._holders[shard].num > num
 
     def on_query(self, gid: int, position: LogPosition, query: Any, answer: Any, machine: Any, name: str) -> None:
@@ -253,7 +253,7 @@ class MigrationChecker:
             )
 
     def _skip_numbers(self, machine: Any, recoveries: int) -> None:
-        """Skip the numbers that a recovered group's lost servers may have used."""
+        """Make the model skip the revisions and session numbers that a recovered group's lost servers may have used."""
         for shard in self._changing_shards(machine):
             self.model.skip_numbers(shard, recoveries)
 
@@ -326,7 +326,7 @@ class _Holder(NamedTuple):
 
 
 class _GroupHistory:
-    """The state that results from one group's log.
+    """What the checker has recorded from one group's log.
 
     Args:
         beginning: the command with which this history begins, if earlier ones were lost.

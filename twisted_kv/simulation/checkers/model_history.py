@@ -1,4 +1,4 @@
-"""All changes of one shard in the reference model, and what a watch of it must return."""
+"""The reference model's record of all changes to one shard, and the checks of watch responses against it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Place = tuple[int, str]
 
 
 class LoggedChange(NamedTuple):
-    """A change of a key; ``new`` and ``old`` as in ShardChange."""
+    """A change to a key. ``new`` and ``old`` have the same meaning as in ShardChange."""
 
     revision: int
     key: str
@@ -35,7 +35,7 @@ class ModelHistory:
 
     Attributes:
         by_key: key → its changes.
-        lost: the places of changes that were lost with an abandoned group.
+        lost: the (revision, key) pairs of the changes that were lost with an abandoned group.
         kept_since: the revision after which groups must keep all changes, up to their byte limit. None if no history is
             kept.
     """
@@ -65,7 +65,7 @@ class ModelHistory:
                 self.lost.add(change.place)
 
     def between(self, after: Place, last: Place) -> Sequence[LoggedChange]:
-        """Return the changes after a place and up to another one."""
+        """Return the changes after the (revision, key) position ``after``, up to and including ``last``."""
         return self._changes[bisect_right(self._places, after) : bisect_right(self._places, last)]
 
     def find(self, key: str, revision: int) -> tuple[LoggedChange | None, int]:
@@ -78,7 +78,7 @@ class ModelHistory:
         return None, before
 
     def must_have(self, revision: int) -> bool:
-        """Return whether a group must still have the changes from this revision on."""
+        """Return whether a group is still required to retain the changes from this revision on."""
         if self.kept_since is None or revision <= self.kept_since:
             return False
         changes = self._changes[bisect_right(self._places, (revision, "")) :]
@@ -92,7 +92,7 @@ def _bytes_of(change: LoggedChange) -> int:
 def wrong_changes(
     query: ReadChanges, page: ChangesPage, machine: Any, history_of: Callable[[int], ModelHistory]
 ) -> Iterator[str]:
-    """Yield what is wrong with the answer to a watch.
+    """Yield a message for each error in the response to a watch request.
 
     The answering member may be behind, in which case its answer ends before the model's history does.
     """

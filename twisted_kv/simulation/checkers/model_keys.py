@@ -1,4 +1,4 @@
-"""The keys and leases of one shard in the reference model: what each operation must do and answer.
+"""The reference model of one shard's keys and leases, which defines each operation's effect and result.
 
 This was written independently of the state machine, from the rules in docs/programming/clients.md, so only a mistake
 that appears in both is missed. Each command works on a copy of all keys, which is thrown away if a step is refused.
@@ -64,7 +64,7 @@ class ModelKey(NamedTuple):
 
 
 class ModelLease(NamedTuple):
-    """A lease. ``ttl_ms`` and ``left_ms`` as in ModelKey."""
+    """A lease. ``ttl_ms`` and ``left_ms`` have the same meaning as in ModelKey."""
 
     owner: str
     ttl_ms: int
@@ -99,7 +99,7 @@ class ModelKeys:
         changed: keys that the last command has changed.
         history: all changes.
         locks: the locks, by transaction ID.
-        shares_locks: whether the group that serves it lets readers of a key lock it together.
+        shares_locks: whether the shard's group lets several readers of a key lock it simultaneously.
         lease_owners: a key in this shard for each user who has ever had a lease.
     """
 
@@ -117,13 +117,13 @@ class ModelKeys:
         self._postponed: set[str | int] = set()
 
     def start_history(self) -> None:
-        """Start recording changes, at a revision without changes. A new shard can use its current revision."""
+        """Start recording changes. This takes a new revision, unless the shard has never been changed."""
         is_new = self.revision == 1 and not self.present
         self.history.kept_since = self.revision - is_new
         self.revision += not is_new
 
     def entry(self, key: str) -> Entry | None:
-        """Return a key with its value and numbers."""
+        """Return a key's Entry, or None if the key does not exist."""
         found = self.present.get(key)
         if found is None:
             return None
@@ -133,7 +133,7 @@ class ModelKeys:
 
     @property
     def ending(self) -> Sequence[str]:
-        """The keys that expire or end with a lease."""
+        """The keys that have a time to live or are attached to a lease."""
         return sorted(key for key, found in self.present.items() if found.ttl_ms or found.lease)
 
     # ── the clock ──────────────────────────────────────────────────────────────────────────────────
@@ -204,7 +204,10 @@ class ModelKeys:
         )
 
     def can_lock(self, lock: ModelLock) -> bool:
-        """Return whether a lock can be taken. It cannot share an expired key or lease with other locks."""
+        """Return whether a lock can be taken now.
+
+        A key or lease that has expired cannot be locked by two transactions.
+        """
         if not self.shares_locks:
             return not self.must_wait(lock.part.parts(), lock.leases)
         overdue = [
@@ -216,7 +219,9 @@ class ModelKeys:
         return not self.must_wait([*lock.part.parts(), *overdue], leases)
 
     def leases_used(self, part: Transaction) -> frozenset[int]:
-        """Return the leases of the keys and the puts of a part."""
+        """Return the leases involved in a transaction's part: the leases of its keys, and the leases named in
+        its puts.
+        """
         of_keys = [
             found.lease
             for key, found in self.present.items()
@@ -225,7 +230,10 @@ class ModelKeys:
         return frozenset([*of_keys, *[step.lease for step in (*part.then, *part.otherwise) if step.lease]])
 
     def finish(self, id_: Any, token: int, branch: str, value_bytes_max: int) -> None:
-        """Execute a branch and release the lock, if it has this token. Then delete overdue keys and leases."""
+        """If the transaction's lock has this token, execute a branch and release the lock.
+
+        Then delete expired items.
+        """
         if id_ in self.locks and self.locks[id_].token == token:
             lock = self.locks.pop(id_)
             steps = {"then": lock.part.then, "otherwise": lock.part.otherwise, "abort": ()}[branch]
@@ -278,7 +286,7 @@ class ModelKeys:
         return Done(existed)
 
     def growth(self, before: dict[str, ModelKey], parts: Iterable[Condition | Step], has_reserve: bool) -> int:
-        """Return how much the keys in these steps have grown during the command."""
+        """Return by how many bytes the keys in these steps have grown during the current command."""
         steps = [part for part in parts if isinstance(part, Step)]
         marked = {step.key for step in steps if has_reserve and step.verb == "p" and step.lacks_values}
         return sum(
@@ -325,7 +333,7 @@ class ModelKeys:
         return before
 
     def conclude(self, before: dict[str, ModelKey]) -> None:
-        """End a command. If it changed anything, advance the revision and record the changes."""
+        """End a command. If it changed any keys, advance the revision and record the changes."""
         if self.changed:
             self.revision += 1
             for key in sorted(self.changed):
@@ -429,7 +437,7 @@ class ModelKeys:
         return FinishedJob("removed" if is_own else "lost" if value in self.present else "absent")
 
     def _jobs(self, queue: str, kind: str) -> dict[str, ModelKey]:
-        """Return the keys of one kind by the names of their jobs, in ascending order."""
+        """Return a queue's keys of one kind, by job name, in ascending order."""
         start = f"{queue}{kind}/"
         return {key[len(start) :]: self.present[key] for key in sorted(self.present) if key.startswith(start)}
 
@@ -440,7 +448,7 @@ class ModelKeys:
     ) -> TransactionResult:
         """Execute a transaction and its inner transactions.
 
-        ``held`` yields whether the conditions of each one held before the first step.
+        ``held`` yields, for each of them, whether its conditions were true before the first step.
         """
         held = held or iter([*self._decide(transaction)])
         succeeded = next(held)
@@ -520,7 +528,7 @@ def _plain(key: str, keys: dict[str, ModelKey]) -> Entry | None:
 
 
 def _by_age(entries: Sequence[Entry | None], step: Step) -> Sequence[Entry | None]:
-    """Return the entries that a step reads by age, in creation order. A step that reads by key gets them all."""
+    """For a step that reads by age, return the selected entries in creation order. Otherwise return all entries."""
     if step.by_age is None:
         return entries
     below = step.by_age.created_below

@@ -1,4 +1,4 @@
-"""Transactions over several shards in the reference model: their locks, their decisions, and what they write.
+"""The reference model of cross-shard transactions: their locks, decisions and writes.
 
 A decision must contain the result that the whole transaction would have at that moment, while all its keys are locked.
 That moment is its place in the serial order.
@@ -16,11 +16,11 @@ from twisted_kv.state_machine.commit_commands import ABORTED, Conclude, Decide, 
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, Transaction
 
 KeysOf = Callable[[str], ModelKeys]
-"""Returns the shard of a key."""
+"""Returns the model of the shard that contains a key."""
 
 
 def shards_used(transaction: Transaction, keys_of: KeysOf) -> dict[ModelKeys, Transaction]:
-    """Return the part of a transaction in each shard."""
+    """Split a transaction into its parts, and return them by shard model."""
     lists = (transaction.when, transaction.then, transaction.otherwise)
     shards = dict.fromkeys(keys_of(part.key) for part in transaction.parts())
     return {
@@ -51,7 +51,7 @@ def execute_together(
 
 
 def new_locks(id_: Any, part: Transaction, keys_of: KeysOf, caller: str) -> dict[ModelKeys, ModelLock]:
-    """Return the locks that a part still needs."""
+    """Return the locks that a transaction's part needs and does not hold yet, by shard model."""
     return {
         keys: ModelLock(keys.revision, some, caller, keys.leases_used(some))
         for keys, some in shards_used(part, keys_of).items()
@@ -88,7 +88,10 @@ def conclude(
     caller: str,
     machine: Any,
 ) -> tuple[Done | ErrorOutcome, str | None]:
-    """Execute the last part of a transaction. Return the result for its session, and what the machine got wrong."""
+    """Execute the last part of a transaction in the model.
+
+    Returns the result to store in its session, and a description of any error in the real machine, or None.
+    """
     tokens = sorted(token for vote in step.votes for token in vote.tokens)
     others = [keys for keys in shards_used(transaction, keys_of) if keys not in last]
     held = sorted(keys.locks[step.id].token for keys in others if step.id in keys.locks)
@@ -122,7 +125,7 @@ def _comparable(encoded: bytes) -> tuple[bool, list[Any]]:
 
 
 def _without_ttl(results: Iterable[Any]) -> list[Any]:
-    """Remove the time until each entry expires, which has changed since the vote."""
+    """Return results without the entries' remaining time to live, which has changed since the vote."""
     found = [*results]
     if found and isinstance(found[0], str) and len(found) == 7 and isinstance(found[2], int):
         return found[:5] + found[6:]

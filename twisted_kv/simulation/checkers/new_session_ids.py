@@ -1,4 +1,4 @@
-"""Checks that a Clerk opens a new session with a new id after its session was forgotten.
+"""Checks that a Clerk uses a new ID when it reopens a session that the servers have forgotten.
 
 With the old id, servers could find the forgotten session, or use its number again for writes that were never executed
 under it.
@@ -18,7 +18,7 @@ from twisted_kv.transport.protocol import ANSWERS, KV_OPEN, KV_WRITE, Outcomes
 
 
 class SessionIdChecker:
-    """Wraps one Clerk's INetwork.
+    """Wraps one Clerk's INetwork to check the IDs of the sessions that it opens.
 
     Args:
         report: called with the checker's name and the text of each violation.

@@ -50,7 +50,7 @@ _OLD_SLOTS_PER_LOOK: Final = 4
 
 
 class _LastPaxosCheck:
-    """State and entries of a node at the last check; ``turn`` is the older slot checked last."""
+    """A node's state and entries at the last check. ``turn`` is the older slot that was rechecked most recently."""
 
     __slots__ = ("ballot", "commit", "entries", "led_ballot", "node", "turn")
 
@@ -64,7 +64,7 @@ class _LastPaxosCheck:
 
 
 class PaxosInvariants:
-    """Checks a group, remembering proposers, values and chosen slots across restarts of its nodes.
+    """Checks Paxos's safety properties in a group, remembering proposers, values and chosen slots across restarts.
 
     Each check covers what changed since the last one, and a few of the older slots in turn.
     """
@@ -98,21 +98,21 @@ class PaxosInvariants:
             seen.led_ballot = state.ballot if leads else 0
 
     def _promises_bind(self, state: State, seen: _LastPaxosCheck) -> None:
-        """A node never returns to a lower ballot than it has promised or led, even after a restart."""
+        """Check that a node never returns to a ballot below one that it has promised or led, even after a restart."""
         least = max(seen.ballot, self._led.get(state.node, 0))
         if state.ballot < least:
             raise InvariantViolated("Promises Bind", f"{state.node} returned from ballot {least} to {state.ballot}")
         seen.ballot = state.ballot
 
     def _one_proposer(self, state: State) -> None:
-        """Only its owner leads a ballot, and only once: after a crash it no longer knows its proposals."""
+        """Check that only a ballot's owner leads it, and only once, since a node forgets its proposals in a crash."""
         if owner_of(state.ballot) != state.node:
             raise InvariantViolated("One Proposer", f"{state.node} leads ballot {state.ballot} of another node")
         if self._led.get(state.node, 0) == state.ballot:
             raise InvariantViolated("One Proposer", f"{state.node} leads ballot {state.ballot} again")
 
     def _one_value_per_ballot(self, state: State, seen: _LastPaxosCheck) -> None:
-        """A slot has only one value in each ballot."""
+        """Check that a slot has only one value in each ballot."""
         for entry in state.slots.entries_from(seen.commit + 1):
             index = entry.index
             if seen.entries.get(index) is not entry:
@@ -122,7 +122,10 @@ class PaxosInvariants:
                 seen.entries[index] = entry
 
     def _chosen_stays(self, state: State, seen: _LastPaxosCheck) -> None:
-        """Chosen entries are not written again, since a checkpoint may refer to them. Check a few in turn."""
+        """Check that chosen entries are never rewritten, since a checkpoint may refer to them.
+
+        Each call checks a few.
+        """
         slots, boundary = state.slots, state.slots.boundary.index
         turn = max(seen.turn, boundary)
         for _ in range(min(_OLD_SLOTS_PER_LOOK, seen.commit - boundary)):
@@ -132,7 +135,7 @@ class PaxosInvariants:
         seen.turn = turn
 
     def _one_value_chosen(self, state: State, seen: _LastPaxosCheck) -> None:
-        """All nodes have the same chosen value in a slot, and none takes it back."""
+        """Check that all nodes have the same chosen value in a slot, and that no node's commit index decreases."""
         if state.commit < seen.commit:
             raise InvariantViolated("One Value Chosen", f"{state.node} reduced its commit index from {seen.commit}")
         slots = state.slots
@@ -146,7 +149,7 @@ class PaxosInvariants:
         seen.commit = state.commit
 
     def _all_adopted(self, state: State) -> None:
-        """P2c: a leader proposes the values that were chosen in lower ballots."""
+        """Check that a leader proposes the values that were chosen in lower ballots (P2c)."""
         for index in range(state.commit + 1, max(self._chosen, default=0) + 1):
             chosen, chosen_in = self._chosen.get(index, ((), state.ballot))
             entry = state.slots.get(index)
@@ -156,7 +159,7 @@ class PaxosInvariants:
 
 
 def is_durable(durable: DurableState, message: Any) -> bool:
-    """Whether a node has promised the ballot of its message, and the entries that the message names are on disk (§2.5).
+    """Return whether the sender has saved a message's ballot, and the entries that the message names (§2.5).
 
     A node accepts nothing below its promise. A ``PrePromiseRequest`` message asks about a ballot that is not promised
     yet. A leader may send proposals before its own save has finished.
@@ -202,7 +205,7 @@ class PaxosCoverage(CoreCoverage):
                 self._phase_1 = self._state.role
 
     def _on_phase_1_done(self, entries: Iterable[Entry]) -> None:
-        """Handle the end of phase 1, when all open slots are proposed again."""
+        """Count the rare events at the end of phase 1, when all open slots are proposed again."""
         parts = [part for promise in self._phase_1.parts.values() for part in promise.values()]
         used_slots = self._accepted.union(entry.index for part in parts for entry in part.entries)
         for entry in entries:

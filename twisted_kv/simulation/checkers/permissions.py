@@ -1,4 +1,4 @@
-"""Checks permissions, the history of user tables, and which table each group uses.
+"""Checks permission enforcement, the sequence of user tables, and which user table each group uses.
 
 - Only an administrator's change creates a new table, which is derived from the previous one.
 - All members of a group use the same table at the same log position, never an older one than before, and never an older
@@ -69,12 +69,12 @@ class PermissionChecker:
     # ── senders ────────────────────────────────────────────────────────────────────────────────────
 
     def on_write_sent(self, caller: str, shards: int, operations: Iterable[Operation]) -> None:
-        """Record the sender of these operations."""
+        """Record which caller sent these operations."""
         for operation in operations:
             self._senders.setdefault(_ids(operation, shards), caller)
 
     def on_change_sent(self, caller: str, session: int, sequence: int) -> None:
-        """Record the sender of a change."""
+        """Record which caller sent an administrative change."""
         self._changers.setdefault((session, sequence), caller)
 
     # ── controllers ────────────────────────────────────────────────────────────────────────────────
@@ -117,7 +117,7 @@ class PermissionChecker:
     # ── groups ─────────────────────────────────────────────────────────────────────────────────────
 
     def on_overtaken(self, gid: int, position: LogPosition) -> None:
-        """Check this command later, unless another member has applied it already."""
+        """Note that the command at ``position`` was overtaken, so that it is checked when it is eventually applied."""
         if gid in self._groups and position > self._groups[gid].latest:
             self._groups[gid].overtaken.add(position)
 
@@ -177,17 +177,17 @@ class PermissionChecker:
             self._settled.setdefault(ids, done)
 
     def is_outdated(self, version: int) -> bool:
-        """Whether a group with this version of the table has an outdated one."""
+        """Return whether this version of the user table is older than the newest one."""
         return version < self.newest.version
 
     # ── results of callers ─────────────────────────────────────────────────────────────────────────
 
     def oldest_version(self) -> int:
-        """Return the oldest version that a group uses now; called when a client sends a request."""
+        """Return the oldest user table version that any group currently uses. Called when a client sends a request."""
         return min((group.version for group in self._groups.values()), default=0)
 
     def on_result(self, began: int, caller: str, verb: str, key: str, done: bool) -> None:
-        """Check the answer of a client: the operation was done, or refused for lack of permission.
+        """Check a client's result against the user tables. ``done`` is False if the operation was denied permission.
 
         Args:
             began: result of ``oldest_version`` when the request was sent.
@@ -201,11 +201,11 @@ class PermissionChecker:
 
 
 class _GroupTables:
-    """The tables of users that one group has used.
+    """The user table versions that one group has used, by log position.
 
     Attributes:
         latest: the last log position seen.
-        version: the version there.
+        version: the version at that position.
     """
 
     def __init__(self) -> None:
@@ -227,7 +227,7 @@ class _GroupTables:
 
 
 def is_forbidden(reply: Any) -> bool:
-    """Whether the answer is a refusal for lack of permission."""
+    """Return whether a reply is a permission error."""
     return isinstance(reply, ErrorOutcome) and reply.error == FORBIDDEN
 
 
@@ -236,7 +236,7 @@ def _ids(operation: Operation, shards: int) -> tuple[int, int, int]:
 
 
 def _next_table(users: Users, change: Change, pepper: bytes) -> Users:
-    """Return the table after a change; the same one if nothing changed. The first pepper is kept."""
+    """Return the user table after a change, or the same table if nothing changed. An existing pepper is kept."""
     named = {user.name: user for user in users.users}
     match change:
         case SetUser(user=user):

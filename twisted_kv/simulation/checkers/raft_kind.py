@@ -67,10 +67,10 @@ class _LastRaftCheck:
 
 
 class RaftInvariants:
-    """Checks a group, remembering leaders, entries and commits across restarts of its nodes.
+    """Checks Raft's safety properties in a group, remembering leaders, entries and commits across restarts.
 
-    These are the safety properties of Figure 3. Each check covers only what changed since the last one, so that it can
-    run after every step.
+    The properties are in Figure 3 of the Raft paper. Each check covers only what changed since the last one, so that it
+    can run after every step.
     """
 
     def __init__(self) -> None:
@@ -104,13 +104,13 @@ class RaftInvariants:
             seen.led_term = state.term if leads else 0
 
     def _election_safety(self, state: State) -> None:
-        """At most one leader can be elected in a given term."""
+        """Check that at most one leader is elected in each term."""
         leader = self._leaders.setdefault(state.term, state.node)
         if leader != state.node:
             raise InvariantViolated("Election Safety", f"{leader} and {state.node} both led term {state.term}")
 
     def _leader_append_only(self, state: State, seen: _LastRaftCheck) -> None:
-        """A leader never overwrites or deletes entries in its log."""
+        """Check that a leader never overwrites or deletes entries in its log."""
         log, last = state.log, seen.last
         if log.last < last or (log.first <= last and log.entry_at(last) is not seen.entries[last]):
             raise InvariantViolated(
@@ -118,7 +118,7 @@ class RaftInvariants:
             )
 
     def _log_matching(self, state: State, seen: _LastRaftCheck) -> None:
-        """If two logs contain an entry with the same index and term, they are equal up to it."""
+        """Check that two logs which contain an entry with the same index and term are equal up to that entry."""
         log = state.log
         known = min(seen.last, log.last)
         while known >= log.first and seen.entries.get(known) is not log.entry_at(known):
@@ -133,7 +133,7 @@ class RaftInvariants:
         seen.last = log.last
 
     def _state_machine_safety(self, state: State, seen: _LastRaftCheck) -> None:
-        """All nodes commit the same entry at an index, and none takes a commit back."""
+        """Check that all nodes commit the same entry at an index, and that no node's commit index decreases."""
         if state.commit < seen.commit:
             raise InvariantViolated("State Machine Safety", f"{state.node} reduced its commit index from {seen.commit}")
         log = state.log
@@ -150,7 +150,7 @@ class RaftInvariants:
         seen.commit = state.commit
 
     def _leader_completeness(self, state: State) -> None:
-        """An entry committed in one term is in the log of the leaders of all later terms.
+        """Check that an entry committed in one term is in the logs of the leaders of all later terms.
 
         By Log Matching it is enough to check the highest such entry.
         """
@@ -166,7 +166,7 @@ class RaftInvariants:
 
 
 def is_durable(durable: DurableState, message: Any) -> bool:
-    """Whether votes and acknowledged entries are on disk ("updated on stable storage before responding", Figure 2).
+    """Return whether the vote or entries that a message acknowledges are on disk, as Raft's Figure 2 requires.
 
     This is also true if the last save moved past the message's term. For example, one save can cover several reactor
     iterations, in which entries were accepted and then replaced by a later leader. Their acknowledgment is sent after

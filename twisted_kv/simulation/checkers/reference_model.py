@@ -1,8 +1,8 @@
 """A simple model of the groups' behavior, with a session table and a map of values for each shard.
 
 The model executes every command again in log order, wherever the shard is at that time, and compares results and stored
-values with those of the group. So it detects what a group lost or invented when a shard moved, and wrong answers to
-retries, late requests and forgotten sessions. It also computes the shard of a key independently.
+values with those of the group. It therefore detects data that a group lost or invented when a shard moved, and wrong
+responses to retries, late requests and forgotten sessions. It also computes the shard of a key independently.
 
 Source: Raft thesis §6.3. The model limits the number of stored results, not their size; no simulation reaches the limit
 of bytes. Permissions are evaluated with the table that the group uses; permissions.py checks whether that is the right
@@ -60,7 +60,7 @@ from twisted_kv.state_machine.transactions import LEVEL_1_STEPS_MAX, READ_LEASE,
 from twisted_kv.state_machine.users import Users
 
 Request = tuple[str, str, Any]
-"""Verb, key and value: the request that belongs to a sequence number."""
+"""The verb, key and value of the request that was sent with a sequence number."""
 
 _FORBIDDEN: Final = ErrorOutcome("NotAuthorized", "")
 _OVERLOADED: Final = ErrorOutcome("Overloaded", "")
@@ -99,11 +99,11 @@ class ReferenceModel:
 
     @property
     def has_forgotten(self) -> bool:
-        """Whether any shard is no longer checked."""
+        """Whether ``forget`` has excluded any shard from the checks."""
         return bool(self._forgotten)
 
     def is_forgotten(self, shard: int) -> bool:
-        """Whether this shard is no longer checked."""
+        """Return whether ``forget`` has excluded this shard from the checks."""
         return shard in self._forgotten
 
     def history_of(self, shard: int) -> ModelHistory:
@@ -111,7 +111,7 @@ class ReferenceModel:
         return self._shard(shard).keys.history
 
     def revision_of(self, shard: int) -> int:
-        """Return the number of the last change of a shard."""
+        """Return the revision of a shard's last change."""
         return self._shard(shard).keys.revision
 
     def skip_numbers(self, shard: int, recoveries: int) -> None:
@@ -119,17 +119,21 @@ class ReferenceModel:
         self._shard(shard).skip_numbers(recoveries << 32)
 
     def begin_generation(self, shard: int, floor: int) -> None:
-        """Raise a shard's numbers to at least ``floor``, as a recovered group does when it starts serving."""
+        """Raise a shard's revision and session numbers to at least ``floor``, as a recovered group does when
+        it starts.
+        """
         self._shard(shard).raise_numbers(floor)
 
     def freeze(self, shard: int, num: int) -> None:
-        """Remember a copy that a group has frozen, in case the next owner is abandoned."""
+        """Save a copy of a shard that a group has frozen for a move, in case the destination is later abandoned."""
         keys = self._shard(shard).keys
         self._shard(shard).has_decided = False
         self._frozen[shard, num] = deepcopy(keys, {id(keys.history): keys.history})
 
     def rescue(self, shard: int, source_num: int | None, floor: int, name: str) -> None:
-        """Continue a shard from a frozen copy, or from an empty one, with new numbers and without sessions.
+        """Reset a shard after its group was abandoned: to its frozen copy, or else to an empty one.
+
+        The shard continues with higher revisions and session numbers, and without sessions.
 
         Args:
             floor: the revision at which the group continues.
@@ -178,7 +182,7 @@ class ReferenceModel:
                 )
             shards = {shard_of_key(key, len(configuration.shards)) for key in keys}
             if shards & self._forgotten:
-                self.forget(shards)  # it is unknown what the transaction writes to the others
+                self.forget(shards)  # # what the transaction writes to its other shards is unknown
                 continue
             self._follow_level(shards & serving, machine)
             allowed = may_execute(machine.users, write.caller, operation)
@@ -269,7 +273,7 @@ class ReferenceModel:
                 self._report(MATCHES_MODEL, f"{name} applies {step} to {transaction}; {wrong}")
 
     def _check_conclusion(self, step: Conclude, outcome: Outcome, machine: Any, name: str) -> bool:
-        """Check that a Conclude acts like a lock and a decision together. Return whether it decided the transaction."""
+        """Check that a Conclude step has the combined effect of a lock and a decision. Return whether it decided."""
         own, tokens = {step.id[0], *step.shards}, [token for vote in step.votes for token in vote.tokens]
         if not own <= machine.serving:
             self._compare(isinstance(outcome, WrongGroup), step, outcome, "WrongGroup", name)
@@ -336,7 +340,7 @@ class ReferenceModel:
             self._compare_leases(shard, machine, name)
 
     def check_copy(self, shard: int, machine: Any, name: str) -> None:
-        """Check a shard of which a group has received the last chunk."""
+        """Check a shard's contents after a group has received its last chunk."""
         if shard in self._forgotten:
             return
         self._shard(shard).keys.stop_clock()
@@ -348,7 +352,7 @@ class ReferenceModel:
         self._compare_history(shard, machine, name)
 
     def check_history(self, command: KeepHistory, machine: Any, name: str) -> None:
-        """Check whether a group records changes from now on."""
+        """Check a command that starts or stops recording the change history of some shards."""
         for shard in sorted(machine.serving.intersection(command.shards) - self._forgotten):
             keys = self._shard(shard).keys
             if not command.is_kept:
@@ -483,13 +487,13 @@ class _ShardModel:
         return max(self.keys.revision, self._opened)
 
     def skip_numbers(self, count: int) -> None:
-        """Skip numbers that may have been used."""
+        """Advance the revision and the session number by ``count``, and discard the history."""
         self._opened += count
         self.keys.revision += count
         self.keys.history.kept_since = None
 
     def raise_numbers(self, lowest: int, renumbers_uses: bool = False) -> None:
-        """Continue from this number, unless it was reached already."""
+        """Raise the revision and the session number to at least ``lowest``."""
         self._uses = lowest if renumbers_uses else self._uses
         self._opened = max(self._opened, lowest)
         if self.keys.revision < lowest:
@@ -516,7 +520,7 @@ class _ShardModel:
         return True
 
     def evict(self, number: int, used: int) -> bool:
-        """Delete a session that was not used after ``used``. Returns whether there was one."""
+        """Delete a session unless it was used after ``used``. Return whether it was deleted."""
         session = self._sessions.get(number)
         return session is not None and session.used <= used and self.close(number, session.caller)
 

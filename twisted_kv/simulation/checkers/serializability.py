@@ -77,7 +77,7 @@ class RecordedTransaction:
 
 
 _Node = RecordedTransaction | int
-"""A transaction, or the moment at which one has returned."""
+"""A node in the dependency graph: a transaction, or a number for the moment at which one returned."""
 
 
 class TransactionHistory:
@@ -162,7 +162,7 @@ def repeated_or_failed_writes(history: TransactionHistory) -> Iterator[str]:
 _Writers = Mapping[tuple[str, Hashable], RecordedTransaction]
 _Adders = Mapping[tuple[str, str], RecordedTransaction]
 _Orders = Mapping[str, tuple[Hashable, ...]]
-"""Key → the longest list that was read."""
+"""Maps each key to the longest list that was read from it, which gives the order of its appends."""
 
 
 def _wrong_sums(committed: list[RecordedTransaction], total: int | None) -> Iterator[str]:
@@ -213,7 +213,7 @@ def _impossible_ranges(committed: list[RecordedTransaction], adders: _Adders) ->
 def _add_ranges(
     before: defaultdict[_Node, dict[_Node, str]], committed: list[RecordedTransaction], adders: _Adders
 ) -> None:
-    """Order each range read relative to each addition. Counts give an order only if the adder also counted."""
+    """Add the dependencies between range reads and additions. A count gives an order only if the adder also counted."""
     for reader in committed:
         for (prefix, key), adder in adders.items():
             keys = reader._ranges.get(prefix)
@@ -260,7 +260,7 @@ def _dependencies(
             for later in following(key, len(items)):
                 before[later][each] = f"read {key!r} without the item of"
     for each in effective:
-        # It may append several items to a key, and read the key before that; but it cannot have read its own item.
+        # A transaction may append several items to a key and read the key first, but it cannot have read its own item.
         if not any(items and writers[key, items[-1]] is each for key, items in each._reads.items()):
             before[each].pop(each, None)
     _add_ranges(before, committed, {added: each for added, each in adders.items() if each in effective})
@@ -273,7 +273,10 @@ def _add_real_time(
     committed: list[RecordedTransaction],
     effective: Iterable[RecordedTransaction],
 ) -> None:
-    """Order each transaction after all that returned before it began. Moment nodes avoid an edge per pair."""
+    """Add edges that order each transaction after all that returned before it began.
+
+    Intermediate nodes for the return times avoid an edge for every pair of transactions.
+    """
     events = [(each._ended, each) for each in committed] + [(each._begun, each) for each in effective]
     last = 0
     for moment, each in sorted(events, key=lambda event: event[0]):

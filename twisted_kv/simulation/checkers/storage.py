@@ -1,6 +1,6 @@
 """Checks that a member's files return exactly what was written, and that only one process and connection writes them.
 
-- A log contains what was saved, without what was cut and truncated, and the entry at which the rows end.
+- A log contains exactly the entries that were saved and not deleted, including the entry of the last checkpoint.
 - Loaded rows give the state that the state machine had when they were written.
 - Installing a snapshot deletes no entries that were saved after it.
 - The connection of a reader cannot write.
@@ -52,13 +52,13 @@ class StorageChecker:
         self._copied[name] = deepcopy(self._logs.get(name, _ExpectedLog()))
 
     def on_directory_replaced(self, name: str) -> None:
-        """Record that the copy has replaced the directory."""
+        """Record that a member's directory was replaced with its earlier copy."""
         self._logs[name] = deepcopy(self._copied.get(name, _ExpectedLog()))
 
     def on_restored(self, name: str, restored: Restored, position: Position) -> bool:
-        """Check a starting member's log. ``position`` is where its rows end.
+        """Check a starting member's log. ``position`` is the position of its last checkpoint.
 
-        Returns whether the log was reset with good reason: the member had stopped while it installed a snapshot.
+        Returns whether the log was reset legitimately, because the member had stopped while installing a snapshot.
         """
         entries = {entry.index: entry.term for entry in restored.entries}
         boundary = restored.boundary
@@ -122,7 +122,7 @@ class StorageChecker:
         self._taken_digests[name] = digest
 
     def on_rows_committed(self, gid: int, index: int, name: str) -> None:
-        """Record that these changes are on disk."""
+        """Record that the changes from ``on_changes_taken`` are on disk, as the checkpoint at ``index``."""
         if name in self._taken_digests:
             self.check_state(gid, index, self._taken_digests[name], name)
 
@@ -132,7 +132,7 @@ class StorageChecker:
         self._taken_digests.clear()
 
     def check_state(self, gid: int, index: int, digest: int, name: str) -> None:
-        """Compare the state at an index, which was written to rows or loaded from them."""
+        """Check that a state which was written to or loaded from a checkpoint equals all others at the same index."""
         known, other = self._digests.setdefault((gid, index), (digest, name))
         if known != digest:
             self._report(AS_WRITTEN, f"the rows of {name} at {index} differ from the state of {other} there")
@@ -163,7 +163,7 @@ class _ExpectedLog(msgspec.Struct):
     chosen_up_to: int | None = None
 
     def fits_rows_at(self, position: Position) -> bool:
-        """Whether the log can continue after rows that end at this position."""
+        """Return whether the log can continue from a checkpoint at this position."""
         if position == self.boundary:
             return True
         is_uncertain = self.chosen_up_to is not None and self.chosen_up_to < position.index

@@ -1,4 +1,4 @@
-"""Compares the changes that a client receives from watches with all changes of the model.
+"""Checks the changes that a client receives from watches against the reference model's history.
 
 A watch must not skip a change of a key. It may restart from the current state if it reports a resync. Each key then
 continues from the revision that was read.
@@ -17,7 +17,7 @@ MISSING_MAX: Final = 3
 
 
 class WatchedChanges:
-    """What one client has learned from successive watches about the keys with a prefix.
+    """Tracks and checks what one client has received from successive watches on a prefix.
 
     Args:
         shards: number of shards.
@@ -67,7 +67,7 @@ class WatchedChanges:
     def add(self, change: Change) -> None:
         """Check the next change."""
         if (change.revision, change.key) in self._model.history_of(shard_of_key(change.key, self._shards)).lost:
-            self._known[change.key] = change.revision  # it was on its way, and the watch must resync later
+            self._known[change.key] = change.revision  # # it was sent before the loss, and the watch must resync later
         elif not change.resync:
             self._add_change(change)
         elif change.key:
@@ -123,7 +123,7 @@ class WatchedChanges:
         if values != (change.value, change.previous):
             self.violations.append(f"{change} has other values than {logged}")
         if self._has_state and self._complete_since is None:
-            self._complete_since = self._revisions()  # the whole state was read before
+            self._complete_since = self._revisions()  # # the initial state has now been read completely
         if key in self._known:
             if self._known[key] != before:
                 self.violations.append(f"{change} follows revision {self._known[key]}, not {before}")

@@ -1,4 +1,4 @@
-"""Authenticated clients: the caller that a server writes into a command replaces the one that the client claims.
+"""Simulates client authentication: the server replaces the caller that a client claims with the real one.
 
 A client is either a user in front of a server that authenticates it (access/roles.py), or a server that calls
 on behalf of a user and is trusted. Every call is reported to ``PermissionChecker`` when it is sent, so that its real
@@ -65,7 +65,7 @@ FALSE_ADMIN: Final = "admin:impostor"
 
 
 def authenticated_user(name: str) -> ClientIdentity:
-    """Return a user that claims to be an administrator."""
+    """Return the identity of a user who falsely claims to be an administrator."""
     return ClientIdentity(f"user:{name}", FALSE_ADMIN)
 
 
@@ -80,7 +80,7 @@ def authenticated_admin(name: str) -> ClientIdentity:
 
 
 class AuthenticatedNetwork:
-    """The INetwork of one client, including what the server does with the caller.
+    """One client's INetwork. Like an authenticating server, it writes the real caller into each request.
 
     Args:
         permissions: gets each call and its real caller.

@@ -66,13 +66,13 @@ TERMINATE_SECONDS: Final = 10.0
 
 SPARE_SECONDS: Final = 60.0
 CHECK_SECONDS: Final = 2.0
-"""Time between two comparisons of the configuration with the real endpoints."""
+"""The interval at which the endpoints in the configuration are compared with the groups' real endpoints."""
 UNKNOWN_IDENTITY: Final = "a group of another cluster"
 """The identity in withdrawn claims. No group has it, so withdrawing it changes nothing."""
 
 
 class Cluster(ReplaceableMembers):
-    """Controllers and replica groups. No group has joined at first. Implements ``TargetCluster`` for the nemesis.
+    """A simulated cluster of controllers and groups. Initially no group has joined. It is the nemesis's TargetCluster.
 
     Args:
         path: an empty directory for the files of all members.
@@ -144,7 +144,9 @@ class Cluster(ReplaceableMembers):
 
     @property
     def on_crash_point(self) -> Callable[[str, str], None]:
-        """The function to call with the name of a crash point (nemesis/crash_points.py) and the member at it."""
+        """The function that is called when a member reaches a crash point (nemesis/crash_points.py), with
+        both names.
+        """
         return self.coverage.on_crash_point
 
     @on_crash_point.setter
@@ -171,10 +173,10 @@ class Cluster(ReplaceableMembers):
                 self._start_process(member)
 
     def kill(self, name: str, torn: bool = False) -> None:
-        """End a process at this instant; everything that is not committed is lost.
+        """Kill a member's process immediately. Everything that it has not committed to disk is lost.
 
         Args:
-            torn: the power fails: files keep their state, and end with an unfinished transaction.
+            torn: whether to simulate a power failure, which leaves the files with an unfinished transaction.
         """
         for member in self._process_members(name):
             if member in self._running:
@@ -209,7 +211,7 @@ class Cluster(ReplaceableMembers):
             self.world.clock.callLater(TERMINATE_SECONDS, self._finish_stop, member, boot)
 
     def fail_power_at_start(self, name: str) -> None:
-        """Let the power fail while this member opens its directory at its next start."""
+        """Schedule a power failure for the member's next start, while it opens its directory."""
         self._factory.power_fails_at_start.add(name)
 
     @property
@@ -222,7 +224,7 @@ class Cluster(ReplaceableMembers):
         return int(self._running[name].machine.memory_need())
 
     def start_second_process(self, name: str) -> None:
-        """Start another process on the directory of a member. It must be refused and do no harm."""
+        """Start a second process on a member's directory, and check that it is rejected."""
         try:
             second = open_directory(self._by_name[name].path, ballast_bytes=0)
         except StartRefused:
@@ -251,9 +253,9 @@ class Cluster(ReplaceableMembers):
         self.checker.storage.on_copied(name)
 
     def can_restore_copy(self, name: str) -> bool:
-        """Whether a member's directory copy is outdated, and can be restored without losing acknowledged writes."""
+        """Return whether a member's saved directory copy is outdated, yet can be restored without losing writes."""
         specs = self._specs[self._by_name[name].key]
-        # A server of two could continue alone with the copy, before the controllers know of the later writes.
+        # In a group of two, the restored server could continue alone before the controllers know of the later writes.
         leader = None if specs[0].key in self.self_changing else self.leader(specs[0].key)
         if leader is None or any(spec.name not in self._running or spec.name in self.checker.wiped for spec in specs):
             return False
@@ -266,7 +268,7 @@ class Cluster(ReplaceableMembers):
         return self._copies.can_restore(path, log, logs[leader], list(logs.values()), chained)
 
     def restore_copy(self, name: str) -> None:
-        """Kill a member, and replace its directory by the copy."""
+        """Kill a member, and replace its directory with the copy from ``copy_directory``."""
         self.kill(name)
         self._copies.restore(self._by_name[name].path)
         self._outdated.add(name)
@@ -278,7 +280,7 @@ class Cluster(ReplaceableMembers):
         """Pause a process, as SIGSTOP does.
 
         Args:
-            frozen: its clock stands still too, as on a suspended machine.
+            frozen: whether its clock stops too, as on a suspended machine.
         """
         for member in self._process_members(name):
             self._running[member].host.clock.pause(frozen)
@@ -295,7 +297,10 @@ class Cluster(ReplaceableMembers):
         self.world.trace.record_notable(name, "has a clock that jumps ahead", seconds=seconds)
 
     def change_addresses(self, gid: int) -> None:
-        """Change a group's endpoints, except its peer endpoints. An administrator then updates the configuration."""
+        """Change a group's client endpoints, but not its peer endpoints.
+
+        An administrator then updates the configuration.
+        """
         old_endpoints = self.endpoints(gid)
         first = not self._address_changes
         self._address_changes[gid] = self._address_changes.get(gid, 0) + 1
@@ -329,12 +334,12 @@ class Cluster(ReplaceableMembers):
         return str(shutil.copytree(self._by_name[name].path, f"{self._by_name[name].path}~stray"))
 
     def start_stray(self, name: str, path: str) -> None:
-        """Start a stray server with the options and addresses of a member that is off, on another directory."""
+        """Start a stray server with a stopped member's options and addresses, but on the directory ``path``."""
         spec, controllers = self._by_name[name]._replace(path=path), self.endpoints(CONTROLLERS)
         self.strays.start(spec, self.kind_of(name), self._peers(spec), controllers, self.listening(name))
 
     def start_foreign(self, name: str, gid: int, controller: str) -> str:
-        """Start the only server of a group of another cluster, or its controller. Returns its endpoint."""
+        """Start a server of another cluster (a single-member group or a controller), and return its endpoint."""
         spec = MemberSpec(name, gid, 1, os.path.join(self.path, name))
         core = CORE_KINDS[self._options.consensus.get(gid, RAFT.name)]
         self.strays.start(spec, core, {1: spec.endpoint}, [controller], [spec.endpoint])
@@ -359,7 +364,7 @@ class Cluster(ReplaceableMembers):
             repeated.addErrback(lambda failure: failure.trap(LeadershipLost, Overwritten))
 
     def start_rivals(self) -> None:
-        """Start the second groups under existing gids, if there are any."""
+        """Start the rival groups, if there are any. A rival is a second group that uses an existing gid."""
         for gid, count in self._rivals.items():
             self._add_group(-gid, count)
         self._rivals = {}
@@ -367,7 +372,7 @@ class Cluster(ReplaceableMembers):
     # ── clients ────────────────────────────────────────────────────────────────────────────────────
 
     def clerk(self, name: str, identity: ClientIdentity = ANONYMOUS) -> Clerk:
-        """Return a Clerk on a host of its own."""
+        """Return a Clerk that runs on its own simulated host."""
         host, random = self._new_host(name)
         network = SessionIdChecker(
             self._network_of(host, identity), self.checker.add_violation, name, self._options.shards
@@ -375,7 +380,7 @@ class Cluster(ReplaceableMembers):
         return Clerk(self.endpoints(CONTROLLERS), host.clock, random, network, identity.claimed_caller)
 
     def controller_clerk(self, name: str, identity: ClientIdentity = ANONYMOUS) -> ControllerClerk:
-        """Return a ControllerClerk on a host of its own."""
+        """Return a ControllerClerk that runs on its own simulated host."""
         host, random = self._new_host(name)
         network = self._network_of(host, identity)
         return ControllerClerk(self.endpoints(CONTROLLERS), host.clock, random, network, caller=identity.claimed_caller)
@@ -423,7 +428,7 @@ class Cluster(ReplaceableMembers):
         boot.host.clock.callLater(0, self._start, name, boot)
 
     def _peers(self, spec: MemberSpec) -> Mapping[int, str]:
-        """Return the members that the options of a server list."""
+        """Return the peer endpoints that a server's ``--peer`` options would list, by node."""
         founders = [other for other in self._by_name.values() if other.key == spec.key and not other.joins]
         listed = self._specs[spec.key] if spec.has_moved else [] if spec.joins else founders
         return {other.node: other.endpoint for other in listed}
@@ -446,7 +451,7 @@ class Cluster(ReplaceableMembers):
             boot.directory.close()
 
     def _wipe_refused(self, name: str, error: BaseException) -> None:
-        """Wipe a member that did not start on damaged or outdated files."""
+        """Wipe a member that refused to start because its files are damaged or outdated."""
         self.world.trace.record_notable(name, "refuses to start", error=type(error).__name__)
         if name in self._outdated:
             self.world.reach("outdated directory detected")
@@ -507,7 +512,7 @@ class Cluster(ReplaceableMembers):
 async def update_addresses(
     clerk: ControllerClerk, clock: IReactorTime, moved: Collection[int], endpoints: Callable[[int], tuple[str, ...]]
 ) -> None:
-    """Readdress groups forever, whenever the configuration has other endpoints than they use.
+    """Keep readdressing any group whose endpoints in the configuration differ from its real ones. Never returns.
 
     Every second attempt withdraws the claim of a group that does not exist, which must change nothing else.
 

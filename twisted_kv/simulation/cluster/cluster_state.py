@@ -22,7 +22,7 @@ CONTROLLERS: Final = 0
 
 
 class ClusterState:
-    """The members of a cluster by name. ``Cluster`` changes them.
+    """A read-only view of a simulated cluster's members. The subclass ``Cluster`` changes them.
 
     Attributes:
         checker: checks the invariants of all replicas.
@@ -45,7 +45,7 @@ class ClusterState:
 
     @property
     def groups(self) -> Mapping[int, Sequence[str]]:
-        """gid → names of its members; the controllers are under CONTROLLERS."""
+        """The names of each group's members, by gid. The controllers are under CONTROLLERS."""
         return {gid: [spec.name for spec in specs] for gid, specs in self._specs.items()}
 
     @property
@@ -55,7 +55,7 @@ class ClusterState:
 
     @property
     def dead(self) -> Sequence[str]:
-        """Members that do not run, except lost ones."""
+        """The members that are not running, except for permanently lost ones."""
         return [name for name in self._by_name if name not in self._running and name not in self._lost]
 
     def running(self, name: str) -> SimulatedMember:
@@ -87,7 +87,7 @@ class ClusterState:
         return [name for name in self.groups[gid] if name in self.checker.wiped]
 
     def survives_loss(self, gid: int) -> bool:
-        """Return whether a group that changes its voters by itself would survive the loss of any server now.
+        """Return whether a group that changes its own voters (a pair, or one with spares) could lose any server now.
 
         That requires that all servers are running, have applied the start of the same epoch and answer its leader, and
         that no voter change is in progress.
@@ -117,12 +117,12 @@ class ClusterState:
         return self._by_name[name].node
 
     def peer_endpoint(self, name: str) -> str:
-        """Return the endpoint of a member for the others of its group."""
+        """Return the endpoint at which a member's peers reach it."""
         return self._by_name[name].endpoint
 
     @property
     def addresses(self) -> Mapping[int, Sequence[str]]:
-        """gid → current endpoints, looked up at each access."""
+        """A live mapping from each gid to the group's current endpoints."""
         return _Addresses(self)
 
     def replica(self, name: str) -> Replica | None:
@@ -137,7 +137,7 @@ class ClusterState:
         """Return the member that leads in the highest term, as far as the members know.
 
         Args:
-            members: only these are considered; None: all.
+            members: the members to consider, or None for all.
         """
         best: tuple[int, str] | None = None
         for name in self.groups[gid] if members is None else members:
@@ -154,7 +154,7 @@ class ClusterState:
         return max(known, key=lambda configuration: configuration.num)
 
     def report_of(self, gid: int, identity: str = "") -> ConfigurationAnswer:
-        """Return what the most advanced running controller knows of a group; nothing if none runs."""
+        """Return the most up-to-date running controller's response to a query about a group, or an empty one."""
         machines = [self.machine(name) for name in self.groups[CONTROLLERS] if name in self._running]
         query = QueryConfiguration(-1, gid, identity=identity)
         answers: list[ConfigurationAnswer] = [machine.query(query) for machine in machines]
@@ -171,7 +171,7 @@ class ClusterState:
         return name
 
     def settle(self, seconds_max: float = 60.0) -> bool:
-        """Run until there is nothing left to do. Returns whether this happened in time."""
+        """Run until the cluster has no unfinished work. Return whether that happened within ``seconds_max``."""
         return self.world.run_until(lambda: not self.unfinished_work(), seconds_max)
 
     def unfinished_work(self, members: Mapping[int, Sequence[str]] | None = None) -> str:
@@ -182,7 +182,7 @@ class ClusterState:
         stopping.
 
         Args:
-            members: gid → members that have to recover; None: all.
+            members: the members that have to recover, by gid, or None for all.
         """
         members = self.groups if members is None else members
         for gid, names in members.items():
@@ -221,7 +221,7 @@ class ClusterState:
         return replica.members.find(self.node_of(name)) not in replica.members.spares
 
     def configurations_left(self, members: Mapping[int, Sequence[str]]) -> int:
-        """Return how many configurations the slowest of these groups has left to apply, at its first living member."""
+        """Return how many configurations the slowest group has yet to apply, judged by its first running member."""
         newest = self.newest_configuration().num
         return newest - min([each.status()["configuration"] for each in self._first_machines(members)], default=newest)
 

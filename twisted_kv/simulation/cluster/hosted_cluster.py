@@ -51,7 +51,7 @@ FREE_BYTES: Final = 1 << 40
 
 
 class MachineHub(Hub):
-    """A network whose links are cut or slow between machines, also for processes that start later."""
+    """A simulated network whose faults apply between machines, and so also to processes that start later."""
 
     def is_cut(self, source: str, target: str) -> bool:
         return super().is_cut(source.partition("/")[0], target.partition("/")[0])
@@ -61,7 +61,7 @@ class MachineHub(Hub):
 
 
 class HostedCluster:
-    """Machines that come and go. The first one founds the cluster.
+    """A cluster of simulated machines, which can be added and removed. The first one founds the cluster.
 
     Attributes:
         machines: all machines that were ever started, by name.
@@ -104,7 +104,7 @@ class HostedCluster:
         return max(leading, key=lambda found: found[0])[1] if leading else None
 
     def record_of(self, gid: int) -> Members:
-        """Return the newest record of a group that any of its members has, or had when it stopped."""
+        """Return the newest membership record that any member of a group has, or had when it stopped."""
         running = [child.member.record.members for _, child in self.children(gid)]
         newest = max([self._records.get(gid, Members()), *running], key=lambda each: (each.num, len(each.voters)))
         self._records[gid] = newest
@@ -173,7 +173,7 @@ class SimulatedMachine:
         process.clock.callLater(0, begin)
 
     def stop_all(self, is_power_cut: bool = False) -> None:
-        """End the host and its servers at this instant."""
+        """Kill the host and all its servers immediately."""
         for id in [*self.children]:
             self._kill(id, is_power_cut)
         self._wanted.clear()
@@ -183,7 +183,7 @@ class SimulatedMachine:
             self.process = None
 
     def wipe(self) -> None:
-        """Lose the disk of a machine that is off."""
+        """Erase the disk of a machine that is switched off."""
         self.record = None
         for name in self.directories.values():
             shutil.rmtree(os.path.join(self._cluster.path, name.replace("/", "-")), ignore_errors=True)
@@ -289,11 +289,14 @@ class SimulatedMachine:
         child.host.clock.callLater(0, lambda: child.member.start().addErrback(failed))
 
     def _take_backup(self, process: Host, settings: BackupSettings, _: str) -> Deferred[BackupOutcome]:
-        """Only the schedule is simulated: a backup takes some time, and writes nothing."""
+        """Pretend to take a backup: wait for some time, and write nothing. Only the schedule is being tested."""
         return deferLater(process.clock, BACKUP_SECONDS, lambda: BackupOutcome(f"{settings.target}/{self.name}"))
 
     def _on_stopped(self, id: ServerID, process: Host, failure: Failure) -> None:
-        """Report a server that stops by itself, unless it was removed and waits for deletion, as a real one does."""
+        """Handle a server that stops by itself.
+
+        This is a violation unless it was removed and is waiting for deletion.
+        """
         gid, node = id
         # With an empty directory, it learns of the removal when it asks to join.
         is_refused = failure.check(NumberRemoved) and self._cluster.record_of(gid).find(node) is None

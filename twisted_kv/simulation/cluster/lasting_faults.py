@@ -27,9 +27,12 @@ SLOW_TIMES: Final = 5
 FAR_SECONDS: Final = (0.05, 0.06)
 """The latency of a distant machine, in each direction."""
 STEPS_PER_CALL: Final = 8
-"""A transaction over two groups waits for four syncs or round trips, each of which can wait for another one."""
+"""The number of sequential waits in one call.
+
+A two-group transaction waits for four syncs or round trips, each of which can wait for another one.
+"""
 CUT_DELAY_SECONDS: Final = 1.5
-"""A caller may try a broken link again, for one attempt."""
+"""The delay that a broken link may add to a call, since a caller may try the link again for one attempt."""
 SLICE_SECONDS: Final = 0.01
 
 
@@ -53,7 +56,7 @@ class Speeds(NamedTuple):
 
 
 class Machines:
-    """The machines of a cluster in which every group has a leader. At first, each machine leads one group.
+    """Applies lasting faults to the machines of a cluster. Initially, each machine leads one group.
 
     Args:
         light_client: name of the host that ``cut_client`` cuts off.
@@ -119,7 +122,9 @@ class Machines:
         return CUT_DELAY_SECONDS
 
     def _delay_by(self, machine: Sequence[str], step_seconds: float) -> float:
-        """Return by how much a slow machine may delay a call: not at all if the groups can do without it."""
+        """Return how many seconds a slow machine may add to a call, which is 0 if the groups do not need
+        that machine.
+        """
         can_be_spared = machine is self._members[-1] and not self._cluster.dead
         return 0.0 if can_be_spared else STEPS_PER_CALL * step_seconds
 
@@ -132,5 +137,5 @@ LASTING_FAULTS: Final[Mapping[str, Callable[[Machines], float]]] = {
     "cut-leaders": Machines.cut_leaders,
     "cut-client": Machines.cut_client,
 }
-"""Each injects its fault, and returns the seconds by which that may delay a small call."""
+"""The faults by name. Each function injects its fault, and returns the seconds that it may add to a small call."""
 CUTS_BETWEEN_MEMBERS: Final = ("cut-members", "cut-leaders")

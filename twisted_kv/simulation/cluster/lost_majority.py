@@ -1,4 +1,4 @@
-"""Continues a group with a minority of its directories, as ``twisted-kv recover`` does (replica/membership/recovery).
+"""Recovers a group from a minority of its directories, as ``twisted-kv recover`` does (replica/membership/recovery).
 
 By default, the directories together have every committed entry, so no acknowledged write is lost and all checkers
 apply. The caller can instead choose directories that may be old.
@@ -21,10 +21,10 @@ from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 
 
 class Recovered(NamedTuple):
-    """The member with which the group continues.
+    """The result of a recovery: the member with which the group continues.
 
     Attributes:
-        restored, position: its log, and where its rows end.
+        restored, position: its log, and the position of its last checkpoint.
         saved: what was saved in the log.
         first_lost: the index of the first committed entry that the group has lost, or 0 if it has lost none.
     """
@@ -77,7 +77,7 @@ def recover_group(
 
 
 def recover_alone(path: str, random: Random) -> None:
-    """Recover a group from one directory, whatever it is missing. Raises StartRefused."""
+    """Recover a group from one directory, even if that is missing committed entries. Raises StartRefused."""
     with closing(open_directory(path, ballast_bytes=0, create=False)) as directory:
         survivors = [read_survivor(path, directory.log, directory.data)]
         check_survivors(survivors)
@@ -96,7 +96,7 @@ def entry_checksum(entry: Entry) -> int:
 def _has_all(
     directories: Sequence[ReplicaDirectory], survivors: Sequence[Survivor], committed: Mapping[int, int]
 ) -> bool:
-    """Return whether each committed entry is in one of the directories, by their files only."""
+    """Return whether every committed entry is in at least one of the directories."""
     applied = max(survivor.position.index for survivor in survivors)
     found = {
         (entry.index, entry_checksum(entry)) for directory in directories for entry in directory.log.restore().entries

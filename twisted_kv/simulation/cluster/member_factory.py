@@ -57,7 +57,7 @@ Reads still work, and so does releasing the ballast, which makes room for trunca
 """
 
 SYNCS_COMMITS: Final = 2
-"""FULL, as SQLite numbers the values of ``synchronous``: the lowest level that syncs each commit in WAL mode."""
+"""SQLite's value for ``synchronous=FULL``, the lowest level that syncs each commit in WAL mode."""
 
 ROLLED_BACK_METHODS: Final = frozenset({"write", "append", "drop", "commit", "step"})
 
@@ -74,14 +74,14 @@ class ClusterOptions(NamedTuple):
         shards: number of shards of the cluster.
         log_bytes_max: as the option of the servers. A small value causes frequent checkpoints and snapshots.
         knobs: randomized settings of the members.
-        one_process: all members start and stop together, as in kv-node.
+        one_process: whether all members start and stop together, as in kv-node.
         rivals: gid → number of members of a second group with the same gid, which ``Cluster.start_rivals`` starts. It
             is listed under −gid.
-        wire: use the production transport on simulated TCP (tcp_network.py).
+        wire: whether to use the production transport on simulated TCP (tcp_network.py).
         consensus: gid, or CONTROLLERS → "raft" or "paxos"; Raft by default.
         spares: gid → number of spares, which are added as soon as the group has formed.
         replace_seconds: as ``--replace-after``.
-        limits_memory: the members of groups have a limit, which ``MemberFactory.capacities`` can lower.
+        limits_memory: whether group members have a memory limit, which ``MemberFactory.capacities`` can lower.
     """
 
     controllers: int = 3
@@ -102,14 +102,14 @@ DEFAULT_OPTIONS: Final = ClusterOptions()
 
 
 class MemberSpec(NamedTuple):
-    """The identity of a member: what the command line of a server contains.
+    """A member's identity and options, as a real server would get them on its command line.
 
     Attributes:
         key: key of the group in this cluster: its gid, CONTROLLERS, or −gid for a second group with this gid.
         wire: whether it uses the production transport.
-        joins: it waits to be added to its group.
-        is_spare: it is added as a spare.
-        has_moved: all members of its group have new addresses, and list them in their options.
+        joins: whether it waits to be added to its group.
+        is_spare: whether it is added as a spare.
+        has_moved: whether all members of its group have new addresses, and list them in their options.
     """
 
     name: str
@@ -307,7 +307,7 @@ class MemberFactory:
             self._world.reach("change forwarded for a user")
 
     def _fail_power(self, spec: MemberSpec, process_name: str) -> None:
-        """Let the power fail once while the member opens its directory. It is opened again afterwards."""
+        """Simulate one power failure while the member opens its directory. The caller opens it again afterwards."""
         self.power_fails_at_start.discard(spec.name)
         opened = partial(open_directory, spec.path, ballast_bytes=0)
         lost = fail_while_opening(spec.path, self._world.random_for(f"{process_name}/names"), opened)
@@ -338,7 +338,7 @@ class SimulatedDirectory:
         self._directory.close()
 
     def read_log(self) -> Restored:
-        """Return what the log has on disk, without any wrapper noticing."""
+        """Return the log's contents on disk, bypassing the checking wrappers."""
         return self._directory.log.restore()
 
     def unsynced_files(self) -> list[str]:
@@ -356,7 +356,7 @@ class SimulatedDirectory:
 
 
 def _roll_back(work: Callable[[], Any]) -> None:
-    """Roll back a transaction of which one part failed, as a store does (``ICheckpoint``)."""
+    """Roll back a store transaction after one of its steps has failed, as a real store does (``ICheckpoint``)."""
     if method_name(work) in ROLLED_BACK_METHODS:
         transaction: ICheckpoint | IMaintenance = getattr(work, "func", work).__self__  # type: ignore[union-attr]
         transaction.abort()

@@ -1,4 +1,4 @@
-"""Clerks that record their calls, and the check of this record; public through ``twisted_kv.testing``."""
+"""Clerks that record their calls, and the linearizability check on them. Exported by ``twisted_kv.testing``."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ class RecordedHistory:
 def recorded(
     verb: Verb, method: Callable[Concatenate[clerk.Clerk, P], Deferred[T]]
 ) -> Callable[Concatenate[SimulatedClerk, P], Deferred[T]]:
-    """Return a method that makes the given call of a Clerk on one key, and records it."""
+    """Wrap a Clerk's single-key method so that its calls are recorded in the history."""
     parameters = signature(method)
 
     @wraps(method)
@@ -185,7 +185,7 @@ class SimulatedClerk(clerk.Clerk):
 
 
 class _ObservedRouter(Router):
-    """Reports each valid write, whatever method has made it."""
+    """A router that reports the keys of every valid write, whichever Clerk method made it."""
 
     def __init__(self, on_write: Callable[[Operation], None], *arguments: Any) -> None:
         super().__init__(*arguments)

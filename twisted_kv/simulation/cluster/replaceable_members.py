@@ -22,7 +22,7 @@ class LostMajority(NamedTuple):
 
 
 class ReplaceableMembers(ClusterState):
-    """The part of a ``Cluster`` that changes which members it has."""
+    """The base class of ``Cluster`` that adds, removes and permanently loses members."""
 
     path: str
 
@@ -38,7 +38,7 @@ class ReplaceableMembers(ClusterState):
         """Start another server, which waits to be added to a group. Returns its name.
 
         Args:
-            node: the number of a former server; 0: a new one.
+            node: the node number of a previous server to reuse, or 0 for a new number.
         """
         used = [spec for spec in self._by_name.values() if spec.key == gid]
         following = max(spec.node for spec in used) + 1
@@ -88,7 +88,7 @@ class ReplaceableMembers(ClusterState):
 
     @contextmanager
     def returning(self, names: Sequence[str]) -> Iterator[None]:
-        """Run the members of a forgotten group. They may stop by themselves."""
+        """Run the members of a forgotten group for the duration of a ``with`` block. They may stop by themselves."""
         gid = self._by_name[names[0]].key
         self._specs[gid] = [self._by_name[name] for name in names]
         for name in names:

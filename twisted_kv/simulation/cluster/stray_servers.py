@@ -1,7 +1,7 @@
-"""Servers that an operator has started by mistake: of another cluster, or on a copy of a member's directory.
+"""Simulates servers started by mistake: ones from another cluster, or ones on a copy of a member's directory.
 
 They run the production classes too, but the checkers of the cluster do not see them, and the nemesis only cuts their
-links. What counts is their effect on the members and the clients.
+links. The tests check only their effect on the members and the clients.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Checks what a cluster of cores commits, applies and answers.
+"""Checks the commits, applied entries and responses of a cluster of consensus cores.
 
 Over all members and restarts, committed entries must be on the disks of a majority, members that have applied the same
 index must have the same state, an acknowledged command must be applied, and a read must return everything that was
@@ -34,7 +34,7 @@ from twisted_kv.simulation.cores.model_checker.history import (
 
 
 class CheckedMember(Protocol):
-    """What the checker reads of a member."""
+    """The parts of a member that the checker reads."""
 
     number: int
     name: str
@@ -74,7 +74,7 @@ class CoreClusterChecker:
     # ── cores ──────────────────────────────────────────────────────────────────────────────────────
 
     def on_core_changed(self, member: CheckedMember) -> None:
-        """Check whether new entries are committed."""
+        """Record any entries that a member has newly committed, and check that a majority has them on disk."""
         if member.status.commit > len(self.history.committed):
             # Leaders are checked by InvariantChecker.
             self._update_history(member, self._view_of(member)._replace(is_leader=False), 0, ())
@@ -97,7 +97,7 @@ class CoreClusterChecker:
         self._update_history(member, EMPTY_VIEW, entry.index, ())
 
     def on_read_started(self, token: int) -> None:
-        """Record what this read must return at least."""
+        """Record the lowest log index that a new read must reflect."""
         self.history = self.history._replace(reads=(*self.history.reads, (token, self.history.read_index_min)))
 
     def on_read_answered(self, member: CheckedMember, token: int) -> None:
@@ -118,7 +118,10 @@ class CoreClusterChecker:
         self._check_majority()
 
     def on_wiped(self, member: CheckedMember) -> None:
-        """Record the disk that a member loses. It becomes a non-voting copy, so its new disk does not count."""
+        """Record the contents of a disk that is being wiped.
+
+        The member returns as a learner, whose new disk is ignored.
+        """
         self._wiped_disks[member.number] = member.log.disk
 
     def _check_majority(self) -> None:
@@ -136,4 +139,4 @@ class CoreClusterChecker:
 
 
 EMPTY_VIEW = CoreView(False, 0, 0, Position(), ())
-"""Stands for a core whose state does not matter."""
+"""A placeholder for a core whose state does not matter."""

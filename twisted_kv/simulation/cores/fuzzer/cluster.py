@@ -1,11 +1,11 @@
-"""Runs a few consensus cores with disks and a network in memory, turn by turn.
+"""Runs a few consensus cores with in-memory disks and network, in discrete steps called *turns*.
 
 A turn is one tick of the virtual clock: due members restart, clocks tick, clients send requests, disks finish their
 work, and messages are delivered. Delays and faults are set from outside (``faults``). Every core has the invariant
 checkers and the coverage counters of the whole simulation.
 
 Each member executes a Ready as ``interfaces.IConsensus`` demands. A save takes some turns; if the member is killed
-meanwhile, the save is on the disk or not.
+meanwhile, the save may or may not reach the disk.
 """
 
 from __future__ import annotations
@@ -68,20 +68,20 @@ class DiskOutdated(Exception):
 
 
 class CoreMember:
-    """One member.
+    """One member of a CoreCluster: a consensus core with its in-memory log and state machine.
 
     Attributes:
         number: from 1; ``node`` is its id in the group, which is negative after its disk was wiped.
-        up: its process is running.
-        is_paused: the process is paused: its clock stands still, and messages wait.
-        ticks_per_turn: ticks per turn.
-        full: its disk refuses saves.
+        up: whether its process is running.
+        is_paused: whether the process is paused, so that its clock is stopped and its messages wait.
+        ticks_per_turn: the speed of its clock.
+        full: whether its disk is full, and rejects saves.
         stall_ticks: ticks after which an unfinished save is reported to the core.
         soft_state: role, term and leader as last reported by the core.
         checkpoint_interval: entries between two checkpoints; 0: no checkpoints.
-        delayed_truncation: truncate the log at the checkpoint before the newest one.
+        delayed_truncation: whether to truncate the log at the checkpoint before the newest one.
         directory_copy: a copy of its directory.
-        has_old_directory: its directory was replaced by such a copy.
+        has_old_directory: whether its directory was replaced by such a copy.
     """
 
     def __init__(self, cluster: CoreCluster, core: CoreAdapter, number: int, stall_ticks: int) -> None:
@@ -121,7 +121,7 @@ class CoreMember:
         """Start the process from the content of the disk."""
         assert not self.up
         if not self._adapter.log_fits(self.log.disk, Position(self.rows.index, self.rows.term)):
-            # It was killed after it committed a snapshot and before it reset its log, or this cannot be excluded.
+            # The member may have been killed after committing a snapshot but before resetting its log.
             self._cluster.wrap_log(self).reset(self.rows.index, self.rows.term)
         self._reset_memory()
         self.store = self._cluster.wrap_log(self)
@@ -215,7 +215,7 @@ class CoreMember:
     # ── executing a Ready ──────────────────────────────────────────────────────────────────────────
 
     def process_readys(self, turn: int) -> None:
-        """Execute Readys until there is none, or a save takes time."""
+        """Process Readys until there are no more, or one has a save that lasts beyond this turn."""
         while self.saving is None:
             ready = self.core.ready()
             if ready is None:
@@ -327,7 +327,7 @@ class CoreMember:
             self._checkpoint = turn + self._cluster.draw_save_delay(self), self.machine
 
     def _finish_checkpoint(self, rows: MachineState) -> None:
-        """Make the checkpoint durable, and truncate the log at it or at the one before."""
+        """Make a checkpoint durable, and truncate the log at this checkpoint or the previous one."""
         self._cluster.on_crash_point(self, "before checkpoint")
         self.rows = rows
         self._cluster.on_crash_point(self, "after checkpoint")
@@ -343,7 +343,7 @@ class CoreMember:
 
 
 class ClusterSettings(msgspec.Struct, frozen=True):
-    """What a seed draws besides the faults.
+    """The cluster parameters that are drawn from the seed, apart from the faults.
 
     Attributes:
         member_count: number of members.
@@ -363,10 +363,10 @@ class ClusterSettings(msgspec.Struct, frozen=True):
 
 
 class RequestRates(msgspec.Struct):
-    """Requests of clients in each turn.
+    """The rate of client requests.
 
     Attributes:
-        commands, reads: the mean number of each at every leader.
+        commands, reads: the mean number of each that every leader receives per turn.
     """
 
     commands: float = 1.0
@@ -430,7 +430,7 @@ class CoreCluster:
         self.restart_delays: Sequence[int] = (1,)
 
     def calm(self) -> None:
-        """End all faults that continue by themselves."""
+        """End all ongoing faults."""
         self._reset_conditions()
         self.network.calm()
         for member in self.members:
@@ -476,7 +476,7 @@ class CoreCluster:
         return source.rows, source.soft_state.term if self.kind.chained else 0
 
     def on_crash_point(self, member: CoreMember, name: str) -> None:
-        """Handle a member at a crash point. Raises Killed."""
+        """Called when a member reaches a crash point. Raises Killed if the member is to crash there."""
         self._kill_at_crash_point(name, member.name)
 
     def _kill_at_crash_point(self, name: str, name_of_member: str) -> None:
@@ -536,7 +536,7 @@ class CoreCluster:
         self.world.trace.record_notable(member.name, "has an older copy of its directory", last=member.log.disk.last)
 
     def can_restore_copy(self, member: CoreMember) -> bool:
-        """Whether an older copy of this member's directory can be restored without losing data.
+        """Return whether a member's older directory copy can be restored without losing data.
 
         All other members must have the leader's term and log on their disks, so that nothing depends on what this
         member has acknowledged or promised. An operator who restores an old copy at another moment may lose data.
@@ -574,7 +574,7 @@ class CoreCluster:
 
     @property
     def can_wipe(self) -> bool:
-        """Whether a majority would keep their disks if one more was wiped."""
+        """Whether a majority of the members would still have their disks if one more were wiped."""
         return len(self._learners) < (len(self.members) - 1) // 2
 
     @property

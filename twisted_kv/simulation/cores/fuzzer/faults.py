@@ -1,4 +1,4 @@
-"""Random faults of a cluster of cores, in phases of some turns.
+"""Injects random faults into a cluster of cores, in phases that last several turns each.
 
 Each phase draws conditions for the network, clocks, disks, crashes and clients. Conditions that have found errors
 before are more probable: crashes at steps of a save or an election, messages that are withheld until another leader is
@@ -164,7 +164,9 @@ class RandomFaults:
         )
 
     def _draw(self, kind: str, choices: Sequence[T]) -> T:
-        """Draw one of the choices. The first one is no fault; it is used if this run leaves out the kind."""
+        """Draw one of the choices, or return the first (which means no fault) if this run excludes this kind
+        of fault.
+        """
         drawn = one_of(self._random, choices)
         return choices[0] if kind in self._left_out_kinds else drawn
 

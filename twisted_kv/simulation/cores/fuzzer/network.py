@@ -1,4 +1,4 @@
-"""The network between cores. It keeps every message, and may deliver it late, twice, out of order or never.
+"""The simulated network between cores. It can delay, duplicate, reorder, drop and replay messages.
 
 Attributes define which links are cut, how many messages are lost, duplicated or delayed, and which kinds are withheld
 until there is another leader. Every old message can be delivered again. Time is counted in turns.
@@ -106,7 +106,7 @@ class CoreNetwork:
         return len(chosen)
 
     def kinds_sent(self, to: int) -> Mapping[type, int]:
-        """Return the number of messages sent to a node by type, in the order of the first of each."""
+        """Return the number of messages sent to a node, by type, in order of each type's first occurrence."""
         return dict(self._kinds[to])
 
     def _take_due(self) -> list[Any]:

@@ -1,4 +1,4 @@
-"""Scripted faults: sequences of several faults that random ones hardly ever produce.
+"""Scripted sequences of faults that random injection would hardly ever produce.
 
 Each begins with a leader and takes some turns. They use only clocks, links, messages and lost disks. They target known
 bugs: late answers that confirm a newer read, votes of earlier terms, and non-voting copies that count.
@@ -44,10 +44,10 @@ class ScriptedFault(Protocol):
 
 
 class SlowIsolatedLeader:
-    """A leader with an almost stopped clock is isolated, and gets reads.
+    """Isolates a leader whose clock is almost stopped, and sends it reads.
 
-    When others have committed entries in a newer term, all earlier answers to it are delivered again. It must not
-    answer a read from its old state.
+    Once the other members have committed entries in a newer term, all earlier responses to the old leader are delivered
+    again. It must not serve a read from its stale state.
     """
 
     def __init__(self, cluster: CoreCluster, leader: CoreMember) -> None:
@@ -119,7 +119,7 @@ class SlowIsolatedLeader:
 
 
 class OneFollowerAhead:
-    """New entries reach only one follower, which then loses its disk. The others get heartbeats."""
+    """Lets new entries reach only one follower, and then wipes that follower's disk. The others get only heartbeats."""
 
     def __init__(self, cluster: CoreCluster, leader: CoreMember) -> None:
         self._cluster = cluster
@@ -143,7 +143,10 @@ class OneFollowerAhead:
 
 
 class TransferWithoutVotes:
-    """Leadership is transferred to a member whose vote requests are withheld. It may get votes of older terms."""
+    """Transfers leadership to a member whose vote requests are withheld.
+
+    Votes from older terms may reach it instead.
+    """
 
     def __init__(self, cluster: CoreCluster, leader: CoreMember) -> None:
         self._cluster = cluster
@@ -169,7 +172,7 @@ class TransferWithoutVotes:
 
 
 class SlowSavingLeader:
-    """A leader that sends nothing learns of its successor during a save, and dies soon after it."""
+    """Makes a muted leader learn of its successor during a slow save, and kills it soon after that save."""
 
     def __init__(self, cluster: CoreCluster, leader: CoreMember) -> None:
         self._cluster = cluster

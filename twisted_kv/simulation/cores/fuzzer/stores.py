@@ -28,7 +28,7 @@ class MachineState(msgspec.Struct, frozen=True):
 
 
 class MemoryLog:
-    """A log store in memory. ``core`` decides which entries an installed snapshot leaves."""
+    """An in-memory log store. The core adapter decides which entries remain after a snapshot is installed."""
 
     def __init__(self, core: CoreAdapter) -> None:
         self.disk = Disk()

@@ -31,7 +31,7 @@ from twisted_kv.simulation.cores.model_checker.freeze import LARGEST_RANDOM, Nor
 from twisted_kv.state_machine.members import Membership
 
 ELECTION_TICKS: Final = 8
-"""The number does not matter, since states contain no ticks."""
+"""The election timeout. Its value does not matter, since model states contain no tick counts."""
 
 
 def _zero(ticks: int) -> int:
@@ -47,7 +47,7 @@ class CoreView(NamedTuple):
     """The visible state of a core.
 
     Attributes:
-        is_leader: it considers itself leader of ``term``.
+        is_leader: whether it considers itself leader of ``term``.
         commit: the highest index that it knows to be committed.
         entries: its log after ``boundary``, saved or not, ascending.
     """
@@ -103,7 +103,7 @@ class Disk(NamedTuple):
 
 
 class CoreAdapter(ABC):
-    """What the model checker and the fuzzer must know about a kind of consensus core.
+    """The operations that the model checker and the fuzzer need for one kind of consensus core.
 
     Args:
         core_class: class of the core, if it is not the production class.
@@ -111,7 +111,7 @@ class CoreAdapter(ABC):
 
     Attributes:
         name: as on the command line.
-        is_symmetric: nodes can be exchanged, so states that differ only in node ids are equivalent.
+        is_symmetric: whether nodes can be exchanged, so states that differ only in node ids are equivalent.
         node_fields: names of the fields that contain node ids, in the core and in its messages.
         normalizers: fields that are not stored as they are, mainly fields that contain time.
     """
@@ -129,7 +129,7 @@ class CoreAdapter(ABC):
         )
 
     def make_core(self, node: int, voters: frozenset[int], restored: Restored, applied: int) -> IConsensus:
-        """Return a core as after a start of the process."""
+        """Return a core in the state that it has right after its process starts."""
         core: IConsensus = self._core_class(
             node, voters, restored, LARGEST_RANDOM, applied=applied, settings=self._settings
         )
@@ -164,9 +164,9 @@ class CoreAdapter(ABC):
 
     @abstractmethod
     def find_revoked_state(self, was: HardState, now: HardState) -> str:
-        """Describe anything that the new hard state takes back from the old one, or return "".
+        """Describe anything in the hard state ``was`` that ``now`` illegally retracts, or return "".
 
-        Its term is not lower.
+        The caller has already checked that the term has not decreased.
         """
 
     @abstractmethod
@@ -179,7 +179,7 @@ class CoreAdapter(ABC):
 
     @abstractmethod
     def log_fits(self, disk: Disk, rows: Position) -> bool:
-        """Whether the log found at startup has everything up to this snapshot, and the committed entries."""
+        """Return whether the log on ``disk`` is known to continue the snapshot at position ``rows``."""
 
     @abstractmethod
     def install_snapshot(self, disk: Disk, rows: Position) -> Disk:
@@ -187,9 +187,10 @@ class CoreAdapter(ABC):
 
 
 class RaftAdapter(CoreAdapter):
-    """Raft.
+    """The adapter for Raft.
 
-    States contain no time. Each of these fields holds ticks; events of the model replace its effect:
+    States contain no time. The following fields count ticks, so they are omitted, and model events stand in for their
+    effects:
 
     elapsed, timeout: a follower starts an election ("timeout", at any time), and follows its leader or answers other
     candidates ("late": a message arrives after a sufficient wait, at any time). beat_ticks: a leader sends heartbeats
@@ -230,13 +231,13 @@ class RaftAdapter(CoreAdapter):
         return ""
 
     def find_revoked_state(self, was: HardState, now: HardState) -> str:
-        """A vote is valid for its whole term (Raft §5.2)."""
+        """Check that a vote does not change within its term (Raft §5.2)."""
         if now.term == was.term and was.vote and now.vote != was.vote:
             return f"one vote per term: the vote changes from {was.vote} to {now.vote} in term {now.term}"
         return ""
 
     def common_part(self, entry: Entry) -> Entry:
-        """All nodes have a committed entry with the same term."""
+        """Return the whole entry, since all Raft nodes have a committed entry with the same term."""
         return entry
 
     def find_contradiction(self, one: CoreView, other: CoreView) -> str:
@@ -253,20 +254,20 @@ class RaftAdapter(CoreAdapter):
         return ""
 
     def log_fits(self, disk: Disk, rows: Position) -> bool:
-        """An entry guarantees that all entries before it are correct."""
+        """Return whether the log has the snapshot's last entry. In Raft, that implies that all earlier ones match."""
         return disk.has_entry(rows.index, rows.term)
 
     def install_snapshot(self, disk: Disk, rows: Position) -> Disk:
-        """Entries after the snapshot are deleted, because they may conflict with it."""
+        """Return the disk with an empty log, since entries after the snapshot may conflict with it."""
         return disk._replace(boundary=rows, entries=())
 
 
 class PaxosAdapter(CoreAdapter):
-    """Paxos.
+    """The adapter for Paxos.
 
-    States contain no time, as in Raft. "waited" decides when missing entries are requested: here whenever time passes.
-    The proposals in flight to a peer are left out too: they limit only how much is sent, and when it is sent again,
-    which this network does anyway.
+    States contain no time, as in Raft. The field ``waited``, which decides when missing entries are requested, is
+    omitted, so they are requested whenever time passes. The proposals in flight to a peer are left out too: they limit
+    only how much is sent, and when it is sent again, which this network does anyway.
 
     Node ids cannot be exchanged: of two ballots in one round, the one of the higher id is greater.
     """
@@ -298,7 +299,7 @@ class PaxosAdapter(CoreAdapter):
         return CoreView(status.role is Role.LEADER, status.term, status.commit, slots.boundary, entries)
 
     def find_unsaved_promise(self, message: Any, disk: Disk) -> str:
-        """Ballots and accepted values must be saved (Paxos Made Simple §2.5).
+        """Check that a message's ballot and accepted values are saved (Paxos Made Simple §2.5).
 
         A slot may have been accepted in a higher ballot since then, and a value known to be chosen is not saved again.
         So for an ``Accepted`` message this only checks that the slot has a saved value.
@@ -318,17 +319,17 @@ class PaxosAdapter(CoreAdapter):
         return ""
 
     def find_revoked_state(self, was: HardState, now: HardState) -> str:
-        """Slots saved as chosen stay chosen."""
+        """Check that slots which were saved as chosen stay chosen."""
         if now.vote < was.vote:
             return f"chosen slots stay chosen: they were saved up to {was.vote}, and now only up to {now.vote}"
         return ""
 
     def common_part(self, entry: Entry) -> Entry:
-        """Nodes may have accepted the value in different ballots."""
+        """Return the entry without its ballot, since nodes may have accepted the value in different ballots."""
         return Entry(entry.index, 0, entry.commands)
 
     def find_contradiction(self, one: CoreView, other: CoreView) -> str:
-        """A ballot has one value per slot, because only its owner proposes in it (Paxos Made Simple §2.2)."""
+        """Check that a ballot has one value per slot, as only its owner proposes in it (Paxos Made Simple §2.2)."""
         theirs = {(entry.index, entry.term): entry for entry in other.entries}
         for entry in one.entries:
             if theirs.get((entry.index, entry.term), entry) != entry:
@@ -336,11 +337,14 @@ class PaxosAdapter(CoreAdapter):
         return ""
 
     def log_fits(self, disk: Disk, rows: Position) -> bool:
-        """Slots are independent, so only the saved number of chosen slots shows that nothing is missing."""
+        """Return whether the log reaches the snapshot.
+
+        Slots are independent, so the saved commit index must reach it too.
+        """
         return disk.boundary == rows or (disk.hard_state.vote >= rows.index and disk.has_entry(rows.index, rows.term))
 
     def install_snapshot(self, disk: Disk, rows: Position) -> Disk:
-        """Accepted slots after the snapshot must be kept."""
+        """Return the disk truncated at the snapshot. Accepted slots after the snapshot must be kept."""
         return disk.after_truncation(rows)
 
 

@@ -34,7 +34,7 @@ class Model(Protocol[State, Step]):
         """Return the state after this step, or None if the step is impossible."""
 
     def canonical(self, state: State) -> State:
-        """Return the state that stands for all equivalent ones."""
+        """Return the canonical representative of all states that are equivalent to this one."""
 
     def find_violation(self, state: State) -> str:
         """Return the violation in this state, or ""."""
@@ -44,7 +44,7 @@ class Model(Protocol[State, Step]):
 
 
 class CoveringModel(Model[State, Step], Protocol[State, Step]):
-    """A model in which additional elements, such as messages that may never arrive, exclude no step."""
+    """A model in which extra elements in a state, such as messages that may never arrive, never disable a step."""
 
     def covering_key(self, state: State) -> tuple[Hashable, frozenset[Any]]:
         """Split a state into a key and a set of additional elements.
@@ -58,7 +58,7 @@ class CoveringModel(Model[State, Step], Protocol[State, Step]):
 
 
 class Layer(msgspec.Struct, frozen=True):
-    """A part of the search.
+    """The progress of a search after one layer (one depth or cost).
 
     Attributes:
         depth: steps from the initial state.
@@ -100,8 +100,8 @@ class Search(msgspec.Struct, frozen=True):
         states: number of states visited.
         steps: number of steps tried.
         depth: all states up to this number of steps were visited; after ``exhaust``, up to this cost.
-        exhausted: there are no other states.
-        path: to the first violation or goal; None: there is none among the states visited.
+        exhausted: whether all reachable states were visited.
+        path: the path to the first violation or goal, or None if no visited state has one.
     """
 
     states: int
@@ -237,7 +237,7 @@ def exhaust(
 
 
 def _chain(seen: dict[State, int], parents: Sequence[int], state: State) -> list[State]:
-    """Return the canonical states from the first to this one."""
+    """Return the chain of canonical states from the initial state to ``state``."""
     order = list(seen)
     chain, at = [], seen[state]
     while at >= 0:
@@ -247,10 +247,10 @@ def _chain(seen: dict[State, int], parents: Sequence[int], state: State) -> list
 
 
 def retrace(model: Model[State, Step], origin: State, chain: Sequence[State]) -> Path:
-    """Return the path through a chain of canonical states, with the same names from the first state to the last.
+    """Return the concrete path that corresponds to a chain of canonical states, with consistent node names.
 
-    Canonical states may exchange names at each step. So the chain is followed again from its origin, each time by a
-    step to a state that is equivalent to the next one.
+    Canonicalization may rename nodes at each step. The chain is therefore followed again from ``origin``, each time
+    taking a step whose result is equivalent to the next state in the chain.
     """
     state, steps = origin, []
     assert model.canonical(state) == chain[0], "the chain does not begin with the origin"
@@ -301,7 +301,7 @@ def shorten(model: Model[State, Step], path: Path) -> Path:
 
 
 class Walks(msgspec.Struct, frozen=True):
-    """The result of random walks: their number, the steps of all, and the path of the first one with a violation."""
+    """The result of random walks: their count, their total steps, and the path to the first violation, if any."""
 
     walks: int
     steps: int

@@ -1,8 +1,8 @@
 """Models voter changes, in which nodes start new epochs by the rules of replica/membership.
 
-A change is a command. A node that has applied it continues with another core, which has the new voters; what follows
-the command in its log is deleted. Any other node may learn of a later epoch at any time once one node has begun it. A
-message belongs to the epoch of its sender, and is ignored in the others.
+A change is a command. A node that has applied it deletes the later entries in its log, and continues with a new core
+that has the new voters. Any other node may learn of a later epoch at any time once one node has begun it. A message
+belongs to the epoch of its sender, and is ignored in the others.
 
 A voter in a group of two may leave its epoch at any time, and continues alone unless the other one has done so. This
 rule stands in for the controllers. A winner whose answer is lost is modeled as one that takes no further step.
@@ -29,7 +29,7 @@ CHANGES: Final = ("additions", "removals", "departures")
 CHANGED_NODE: Final = 3
 """The node that loses its vote in a removal. In a model without removals, it starts as a learner."""
 WIPED: Final = Disk(has_left=True)
-"""The empty disk of that node, which does nothing until it learns of a later epoch."""
+"""The disk of CHANGED_NODE after it is wiped. The node then does nothing until it learns of a later epoch."""
 CAMPAIGNING_NODE: Final = 1
 """The node that stands for the leader, and campaigns immediately in the next epoch.
 
@@ -98,7 +98,7 @@ class EpochRunner(EventRunner):
             yield None, ("go on",)
 
     def find_lost_entry(self, past: ConsensusHistory, disks: Sequence[DurableEntries]) -> str:
-        """Return a violation if a committed entry is on fewer disks than a majority of its epoch, else ""."""
+        """Return a violation if a committed entry is not on a majority of its epoch's disks, or else ""."""
         members, rest = self.first.members, past.committed if self._has_majorities else ()
         while rest:
             committed, following = until_epoch_ends(rest, members, Position())
