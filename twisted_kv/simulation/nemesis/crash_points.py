@@ -1,4 +1,4 @@
-"""Crash points, which are the steps where a crash is most likely to break a promise, and the faults injected there.
+"""Crash points (the steps at which a crash is most likely to expose a bug), and the faults injected at them.
 
 Random kills rarely hit these steps. A fault waits until a member reaches its step (observed_member.py); some steps are
 rare. Most of these faults kill the member.
@@ -42,7 +42,7 @@ MIGRATION_STEPS: Final[Mapping[bytes, str]] = {
     b"d": "drop",
     b"p": "dropped",
 }
-"""Tag of a group's command → crash point."""
+"""Maps the tag of a shard migration command to the name of its crash point."""
 
 SHARD_READ_POINTS: Final = ("give walk", "give round", "give rest")
 """The crash points while a moving shard's rows are read: the initial copy, later changes, and the frozen rest."""
@@ -81,7 +81,7 @@ def tag_of(command: bytes) -> bytes:
 
 
 class CrashPoints(Faults):
-    """Faults at crash points."""
+    """The faults that trigger when a member reaches a crash point."""
 
     def __init__(self, world: World, cluster: TargetCluster, plan: Plan) -> None:
         super().__init__(world, cluster, plan)
@@ -96,7 +96,7 @@ class CrashPoints(Faults):
         self._kill_at(LOG_POINTS)
 
     def kill_at_log_cut(self) -> None:
-        """Kill the next member that has cut its log: the deleted entries must not come back."""
+        """Kill the next member that has just deleted conflicting log entries, to test that they do not come back."""
         self._kill_at(("after cut",))
 
     def kill_at_snapshot(self) -> None:
@@ -132,7 +132,7 @@ class CrashPoints(Faults):
         self._kill_at_nth(one_of(self._random, SHARD_READ_POINTS), one_of(self._random, (0, 1, 3)))
 
     def kill_at_shard_changes(self) -> None:
-        """Kill a whole group while it sends a moving shard's changes, so that it must continue from its rows."""
+        """Kill a whole group while it sends a moving shard's changes, so that it must resume from its stored rows."""
         self._handlers["give round"] = self._kill_group_of
 
     def kill_destination(self) -> None:
@@ -157,7 +157,7 @@ class CrashPoints(Faults):
                 log.full = True
                 data.seconds = SLOW_SECONDS
                 self._undo_later(self._repair_disks, member)
-                # A Raft follower that fetches a snapshot saves only new terms, so let there be an election.
+                # A Raft follower that is fetching a snapshot saves only new terms, so force an election.
                 leader = self._leader_of(member)
                 if leader is not None and leader in self._cluster.alive and self._random.random() < 0.5:
                     self._cluster.terminate(leader)
@@ -169,7 +169,7 @@ class CrashPoints(Faults):
         self._handlers[one_of(self._random, moments)] = lambda member: member
 
     def _kill_at_nth(self, moment: str, times: int) -> None:
-        """Kill the member that reaches this point after it was reached this many times."""
+        """Kill the member that reaches a crash point after it has already been reached ``times`` times."""
 
         def choose(member: str) -> str | None:
             if times:

@@ -11,7 +11,7 @@ from twisted_kv.simulation.world.world import World, one_of
 
 RESTART_SECONDS: Final = 0.1
 COPY_AGE_SECONDS: Final = 1.0
-"""Age of a copied directory before it is restored."""
+"""The minimum age of a directory copy before it is restored."""
 CHECK_SECONDS: Final = 0.02
 CHECKS_MAX: Final = 100
 
@@ -49,7 +49,7 @@ class Crashes(Faults):
             self._kill(name)
 
     def terminate(self) -> None:
-        """Stop a member cleanly; in half of the cases a leader."""
+        """Stop a member cleanly. Half of the time, the member is a leader."""
         name = self._choose_member() if self._random.random() < 0.5 else self._choose_leader()
         if name is not None:
             self._cluster.terminate(name)
@@ -64,7 +64,7 @@ class Crashes(Faults):
             self._kill(name, torn=True)
 
     def repeated_power_cut(self) -> None:
-        """Cut the power of a member, and again while it opens its directory, which may be a new one."""
+        """Cut a member's power, and cut it again while the member opens its directory, which may be a new one."""
         lost_before = [name for gid in self._cluster.groups for name in self._cluster.without_disk(gid)]
         kind = self._random.random()
         if kind < 0.4 and lost_before:  # no longer a voter, so it may lose its disk again
@@ -116,7 +116,7 @@ class Crashes(Faults):
         members = self._cluster.groups[gid]
         wiped = self._cluster.without_disk(gid)
         if gid in self._cluster.self_changing:
-            # A flipped bit may be found only after its server has continued alone.
+            # A flipped bit may be detected only after its server has continued alone, which would lose writes.
             has_enough = is_certain and self._cluster.survives_loss(gid)
         else:
             has_enough = len(wiped) < (len(members) - 1) // 2

@@ -58,7 +58,7 @@ class TargetCluster(Protocol):
 
 
 class Faults:
-    """Chooses members at random, and undoes faults after the time that the plan sets."""
+    """The base class of all faults. It chooses members at random, and undoes each fault after the plan's duration."""
 
     def __init__(self, world: World, cluster: TargetCluster, plan: Plan) -> None:
         self._world = world

@@ -15,17 +15,17 @@ if TYPE_CHECKING:
     from twisted_kv.simulation.nemesis.fault_base import TargetCluster
 
 ISOLATED_SECONDS: Final = 0.7
-"""Time in which a follower falls behind a short log."""
+"""How long a follower is isolated, so that it falls behind a short log."""
 REQUEST_SECONDS: Final = 0.3
 LEADER_CHANGE_SECONDS: Final = 1.5
-"""Time in which a leader hands over, restarts as a follower and writes a checkpoint."""
+"""The time allowed for a leader to transfer leadership, restart as a follower and write a checkpoint."""
 SNAPSHOT_SECONDS: Final = 0.5
 SEQUENCE_SECONDS: Final = ISOLATED_SECONDS + REQUEST_SECONDS + LEADER_CHANGE_SECONDS + SNAPSHOT_SECONDS
 """Duration of the whole sequence, until the snapshot has arrived."""
 
 
 def fail_once(disk: SimulatedDisk, which: str) -> None:
-    """Let only the next piece of work fail.
+    """Make only the disk's next operation fail.
 
     Args:
         which: "fails_before" or "fails_after", for failing before or after the work is done.
@@ -44,7 +44,7 @@ def fail_once(disk: SimulatedDisk, which: str) -> None:
 def request_snapshot_of_later_term(
     world: World, cluster: TargetCluster, leader: str, behind: str, others: Sequence[str], is_valid: Callable[[], bool]
 ) -> None:
-    """Let a member request a snapshot, and get one of a later term that it has not seen.
+    """Make a member request a snapshot, and receive one from a later term than it has seen.
 
     The member is cut off until the log no longer has the entries it needs. Then it reaches only its leader, whose
     snapshot it cannot install while its disk hangs. Meanwhile the leader is stopped, hands over, and returns as a
@@ -52,9 +52,9 @@ def request_snapshot_of_later_term(
     later term.
 
     Args:
-        behind: the member.
-        others: all members other than these two.
-        is_valid: called before each step; False if another fault has begun.
+        behind: the member that requests the snapshot.
+        others: all members except ``leader`` and ``behind``.
+        is_valid: called before each step; it returns False if another fault has begun.
     """
     hub = cluster.hub
     hub.partition([behind], [leader, *others])

@@ -23,7 +23,7 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
     def __init__(self, world: World, cluster: TargetCluster, plan: Plan) -> None:
         super().__init__(world, cluster, plan)
         self._pause_factor = one_of(self._random, (0.25, 0.6, 1.5))
-        # Each run leaves out some faults, so that others come more often (swarm testing).
+        # Each run leaves out some faults, so that the others occur more often (swarm testing).
         chosen = {name: weight for name, weight in plan.faults.items() if self._random.random() < 0.7}
         self._faults = chosen or plan.faults
         self._next = Timer(self._world.clock)
@@ -97,7 +97,8 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
         self._handlers["before promotion"] = split
 
     def reunite_at_leave(self) -> None:
-        """Reconnect the next server of a pair that leaves its epoch to its peer, but drop the controllers' answers.
+        """When a server of a pair leaves its epoch, reconnect it to its peer, but drop the controllers' responses to
+        it.
 
         In half of the cases, the server also restarts.
         """
@@ -115,9 +116,9 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
         self._handlers["after leave"] = reunite
 
     def isolate_at_leave(self) -> float:
-        """Cut the links within a group.
+        """Cut the links within a group, and delay the first server that then leaves its epoch.
 
-        The first server to leave its epoch cannot reach the controllers for a while, so that the other one asks first.
+        That server cannot reach the controllers for a while, so that its peer is the first to ask to continue alone.
         """
         seconds, groups = self._plan.lasting_seconds[1], self._cluster.groups
 

@@ -19,7 +19,7 @@ from twisted_kv.simulation.world.world import World, between, one_of, shuffled
 from twisted_kv.transport.protocol import STEP
 
 _WITHHELD_PURPOSES: Final = tuple(what for what in MESSAGE_PURPOSES if what != "heartbeats")
-"""Purposes of the messages that can be withheld together."""
+"""The message purposes that the ``withhold`` fault chooses from."""
 
 
 class NetworkFaults(Faults):
@@ -30,7 +30,7 @@ class NetworkFaults(Faults):
         self._network_fault = 0
         self._former_leaders: dict[int, set[str]] = {}
         self._waits_for_same_leader = False
-        """Withheld messages wait for any election or, in some runs, until the same member leads again."""
+        """Whether withheld messages wait until the same member leads again, instead of until any election."""
 
     def halves(self) -> None:
         """Divide all servers into two random sides."""
@@ -105,7 +105,7 @@ class NetworkFaults(Faults):
         self._cluster.hub.partition(*(members for gid, members in self._cluster.groups.items() if gid))
 
     def snapshot_of_later_term(self) -> float:
-        """Let a member request a snapshot and not see the elections until it arrives (fault_sequences.py).
+        """Make a member request a snapshot, and miss the elections that happen before it arrives (fault_sequences.py).
 
         Returns:
             the duration in seconds, in which no other fault may begin.
@@ -125,7 +125,7 @@ class NetworkFaults(Faults):
         return SEQUENCE_SECONDS
 
     def name_lookup_faults(self) -> None:
-        """Let look-ups of a few host names hang or fail at some servers. Existing connections stay."""
+        """Make name lookups for a few hosts hang or fail at some servers. Existing connections stay open."""
         members = self._all_members()
         clients = [name for name in members if self._random.random() < 0.5]
         names = [one_of(self._random, members) for _ in range(3)]
@@ -152,9 +152,9 @@ class NetworkFaults(Faults):
         self._cluster.hub.conditions = STORM
 
     def withhold(self) -> None:
-        """Withhold messages of one purpose, from one server or from all.
+        """Withhold the messages with one purpose (such as votes), from one server or from all.
 
-        Most of them are also delivered immediately.
+        Most of them are also delivered immediately, so the withheld copy later arrives as a duplicate.
         """
         self._withhold(one_of(self._random, _WITHHELD_PURPOSES))
 
@@ -211,7 +211,7 @@ class NetworkFaults(Faults):
         self._cluster.hub.must_withhold = withheld
 
     def _contains(self, sender: str, body: bytes, kinds: Sequence[str]) -> bool:
-        """Whether a message between cores contains one of these kinds."""
+        """Return whether a network message contains a consensus message with one of the purposes in ``kinds``."""
         if sender not in self._all_members():
             return False
         kind = self._cluster.kind_of(sender)
@@ -219,7 +219,9 @@ class NetworkFaults(Faults):
         return any(isinstance(message, types) for message in kind.codec.decode(STEP.decode(body).body))
 
     def _start_network_fault(self, seconds: float | None = None) -> None:
-        """End the previous network fault, and limit the new one to ``seconds``, or to a time that the plan sets."""
+        """End the previous network fault, and schedule the end of the new one after ``seconds`` or the
+        plan's duration.
+        """
         self._network_fault += 1
         self._heal()
         self._cluster.hub.conditions = self._plan.conditions

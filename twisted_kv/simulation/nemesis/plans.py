@@ -26,13 +26,13 @@ STORM: Final = Conditions(
 
 
 MIXED: Final = "mixed"
-"""Controllers and groups use different consensus cores, drawn for each."""
+"""The consensus setting with which each group, and the controllers, get a randomly chosen core."""
 
 KEEPING_DISKS: Final = ("other group", "other cluster", "older copies")
 LOSING_DISKS: Final = ("needless recovery", "two recoveries", "late server", "same number", "new addresses")
-"""Mistakes in which the operator loses disks.
+"""The operator mistakes that involve losing disks.
 
-The faults in DISK_LOSSES are then left out, so that a majority remains.
+The faults in DISK_LOSSES are left out of such runs, so that a majority remains.
 """
 DISK_LOSSES: Final = ("wipe", "outdated_directory", "flip_bit", "repeated_power_cut")
 
@@ -51,9 +51,9 @@ class ShapeHints(msgspec.Struct, frozen=True):
         administrators: number of clients that change configurations, if the plan has ``churn_seconds``.
         reads: share of reads among the calls; None: the default of the workload.
         drift: the clocks of members run slower or faster by up to this fraction.
-        one_process: controllers and groups run in one process, as in kv-node.
-        rivals: there is a second group with the gid of the first one, started after the first has joined.
-        wire: use the production transport on simulated TCP.
+        one_process: whether controllers and groups run in one process, as in kv-node.
+        rivals: whether there is a second group with the gid of the first one, started after the first has joined.
+        wire: whether to use the production transport on simulated TCP.
         shard_moves: probability that administrators keep moving the shards in use.
         shared_clerk: probability that all clients use one Clerk.
         concurrent_calls: concurrent calls of a client, if it makes several.
@@ -61,19 +61,21 @@ class ShapeHints(msgspec.Struct, frozen=True):
         sessions_max: sessions per shard; empty: as in ``Knobs``.
         chunk_bytes: size of the chunks that receivers of rows request; empty: as in ``Knobs``.
         short_lived_key_clients: clients with short-lived keys in a shard that all clients use.
-        users: clients are users with permissions, which administrators change.
+        users: whether clients are users with permissions, which administrators change.
         coordination: probability that some clients use watches, leases and locks.
-        cross_shard: some clients use transactions over several shards, and one takes backups.
-        bystanders: a client checks that a group that is down delays no other calls. All limits have their defaults.
-        replacements: an operator replaces servers by new ones.
-        recoveries: groups and controllers lose a majority of their servers permanently, and an operator recovers them.
-        old_directories: they are recovered from directories that may be old. So acknowledged writes can be lost, and no
-            clients are used that would report this.
+        cross_shard: whether some clients use transactions over several shards, and one takes backups.
+        bystanders: whether a client checks that a group that is down delays no other calls. All limits have their
+            defaults.
+        replacements: whether an operator replaces servers by new ones.
+        recoveries: whether groups and controllers lose a majority of their servers permanently, and an operator
+            recovers them.
+        old_directories: whether such recoveries use directories that may be old. Acknowledged writes can then be lost,
+            so the clients that would report that are left out.
         mistakes: an operator makes one of these (workloads/mistakes.py), and a founder may lose its directory.
         lost_phases: the last group joins late, and dies permanently in one of these phases of a move to it
             (workloads/lost_destination.py); "" means that it survives.
         seconds: duration of the faults, unless the run is short.
-        is_short: a few clients run for a short time, so that thousands of runs are possible.
+        is_short: whether only a few clients run for a short time, so that thousands of runs are possible.
         self_changing: probability that the last group has two servers, or has a spare.
     """
 
@@ -109,7 +111,7 @@ class ShapeHints(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """What a run consists of.
+    """A kind of simulation run: its faults, their timing, and its cluster and workload.
 
     Attributes:
         name: the value of the option ``--plan``.

@@ -22,7 +22,7 @@ class ProcessFaults(Faults):
         self._pause_member(self._choose_leader())
 
     def outage(self) -> float:
-        """Kill or pause all members of a group other than the controllers. No other fault comes meanwhile."""
+        """Kill or pause all members of one group (not the controllers). No other fault starts during the outage."""
         members = self._cluster.groups[one_of(self._random, [gid for gid in self._cluster.groups if gid > 0])]
         stop = one_of(self._random, (self._kill, self._pause_member))
         for name in members:

@@ -1,4 +1,5 @@
-"""Randomized limits and timeouts (knobs) of the production code: extreme values reach states that defaults never do.
+"""Randomizes the production code's limits and timeouts (*knobs*), since extreme values reach states that defaults do
+not.
 
 Values are passed as arguments where the production classes have them. Others, such as the sizes of session tables, are
 patched for one run.
@@ -67,10 +68,10 @@ class Knobs(msgspec.Struct, frozen=True):
         merged_rows: number of rows that are merged in one step in a data file. A shard with more keys than this is kept
             in parts, and space is reclaimed after about as many deletions.
         history_bytes: size of the changes that all members of a group keep of a shard.
-        history_seconds: they are kept for this time after the last watch.
+        history_seconds: how long these changes are kept after the last watch.
         report_seconds: how often a group reports its last committed entry, or None for the production interval.
         slice_work: the work on a state machine after which its replica pauses.
-        long_keys: work on more keys is done in pieces, or beside other work.
+        long_keys: work on more keys than this is long-running, and is split up or interleaved with other work.
         fragment_bytes: a command that is more than twice as long is logged in fragments of this size.
     """
 
@@ -92,9 +93,9 @@ class Knobs(msgspec.Struct, frozen=True):
 
     @property
     def history_limits(self) -> HistoryLimits:
-        """The history that a member keeps beyond ``history_bytes``.
+        """The limits of the history that a member keeps in addition to ``history_bytes``.
 
-        If that is small, it keeps as much again briefly.
+        If ``history_bytes`` is small, the member keeps the same amount again, for a short time.
         """
         is_small = self.history_bytes != DEFAULT_KNOBS.history_bytes
         return HistoryLimits(3.0, self.history_bytes) if is_small else DEFAULT_LIMITS
@@ -183,7 +184,7 @@ def draw_knobs(
         fragment_bytes=one_of(random, (100, proposals.FRAGMENT_BYTES, proposals.FRAGMENT_BYTES)),
     )
     if knobs.chunk_bytes < ROWS_CHUNK_BYTES:
-        # Else a moving shard would need thousands of chunks for its history alone.
+        # Otherwise a moving shard would need thousands of chunks for its history alone.
         knobs = msgspec.structs.replace(knobs, history_bytes=min(knobs.history_bytes, 20 * knobs.chunk_bytes))
     if extreme:
         return knobs

@@ -79,7 +79,7 @@ _TASK_WEIGHTS: Final[Mapping[type, float]] = {
     AdoptUsers: 2.0,
     CommitSteps: 12.0,
 }
-"""Commands that leaders propose because of their state → weight."""
+"""The replay weight of each type of command that a leader proposes by itself."""
 _REQUEST_WEIGHTS: Final[Mapping[type, float]] = {
     Write: 4.0,
     Open: 1.0,
@@ -88,7 +88,7 @@ _REQUEST_WEIGHTS: Final[Mapping[type, float]] = {
     OpenAdminSession: 0.5,
     Claim: 1.0,
 }
-"""Commands that clients and other groups request → weight."""
+"""The replay weight of each type of command that clients and other groups request."""
 _OTHER_CALLER: Final = "admin:thief"
 """An administrator, who has all permissions but cannot use other callers' sessions."""
 _VERBS: Final[Mapping[type, str]] = {
@@ -100,7 +100,7 @@ _VERBS: Final[Mapping[type, str]] = {
     OpenAdminSession: CTL_ENROLL,
     Claim: CTL_CLAIM,
 }
-"""Type of a command → the verb of its request. All others are proposed by the leader itself."""
+"""Maps a command type to the verb of its request. Commands that are not listed are proposed by the leader itself."""
 
 
 class ReplayedCommands:
@@ -223,7 +223,7 @@ def _codec(gid: int) -> Any:
 
 
 def _has_final_outcome(value: Any, reply: Any) -> bool:
-    """Whether the outcome is final: no client was informed that the command was not executed."""
+    """Return whether a command's outcome is final, so that no client can have been told that it was not executed."""
     match value:
         case Write():
             return all(_is_final(outcome) for outcome in reply)
@@ -245,7 +245,7 @@ def _is_final(outcome: Any) -> bool:
 
 
 def _alter_write(value: Write, random: Random) -> Write | None:
-    """Return other values under the same sequence numbers."""
+    """Return a Write with different values under the same sequence numbers, or None if it cannot be altered."""
     operations = [
         msgspec.structs.replace(operation, value=operation.value + "?")
         for operation in value.operations
@@ -255,7 +255,7 @@ def _alter_write(value: Write, random: Random) -> Write | None:
 
 
 def _new_puts_of_other_caller(value: Write) -> Write:
-    """Return puts in the same sessions with unused sequence numbers, which take the short path of the state machine."""
+    """Return a Write of new puts by another caller in the same sessions. These use the state machine's fast path."""
     puts = [
         msgspec.structs.replace(operation, verb=PUT, value="stolen", sequence=operation.sequence + 10_000)
         for operation in value.operations
@@ -277,7 +277,7 @@ def _alter_cluster(value: CreateCluster, random: Random) -> CreateCluster:
 
 
 def _alter_users(value: AdoptUsers, random: Random) -> AdoptUsers:
-    """Return a newer table without users."""
+    """Return a command that adopts a newer, empty user table from another cluster."""
     return AdoptUsers(f"not {value.cluster}", Users(value.users.version + 100))
 
 

@@ -58,7 +58,7 @@ def program_digest() -> str:
 
 
 def read(file: Path) -> list[CampaignRecord]:
-    """Return all records of a file; none if it does not exist.
+    """Return all records in a campaign file, or an empty list if it does not exist.
 
     Raises:
         CampaignError: a line is no record, or the file cannot be read.
@@ -162,7 +162,9 @@ class Campaign:
 
 
 def by_program(records: Sequence[CampaignRecord]) -> dict[tuple[str, str], tuple[list[tuple[int, int]], float, Tally]]:
-    """Return (program, plan) → seeds, duration in seconds, and summary. The last one recorded comes last."""
+    """Return the seeds, duration in seconds and tally for each (program, plan), with the most recently
+    recorded last.
+    """
     found: dict[tuple[str, str], tuple[list[tuple[int, int]], float, Tally]] = {}
     for record in records:
         seeds, seconds, tally = found.pop((record.program, record.plan), ([], 0.0, Tally()))

@@ -59,9 +59,9 @@ from twisted_kv.state_machine.configuration import shard_of
 
 SHARDS: Final = 10
 SHARED_TAG: Final = "key0"
-"""Tag of a key that all clients use."""
+"""A hash tag that puts keys in the same shard as a key that all clients use."""
 SHARED_HOST: Final = "clients"
-"""Host of a Clerk that all clients use."""
+"""The simulated host of the Clerk that all clients share, in runs that have one."""
 WATCHED_PREFIXES: Final = ("", f"{{{SHARED_TAG}}}/")
 LEASED_TAGS: Final = (SHARED_TAG, "key1", "key2")
 SHORT_RUN_SHARE: Final = 0.4
@@ -89,7 +89,7 @@ def checker_of(actor: Any) -> str:
 
 
 class RunClients:
-    """Makes all clients.
+    """Creates and holds all clients of one run.
 
     Args:
         users: the user workload, or None if the cluster has no users.
@@ -187,7 +187,7 @@ class RunClients:
             yield BulkClient(self._context("loader", 1), self._history, self._keys)
 
     def _choose(self, clients: Iterator[Actor]) -> Iterator[Actor]:
-        """Yield only some of the clients in a short run, else all."""
+        """Yield all of the clients, or a random subset in a short run."""
         random = self._world.random_for("choice of clients")
         return (client for client in clients if not self._shape.is_short or chance(random, SHORT_RUN_SHARE))
 
@@ -204,7 +204,7 @@ class RunClients:
         yield TransactionClient(self._context("ranger", 1), f"{{{SHARED_TAG}}}/ranges/")
         holders_max = one_of(self._world.random_for("locks"), HOLDERS_MAX)
         resource = ProtectedResource(self._world.clock, holders_max, ahead * max(TTL_SECONDS))
-        # Two wait, so that one of them can leave the queue before the other.
+        # Two more clients than holders, so that one waiter can leave the queue before the other.
         for number in range(holders_max + 2):
             yield LockClient(self._context(f"holder-{number}"), "shared", resource)
         records = JobRecords(

@@ -30,7 +30,7 @@ MAJORITY_HEALS: Final = "a majority heals"
 EQUAL_DELAYS: Final = "the power fails, and all messages take one turn"
 ENDINGS: Final = (ALL_HEALS, ALL_HEALS, POWER_FAILS, MAJORITY_HEALS, EQUAL_DELAYS)
 RECOVERY_ELECTIONS: Final = 40
-"""The recovery may take this many election timeouts, each the longest possible one."""
+"""The time limit for a recovery, in units of the longest election timeout."""
 ENTRY_TURNS: Final = 4
 """Additional turns for each entry that a member may be missing, because small limits send entries one by one."""
 MESSAGE_TURNS_MAX: Final = 25
@@ -39,7 +39,7 @@ STABLE_ELECTIONS: Final = 2
 """After the recovery, the leader must stay for this many election timeouts."""
 COMMANDS_MIN: Final = 20
 ELECTIONS_MIN: Final = 2
-"""A run with fewer answered commands and reads, or fewer elections, proves nothing."""
+"""A run with fewer completed requests than COMMANDS_MIN, or fewer elections than this, proves nothing."""
 
 EXTRA_RECOVERIES_MAX: Final = 4
 """The maximum number of extra rounds for a run that has had too little load."""
@@ -115,7 +115,7 @@ def draw_settings(random: Random, plan: CorePlan) -> ClusterSettings:
 
 
 class CoreRun:
-    """One run."""
+    """One run of the consensus cores alone: rounds of random faults, each followed by a recovery."""
 
     def __init__(self, world: World, setting: ClusterSettings, kind: CoreKind) -> None:
         self.cluster = CoreCluster(world, setting, kind)
@@ -151,14 +151,17 @@ class CoreRun:
                 return
 
     def _endings(self) -> Iterator[str]:
-        """Yield how the faults end, for each recovery. Adds recoveries while the load was too small."""
+        """Yield how the faults end before each recovery.
+
+        Extra rounds are added while the run has had too little load.
+        """
         yield from self.cluster.setting.endings
         for _ in range(EXTRA_RECOVERIES_MAX):
             if self.void():
                 yield POWER_FAILS
 
     def void(self) -> str:
-        """Return why this run proves nothing, or ""."""
+        """Return why this run proves nothing (for example, too few requests), or "" if it is meaningful."""
         if self.cluster.cluster_checker.done < COMMANDS_MIN:
             return f"only {self.cluster.cluster_checker.done} commands and reads were answered"
         if len(self.cluster.elections) < ELECTIONS_MIN:
@@ -166,7 +169,7 @@ class CoreRun:
         return ""
 
     def figures(self) -> Mapping[str, float]:
-        """Return how much was done."""
+        """Return the run's counters, such as calls, elections and faults, by name."""
         cluster = self.cluster
         return {
             "calls": cluster.cluster_checker.done,
@@ -246,7 +249,7 @@ class CoreRun:
         self.cluster.process_readys(leader)
 
     def _unfinished_work(self) -> str:
-        """Return what is missing for a complete recovery, or ""."""
+        """Describe what is still missing for a complete recovery, or return "" if nothing is."""
         cluster = self.cluster
         up = [member for member in cluster.members if member.number not in self._isolated]
         down = [member.name for member in up if not member.up]

@@ -59,7 +59,7 @@ BACKUP_INTERVAL_SECONDS: Final = 20
 CHECK_SECONDS: Final = 0.5
 CLIENT_PAUSE_SECONDS: Final = (0.0, 1.2)
 ROUND_TRIP_SECONDS: Final = 0.3
-"""A long round trip means fewer heartbeats, which speeds up a run that must last several times ``--replace-after``."""
+"""The configured round trip time. A long one means fewer heartbeats, which speeds up these long runs."""
 LOAD_MIN: Final = balance.ShardLoad(balance.LOAD_MIN.size_bytes, 1.0)
 """A low threshold, so that a run's few clients cause shard exchanges."""
 FAULTS: Final[Mapping[str, float]] = {
@@ -211,7 +211,7 @@ class HostsRun:
             machine.is_gone = True
 
     def wipe_host(self) -> None:
-        """Let a machine return with an empty disk."""
+        """Restart a machine with an empty disk."""
         if machine := self._spare_machine():
             self._restart(machine)
             machine.wipe()
@@ -223,7 +223,7 @@ class HostsRun:
             machine.address = msgspec.structs.replace(machine.address, host=f"{machine.address.host}x")
 
     def power_cut(self) -> None:
-        """Restart a machine, sometimes after it was replaced."""
+        """Cut a machine's power, and restart it later, possibly after the cluster has replaced it."""
         if running := self._running():
             self._restart(one_of(self._random, running))
 
@@ -277,7 +277,9 @@ class HostsRun:
         return [machine for machine in self.cluster.machines.values() if machine.process is not None]
 
     def _spare_machine(self) -> SimulatedMachine | None:
-        """Return a machine whose disk may be lost, if no other fault is active and each group has three live voters."""
+        """Return a machine whose disk can safely be lost, or None if a fault is active or a group is short
+        of voters.
+        """
         cluster, table = self.cluster, self.cluster.controller_machine()
         if table is None or self._world.clock.seconds() < self._disturbed_until + SILENT_SECONDS / 2:
             return None
@@ -376,7 +378,9 @@ class HostsRun:
         raise RecoveryTimeout(checkers.SETTLES, f"no rest after {REST_SECONDS} s: {steps}")
 
     def _lost_half(self, overview: Overview) -> list[str]:
-        """Return the lost and unreplaced hosts, if there are too many for the cluster to repair by itself."""
+        """Return the lost hosts that were not replaced, if there are too many for the cluster to repair itself, else
+        [].
+        """
         gone = {machine.address.name for machine in self.cluster.machines.values() if machine.is_gone}
         active = [host for host in overview.hosts if host.state == "active" and host.name in gone]
         lost = [host.name for host in active if {server.role for server in host.servers} != {"unneeded"}]
@@ -417,7 +421,7 @@ class HostsRun:
             self.report(PLACEMENT, f"a partition in halves has changed the servers from {before} to {self._layout()}")
 
     def _check_placement(self) -> None:
-        """Check the machines and the members themselves, not what the controllers believe."""
+        """Check the placement rules against the actual machines and members, rather than the controllers' view."""
         cluster, machines = self.cluster, self._running()
         gids = [*cluster.controller_machine().history[-1].groups]
         for gid in (CONTROLLERS, *gids):

@@ -1,6 +1,6 @@
 """Injects lasting faults into a settled cluster of hosts, and checks how the cluster responds.
 
-The clients keep making calls meanwhile. Leaders and servers are looked up at the machines, not at the controllers.
+The clients keep making calls meanwhile. The checks inspect the machines directly, rather than the controllers' view.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from twisted_kv.state_machine.members import CONTROLLERS
 
 LASTING_FAULTS: Final = ("slow_disk", "far_host", "all_slow", "broken_link", "maintenance")
 NOTICE_SECONDS: Final = 20.0
-"""After this time the cluster has measured a fault, and moved its leaders."""
+"""The time within which the cluster must detect a fault and move its leaders."""
 WATCH_SECONDS: Final = 20.0
 LOOK_SECONDS: Final = 0.25
 SLOW_SECONDS: Final = (0.08, 0.12)
 
 
 class LastingHostFaults:
-    """Has a method for each of LASTING_FAULTS, which ends its fault before it returns.
+    """Injects and checks each of LASTING_FAULTS, with one method per fault. Each undoes its fault before it returns.
 
     Args:
         run_call: runs the world until a call has returned, and returns its result.
@@ -80,7 +80,7 @@ class LastingHostFaults:
         gid = one_of(self._random, [*self._leaders()])
         one = self._leaders()[gid]
         other = one_of(self._random, [machine for machine, _ in self._cluster.children(gid) if machine is not one])
-        # The administrator may have forbidden the way out, which is to let a third host lead.
+        # The solution is to let a third host lead, which the administrator's settings may forbid.
         thirds = " ".join([each.address.name for each in self._machines if each not in (one, other)])
         if is_forbidden := chance(self._random, 0.5):
             self._run_call(partial(self._admin.change_settings, no_leaders=thirds))

@@ -63,8 +63,8 @@ def run_seed(seed: int, plan: AnyPlan, sink: Callable[[Event], None] | None = No
     """
     report = _run_plan(seed, plan, sink)
     if report.violations:
-        # Such a run can end with calls in progress. They log errors when they are collected, and the next run would
-        # report them.
+        # A failed run can end with calls in progress. They log errors when they are garbage collected, which the next
+        # run would report.
         gc.collect()
     return report
 

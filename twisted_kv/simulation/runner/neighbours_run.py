@@ -39,7 +39,7 @@ from twisted_kv.state_machine.slices import Work
 BOUND_SECONDS: Final = 0.5
 """The time limit for a small call, plus allowances for the fault and the work. It normally needs a tenth of this."""
 NOTICE_SECONDS: Final = 3.0
-"""Time to notice a fault."""
+"""The time that the cluster gets to notice a fault, before the bound on calls applies."""
 CALLS_MIN: Final = 3
 GROUPS: Final = {100: MACHINES, 101: MACHINES}
 LIGHT_CLIENT: Final = "light-client"
@@ -90,7 +90,7 @@ def run_neighbours(seed: int, plan: NeighboursPlan, sink: Callable[[Event], None
 
 
 class NeighboursRun(ClusterRun):
-    """One run."""
+    """One run that checks a light client's latency during a lasting fault or large work."""
 
     def __init__(self, world: World, plan: NeighboursPlan, path: str) -> None:
         random = world.random_for("shape")
@@ -177,7 +177,7 @@ def client_context(world: World, cluster: Cluster, name: str) -> ClientContext:
 
 @contextmanager
 def taking_time(clock: VirtualClock, scale: int) -> Iterator[None]:
-    """Let counted work keep its host busy, and divide the ``SCALED_LIMITS`` by the scale."""
+    """Within a ``with`` block, make sliced work take virtual time, and divide the ``SCALED_LIMITS`` by ``scale``."""
 
     def do_step(work: Work[Any]) -> int:
         amount = next(work)

@@ -59,7 +59,7 @@ def run_overload(seed: int, plan: OverloadPlan, sink: Callable[[Event], None] | 
 
 
 class OverloadRun(ClusterRun):
-    """One run."""
+    """One run that overloads a group with long-running work, and checks that everything still makes progress."""
 
     def __init__(self, world: World, plan: OverloadPlan, path: str) -> None:
         cores = draw_consensus(world.random_for("consensus"), plan.consensus, (CONTROLLERS, *GROUPS))
@@ -111,7 +111,7 @@ class OverloadRun(ClusterRun):
                 recovery.check_equal(recovery.all_members())
 
     def _make_callers(self) -> Iterator[tuple[str, HeavyCaller]]:
-        """Yield the callers with their kinds, the impatient ones first."""
+        """Yield the heavy callers with their kinds of work, starting with the ones that have short timeouts."""
         others = [kind for kind in HeavyCaller.KINDS if kind != self._kind]
         shared = self._cluster.clerk("shared clerk") if self._shares_clerk else None
         kinds = [*[self._kind] * (IMPATIENT_CALLERS + self._count), *others]
@@ -121,7 +121,10 @@ class OverloadRun(ClusterRun):
             yield kind, HeavyCaller(context, self._cluster, shared or context.make_clerk(), kind)
 
     def _seconds_alone(self, caller: HeavyCaller) -> float:
-        """Return how long a call takes in an idle cluster. The first one opens sessions, and its locks may last."""
+        """Return how long a caller's work takes in an idle cluster.
+
+        The first call is not timed, because it opens sessions and its locks may outlast it.
+        """
         self._finish(caller.call())
         began = self.world.clock.seconds()
         for _ in range(2):

@@ -65,13 +65,13 @@ SETTLED_CHECK_SECONDS: Final = 0.01
 """How often to check whether all work is finished. Checking more often would take a tenth of a run's time."""
 IDLE_SECONDS: Final = 3.0
 IDLE_CHECKS_MAX: Final = 5
-"""The cluster must be idle after this many attempts. Together they last longer than a clean stop of a server."""
+"""The number of attempts to observe an idle cluster. Together they last longer than a server's clean stop."""
 GRACE_SECONDS: Final = 2 * ELECTION_TICKS * TICK_SECONDS
 """The longest election timeout of a member with a correct clock."""
 SCAN_BYTES: Final = (1, 200, 1 << 16)
-"""Limits for one chunk of a scan: one key, some, or all."""
+"""The size limits for one chunk of a scan, chosen so that it holds one key, some keys, or all of them."""
 STEPS_PER_MEMBER_MAX: Final = 25
-"""Consensus messages per member and second in an idle cluster."""
+"""The maximum number of consensus messages per member and second in an idle cluster."""
 
 
 class RecoveryTimeout(AssertionError):
@@ -118,7 +118,7 @@ class RecoveryPhase:
         self._started_at = 0.0
 
     def all_members(self) -> Mapping[int, Sequence[str]]:
-        """Return gid → names of all members, with the controllers as CONTROLLERS, and without rivals."""
+        """Return the names of each group's members by gid, including the controllers but not rival groups."""
         return {gid: names for gid, names in self._cluster.groups.items() if gid >= 0}
 
     def form_cluster(self, without: int | None = None) -> None:
@@ -337,7 +337,7 @@ class RecoveryPhase:
         """Compare the digests of replicas. All have applied the same index."""
         for gid, names in healed.items():
             machines = [self._cluster.machine(name) for name in names]
-            for _ in range(2):  # one of them may change what all digests contain
+            for _ in range(2):  # # computing one digest may change what all digests include (``digest_of``)
                 digests = dict(zip(names, map(self._cluster.checker.digest_of, machines), strict=True))
             if gid == CONTROLLERS:
                 for name in names:

@@ -1,4 +1,4 @@
-"""The report of one run: its verdict, its violations, and a short list of events around the first violation."""
+"""The report of one run: its result, its violations, and the events around the first violation."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ TEXT_LINES_MAX: Final = 12
 TEXT_CHARS_MAX: Final = 140
 """The maximum number of characters shown per event. The trace has the full text."""
 RUN: Final = "run"
-"""Actor of the events that begin a phase."""
+"""The actor name of the trace events that begin a phase."""
 NEMESIS: Final = "nemesis"
 CHECKER: Final = "checker"
-"""Actor of the events that report a violation."""
+"""The actor name of the trace events that report a violation."""
 PHASE_LINES: Final = 6
 """The number of lines shown for a phase that does not contain the first violation."""
 
@@ -39,7 +39,7 @@ class Report(msgspec.Struct, frozen=True):
         violations: empty if there was none.
         notable_events: the notable events, shortened.
         digest: a hash of the whole trace, which is always the same for the same seed, plan and program version.
-        figures: how much was done.
+        figures: counters, such as calls and faults, by name.
         reached: rare event (simulation/world/rare_events.py) → how often it happened.
         void: why a run without violations proves nothing, or "".
     """
@@ -55,7 +55,7 @@ class Report(msgspec.Struct, frozen=True):
 
     @property
     def verdict(self) -> str:
-        """OK, VIOLATED or VOID."""
+        """The result: OK, VIOLATED, or VOID if the run did too little to prove anything."""
         if self.violations:
             return VIOLATED
         return VOID if self.void else OK
@@ -79,7 +79,7 @@ def replay_command(seed: int, plan: str) -> str:
 def shorten_events(
     notable_events: Iterable[Event], violations: Sequence[Violation], lines_max: int = EVENT_LINES_MAX
 ) -> list[str]:
-    """Return the notable events by phase, formatted, with repeated ones as one line.
+    """Format the notable events as a limited number of lines, by phase, merging repeated events into one line.
 
     Only events of members and groups that the violations name are included; all events if they name none. The number of
     omitted lines is given.
@@ -158,7 +158,7 @@ def _names_in(violations: Sequence[Violation]) -> set[str]:
 
 
 def _relevant_events(phase: Sequence[Event], named: set[str]) -> Iterator[Event]:
-    """Yield the events of phases, checkers and named members.
+    """Yield the events that begin a phase, report a violation, or concern the members in ``named``.
 
     Nemesis events are left out if they coincide only with events of unnamed members.
     """
@@ -197,7 +197,7 @@ def _is_violation(line: str) -> bool:
 
 
 def _select_lines(lines: list[str], lines_max: int) -> list[str]:
-    """Return the first line, and as many as possible up to the first violation, or the last ones."""
+    """Return a phase's first line, and the lines leading up to its first violation (or else its last lines)."""
     if len(lines) <= lines_max:
         return lines
     end = next((place + 2 for place, line in enumerate(lines) if _is_violation(line)), len(lines))

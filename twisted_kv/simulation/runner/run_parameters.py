@@ -1,4 +1,4 @@
-"""Draws the shape of a run from its seed: everything except the faults."""
+"""Draws a run's *shape* from its seed: the cluster, the workload, and everything else except the faults."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ The largest value then has as many fragments as a real server's largest command.
 
 
 class Shape(msgspec.Struct, frozen=True):
-    """What a seed draws besides the faults.
+    """The parameters of a run that are drawn from its seed, apart from the faults.
 
     Attributes:
         groups: gid → number of members.
@@ -39,32 +39,32 @@ class Shape(msgspec.Struct, frozen=True):
         single_writer_clients: clients that are the only writer of their keys.
         random_clients: clients that use shared keys.
         keys: number of shared keys.
-        full_mix: use all operations, not only those of the public Raft courses.
+        full_mix: whether to use all operations, not only those of the public Raft courses.
         timeouts: the timeouts in seconds, assigned to clients and administrators in rotation. Short ones cause unknown
             outcomes.
         seconds: virtual duration of the faults.
         administrators: number of clients that change configurations, if the plan has such changes.
         reads: share of reads among the calls; None: as in the mix.
         ending: how the faults end.
-        shared_clerk: all clients use one Clerk.
+        shared_clerk: whether all clients use one Clerk.
         concurrent_calls: concurrent calls of a ``RandomClient``.
         conditional: share of the appends of a ``RandomClient`` that are made by updates and transactions. If there are
             any, keys that expire are used too.
-        coordination: some clients use watches, leases and locks.
+        coordination: whether some clients use watches, leases and locks.
         cancels: share of the calls that are cancelled.
         closing_seconds: (least, most) time after which a Clerk is closed and replaced; None: never.
-        shard_moves: administrators keep moving the shards in use.
-        wire: use the production transport on simulated TCP.
+        shard_moves: whether administrators keep moving the shards in use.
+        wire: whether to use the production transport on simulated TCP.
         large_value_clients: clients with large values.
         short_lived_key_clients: clients with short-lived keys.
         replacements, recoveries, old_directories: as in ``ShapeHints``.
         mistake: one of ``ShapeHints.mistakes``, or "".
         lost_phase: one of ``ShapeHints.lost_phases``, or "".
-        wipes_founder: a server loses its directory while its group forms.
+        wipes_founder: whether a server loses its directory while its group forms.
         is_short: as in ``ShapeHints``. Only some of the clients with scans, leases, watches and locks are used, and the
             idle cluster is checked in some runs only.
         one_process, rivals, knobs, spares: as for ``ClusterOptions``.
-        apart_from_clients: isolated members cannot be reached by clients either.
+        apart_from_clients: whether isolated members cannot be reached by clients either.
     """
 
     groups: Mapping[int, int]
@@ -123,7 +123,8 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
         one_process=hints.one_process,
         rivals={first_gid: groups[first_gid]} if hints.rivals else {},
         knobs=DEFAULT_KNOBS if plan.has_no_faults or hints.bystanders else _draw_usable_knobs(random, hints),
-        # With a single process, no majority can recover without the others. A server cannot be replaced without one.
+        # With a single process, a majority cannot recover while the others stay down. Replacing a server needs a
+        # majority too.
         ending=one_of(random, ENDINGS[:2] if hints.one_process or hints.replacements or hints.recoveries else ENDINGS),
         apart_from_clients=random.random() < 0.5,
         shared_clerk=random.random() < hints.shared_clerk,
@@ -175,7 +176,9 @@ def _with_mistake(random: Random, shape: Shape, mistake: str) -> Shape:
 
 
 def _with_parts(random: Random, shape: Shape) -> Shape:
-    """Let messages be sent in parts, because values are large or parts are small."""
+    """Return a shape in which messages are sent in parts, either because values are large or because parts
+    are small.
+    """
     if random.random() < 0.4:
         # With thousands of fragments a value would still be on its way when the run ends. No real command has that
         # many.

@@ -67,7 +67,7 @@ EXTRA_SECONDS_MAX: Final = 12.0
 """If the load is too low, the phases before and during the faults are each extended by up to this virtual time."""
 WRITES_BEFORE_MIN: Final = 5
 WRITES_DURING_MIN: Final = 10
-"""A run with fewer writes before or during the faults proves nothing."""
+"""A run with fewer writes than these limits, before or during the faults, proves nothing."""
 
 
 def run_seed(seed: int, plan: Plan, sink: Callable[[Event], None] | None = None) -> Report:
@@ -126,11 +126,11 @@ class ClusterRun(ABC):
 
     @abstractmethod
     def figures(self) -> Mapping[str, float]:
-        """Return how much was done."""
+        """Return the run's counters, such as calls and faults, by name."""
 
     @abstractmethod
     def void(self) -> str:
-        """Return why this run proves nothing, or ""."""
+        """Return why this run proves nothing (for example, too few writes), or "" if it is meaningful."""
 
     def close(self) -> None:
         """Close all files."""
@@ -303,7 +303,7 @@ class SingleRun(ClusterRun):
         return sorted([*self.world.trace.notable_events, *self._late_events], key=lambda event: event.at)
 
     def void(self) -> str:
-        """Return why this run proves nothing, or ""."""
+        """Return why this run proves nothing (too few writes), or "" if it is meaningful."""
         if self._writes_before < WRITES_BEFORE_MIN:
             return f"{self._writes_before} writes before the faults, at least {WRITES_BEFORE_MIN} are needed"
         if self._writes_during < WRITES_DURING_MIN:
@@ -311,7 +311,7 @@ class SingleRun(ClusterRun):
         return ""
 
     def figures(self) -> Mapping[str, float]:
-        """Return how much was done."""
+        """Return the run's counters, such as calls, writes and faults, by name."""
         return {
             "calls": len(self._history),
             "writes": self._writes_before + self._writes_during,
@@ -336,7 +336,7 @@ class SingleRun(ClusterRun):
         self._nemesis.start()
         for hostile in self._hostile_clients:
             hostile.start()
-        if self._shape.mistake:  # it can stop all writes until the faults end
+        if self._shape.mistake:  # # a mistake can stop all writes until the faults end
             self.world.run_until(lambda: self._writes_since() >= WRITES_DURING_MIN, EXTRA_SECONDS_MAX)
         for operator in self._operators:
             operator.start()
@@ -417,7 +417,9 @@ def _observing_logs(run: ClusterRun) -> Iterator[None]:
 
 @contextmanager
 def collecting_afterwards(handler_errors: list[Failure]) -> Iterator[None]:
-    """Defer garbage collection to the end, because it runs killed servers' code at times that depend on earlier runs.
+    """Defer garbage collection to the end of a run, to keep the run deterministic.
+
+    A collection runs code of killed servers, at times that would depend on earlier runs.
 
     Errors of handlers during this collection are dropped, since all servers are dead by then. The collector closes
     coroutines in any order, and the ``finally`` of one can wake another that is closed already.

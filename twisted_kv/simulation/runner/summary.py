@@ -19,7 +19,7 @@ FAILED_SHOWN_MAX: Final = 50
 
 
 class PlanCount(msgspec.Struct):
-    """Numbers for one plan."""
+    """The run counts and totals for one plan."""
 
     runs: int = 0
     violated: int = 0
@@ -99,13 +99,13 @@ class Tally(msgspec.Struct):
 
     @property
     def unreached(self) -> Sequence[str]:
-        """Rare events that never happened, although the consensus cores used can have them."""
+        """The rare events that never happened, excluding the ones that the consensus cores in use cannot have."""
         cores = {plan.partition("/")[2] for plan in self.plans}
         impossible = PAXOS_EVENTS if cores <= {""} else RAFT_EVENTS if cores == {"paxos"} else frozenset[str]()
         return [name for name in RARE_EVENTS if name not in {*self.rare, *VERY_RARE, *impossible}]
 
     def why_failed(self, demand_rare: bool = False) -> str:
-        """Return why these runs have failed or prove nothing, or ""."""
+        """Return why the series has failed or proves nothing, or "" if it has passed."""
         total = self.total
         if total.violated:
             return f"{total.violated} runs with violations"

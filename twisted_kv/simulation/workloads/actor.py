@@ -119,7 +119,7 @@ class Actor(ABC):
         self.violations: list[str] = []
 
     def start(self) -> None:
-        """Start."""
+        """Start repeating the action."""
         self.idle = False
         ensureDeferred(self._run()).addErrback(lambda failure: self.violations.append(failure.getTraceback()))
 
@@ -134,7 +134,7 @@ class Actor(ABC):
 
     @abstractmethod
     async def _act(self) -> None:
-        """Act once, with a pause before or after."""
+        """Perform the action once, with a pause before or after it."""
 
 
 class ClientContext(NamedTuple):
@@ -154,7 +154,7 @@ class ClientContext(NamedTuple):
 
 
 class ClerkOwner(Actor):
-    """A client that makes its own Clerks."""
+    """A client that creates and owns its Clerks."""
 
     def __init__(self, context: ClientContext) -> None:
         super().__init__(context.clock, context.random)

@@ -25,13 +25,13 @@ from twisted_kv.transport.protocol import ADMINISTER, CTL_CHANGE
 
 FAVOURITE_SHARE: Final = 0.6
 FAVOURITE_PAUSE_FACTOR: Final = 0.3
-"""For an ``Administrator`` with favorite shards: the share of changes that move one, and the factor for its pauses."""
+"""For an ``Administrator`` with favorite shards: the share of its changes that move one, and its pause factor."""
 OLD_QUERY_SHARE: Final = 0.3
-"""Share of changes before which an ``Administrator`` also queries an old configuration."""
+"""The share of changes before which an ``Administrator`` also queries an old configuration."""
 
 
 class CheckedControllerClerk:
-    """Makes the calls of one administrator, who makes one change at a time.
+    """A ControllerClerk wrapper that checks the results of one administrator, who makes one change at a time.
 
     The results are checked against the history of configurations (``ConfigurationChecker``), by the session and
     sequence of every change that was sent.

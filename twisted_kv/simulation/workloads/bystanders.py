@@ -1,7 +1,8 @@
 """Checks failure isolation: while one group is down, calls that do not need it succeed in bounded time.
 
-A bystander uses the other clients' accounts. Its Clerk also keeps making calls that need the failed group, or keys that
-the group left locked, so that both kinds of calls share every queue in the Clerk and the leaders.
+A *bystander* is a client that does not need the failed group. It uses the other clients' accounts. Its Clerk also keeps
+making calls that need the failed group, or keys that the group left locked, so that both kinds of calls share every
+queue in the Clerk and the leaders.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ PAUSED_SECONDS: Final = 1.5
 BOUND_SECONDS: Final = 1.5
 """The time limit for a call.
 
-It allows for one more such transaction, from a leader that had not yet needed the group.
+It allows for waiting for one more transaction that needs the failed group, from a leader that has not noticed the
+failure yet.
 """
 INSISTING_CALLS: Final = 6
 INSISTING_SECONDS: Final = 3.0
@@ -97,7 +99,9 @@ class Bystander(ClerkOwner):
         return calls
 
     def _insist(self, free: Sequence[str], blocked: Sequence[str]) -> None:
-        """Begin transactions that need a free key and a blocked one, and add a job to a queue."""
+        """Keep several transactions pending that each need a free key and a blocked one, and also add a job to
+        a queue.
+        """
 
         def on_end(_: Any) -> None:
             self._insisting -= 1
@@ -109,7 +113,7 @@ class Bystander(ClerkOwner):
             self._clerk.transact((), [*steps, job], timeout=INSISTING_SECONDS).addBoth(on_end)
 
     def _observe(self) -> int | None:
-        """Note when the leaders change. Return the gid of the only group that is down, or None."""
+        """Record any leader changes. Return the gid of the group that is down if there is exactly one, or else None."""
         cluster = self._cluster
         leaders = {
             gid: cluster.leader(

@@ -33,7 +33,7 @@ SHARED_WATCH_SHARE: Final = 0.5
 """Share of clients that have another watch of the same keys."""
 WATCH_WAIT_SECONDS: Final = (0.05, 0.5)
 EARLY_SECONDS_MAX: Final = 10.0
-"""A change of a long command that the model has not reached after this time was never committed."""
+"""A watch may see a long command's change before the model does. After this long, it counts as never committed."""
 WATCH_PAUSE_SHARE: Final = 0.05
 WATCH_PAUSE_SECONDS: Final = (0.0, 1.0)
 
@@ -77,7 +77,7 @@ class WatchingClient(ClerkOwner):
         self._is_finishing = False
 
     def finish(self) -> None:
-        """Watch until all changes are received. To be called when nothing changes any more."""
+        """Keep watching until all changes have been received. Call this once nothing changes any more."""
         self._is_finishing = True
 
     @property
@@ -121,7 +121,7 @@ class WatchingClient(ClerkOwner):
             await self._receive(watch)
             self.is_complete = self._is_finishing and not self.missing
         if (started or self._position is not None) and chance(self._random, 0.5):
-            self._position = watch.position  # this also counts what was answered without a change
+            self._position = watch.position  # # the position also advances on responses without a change
         watch.close()
         other.close()
         await clerk.close()
@@ -162,7 +162,7 @@ class LeaseClient(ClerkOwner):
     Args:
         prefixes: the key prefixes, one for each shard.
         ahead: the fraction by which server clocks may run fast, or ``inf`` if they also jump.
-        is_undisturbed: there are no faults, so no lease may be lost.
+        is_undisturbed: whether there are no faults, so no lease may be lost.
     """
 
     def __init__(self, context: ClientContext, prefixes: Sequence[str], ahead: float, is_undisturbed: bool) -> None:
@@ -194,7 +194,7 @@ class LeaseClient(ClerkOwner):
         await clerk.close()
 
     async def _put(self, clerk: Clerk, key: str, lease: Lease) -> bool:
-        """Return whether the key is certainly stored."""
+        """Put a leased key, retrying a few times. Return whether it is certainly stored."""
         for _ in range(PUT_ATTEMPTS):
             if self._stopping:
                 break
@@ -271,7 +271,7 @@ class ProtectedResource:
             self._highest, self._writer = token, lock
 
     def _report_if_held(self, locks: Sequence[Lock], text: str) -> None:
-        """Report a violation, unless one of these locks is reported lost within the clock drift."""
+        """Report a violation, unless one of these locks is reported lost within the time that clock drift allows."""
         if not self._ahead_seconds:
             self._report(locks, text)
         elif self._ahead_seconds != inf:

@@ -1,4 +1,4 @@
-"""Transactions that finish a job or require a lock, by clients that are frozen or killed meanwhile."""
+"""Fenced transactions, which finish a job or require a lock, run by clients that may be frozen or killed meanwhile."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ KILLED_SECONDS: Final = (0.0, 0.03)
 
 
 class FencedWriter:
-    """Makes the transactions of one client, and checks their results.
+    """Runs one client's fenced transactions, and checks their results.
 
     Args:
         tags: the tags of the keys. One of them is in the queue's shard.

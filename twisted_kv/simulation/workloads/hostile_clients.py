@@ -136,7 +136,7 @@ class _LargeCallClient(Protocol):
         self._decoder.feed(data)
 
     def _received(self, expression: Any) -> None:
-        """Answer the greeting with the call. The server sends its capabilities and its version first."""
+        """Respond to the server's handshake, which has its capabilities and version, by sending the oversized call."""
         if not self._greeted:
             self._greeted = True
             count = 2 + REQUEST.bytes_max // self._size

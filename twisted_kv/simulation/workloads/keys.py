@@ -33,7 +33,7 @@ UNKNOWN_PER_KEY_MAX: Final = 4
 linearizability check down."""
 
 CANCEL_SECONDS: Final = (0.01, 0.1)
-"""A canceled call is canceled within one of these times, which is usually during an attempt."""
+"""The possible delays before a call is canceled. They are short enough to fall within an attempt in most cases."""
 
 LAB_MIX: Final[Mapping[Verb, float]] = {"append": 0.5, "put": 0.05, "get": 0.45}
 FULL_MIX: Final[Mapping[Verb, float]] = {"append": 0.35, "put": 0.1, "get": 0.4, "delete": 0.05, "put_hash": 0.1}
@@ -118,7 +118,7 @@ class Client(Actor):
         """Return several calls to make at the same time, each with another key."""
         return [self.choose()]
 
-    # Not every client needs these two.
+    # Optional hooks for subclasses.
 
     def succeeded(self, call: RecordedCall) -> None:
         """Called after a call with a known result."""
@@ -196,10 +196,10 @@ class SingleWriterClient(Client):
 
 
 class SharedKeys:
-    """The keys that several clients use. Each of them is replaced after some time.
+    """The pool of keys that several clients share. Each key is replaced with a fresh one after some calls.
 
-    The new key is in the same shard if its tag is valid. Some keys have an empty tag or an incomplete one, which does
-    not count.
+    The new key is in the same shard if its tag is valid. Some keys have an empty or incomplete hash tag, which does not
+    determine the shard.
     """
 
     def __init__(self, count: int) -> None:
@@ -274,7 +274,7 @@ class RandomClient(Client):
         if chance(self._random, 0.5):
             changed = self._clerk.update(key, lambda old: (old or "") + argument, timeout=self._timeout)
         else:
-            # The other branch would have another effect. Its condition never holds.
+            # The condition is never true, so the branch with the different effect must never run.
             when, then, otherwise = (Is(key, version=-1),), (Delete(key),), (Append(key, argument), Get(key))
             changed = self._clerk.transact(when, then, otherwise, timeout=self._timeout)
         return changed.addCallback(lambda _: None)
@@ -365,12 +365,12 @@ class ExpiringKeyClient(Client):
                 return
 
     async def _put(self, key: str, value: str, ttl: float, is_first: bool) -> bool:
-        """Return whether the key is certainly stored."""
+        """Put a key with a time to live. Return whether the key certainly exists afterwards."""
         until = self._fastest_time() + ttl * (1 - self._drift)
         try:
             await self._clerk.put(key, value, ttl=ttl, timeout=self._timeout)
         except (KVError, CancelledError):
-            # It may have been executed, or will be: then the key has the new time to live.
+            # The put may have been executed, or may still be, in which case the key has the new time to live.
             self._lives_until = min(self._lives_until, until)
             return not is_first
         self._lives_until = until
@@ -388,12 +388,12 @@ class ExpiringKeyClient(Client):
         return value is not None
 
     def _fastest_time(self) -> float:
-        """Return the current time plus all clock jumps, because jumps since a put can make its key expire early."""
+        """Return the latest time that a server's clock can show: the current time plus all clock jumps so far."""
         return self._clock.seconds() + self._jumped()
 
 
 class ScanningClient(ClerkOwner):
-    """Reads scan pages, which followers may serve. Each counts as a get of some shared keys, existing or not."""
+    """Reads scan pages, which followers may serve. Each page is recorded as a get of the shared keys that it covers."""
 
     def __init__(self, context: ClientContext, history: CallHistory, keys: SharedKeys) -> None:
         super().__init__(context)

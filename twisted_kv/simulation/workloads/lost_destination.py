@@ -1,7 +1,9 @@
-"""Permanently kills a move's destination, which an operator later removes, while configurations keep changing.
+"""Permanently kills the destination group of a shard move, which an operator later abandons.
 
-In between, the other faults pause. Each shard that does not depend on the dead group must stay available. A
-destination that serves before it dies may also outlast a restore and the retirement of a source.
+Configurations keep changing throughout.
+
+Between the loss and the removal, the other faults pause. Each shard that does not depend on the dead group must stay
+available. A destination that serves before it dies may also outlast a restore and the retirement of a source.
 """
 
 from __future__ import annotations
@@ -35,9 +37,10 @@ _PHASES: Final[Mapping[str, Callable[[Mapping[str, Any], int], bool]]] = {
     "frozen": lambda copy, gid: copy["phase"] == "leaving" and copy["taker"][0] == gid and not copy.get("is_offered"),
     "serving": lambda copy, gid: copy["at"] == gid and copy["phase"] == "serving",
 }
-"""For each phase, a function that returns whether a member's shard copy shows that a move to a group has reached it.
+"""For each phase of a move, a function that tests whether a shard copy shows a move to a given gid in that phase.
 
-Before it is serving, a new group has acknowledged nothing. So nothing may be lost, and all checkers apply.
+A new group has acknowledged nothing before it serves. In the earlier phases, nothing may therefore be lost, and all
+checkers apply.
 """
 PHASE_SECONDS_MAX: Final = 8.0
 GRACE_SECONDS: Final = 1.0
@@ -51,13 +54,16 @@ A long outage checks that no source gives up and freezes its shards.
 REMOVAL_SECONDS_MAX: Final = 90.0
 SERVING_SECONDS: Final = (0.0, 0.3, 1.0)
 RESTORED_BITS: Final = (20, 44, 48)
-"""A restore adds the age of its backup in microseconds: here a second, half a year or nine years."""
+"""The sizes, in bits, by which a restore raises revisions.
+
+A restore adds its backup's age in microseconds, so these stand for a second, half a year and nine years.
+"""
 REPORT_SECONDS: Final = 0.5
 """Time for the groups to report an older tool's restore, or the end of a move."""
 
 
 class LostDestination:
-    """Loses the last group, which has not joined at the beginning of the run.
+    """The scenario that permanently kills the last group, which has not yet joined when the run begins.
 
     Args:
         phase: a key of ``_PHASES``.
@@ -116,7 +122,7 @@ class LostDestination:
             await self._admin.join({self.gid: self._cluster.endpoints(self.gid)}, timeout=PHASE_SECONDS_MAX)
 
     def _serve(self, is_restored: bool) -> None:
-        """Let the group serve until it is lost. Its sources keep their frozen copies, delete them, or even retire."""
+        """Let the group serve for a while before it is lost. Its sources may keep or delete their copies, or retire."""
         world, cluster = self._world, self._cluster
         sources = [gid for gid in cluster.groups if gid not in (CONTROLLERS, self.gid)]
         match one_of(self._random, ("keep", "keep", "delete", "retire")):
@@ -174,7 +180,7 @@ class LostDestination:
             cluster.forget_group(gid)
 
     def _lose(self, lost: Collection[int], administrators: Sequence[Administrator]) -> None:
-        """Kill the group, which has the only copy of these shards, and check the other shards until it is abandoned."""
+        """Kill the group, which has the only copy of the shards ``lost``. Check the others until it is abandoned."""
         world, cluster = self._world, self._cluster
         world.trace.record_notable("operator", "loses a destination", gid=self.gid, phase=self._phase)
         world.reach("destination lost with its own shards" if lost else "destination lost without a whole shard")
@@ -198,7 +204,9 @@ class LostDestination:
         return any(is_reached(copy, self.gid) for copy in copies)
 
     def _is_independent(self, shard: int) -> bool:
-        """Return whether a living group serves a shard, and no move of it to the dead one has been committed."""
+        """Return whether a running group serves a shard, and no move of the shard to the dead group has
+        been committed.
+        """
         cluster = self._cluster
         leaders = {gid: name for gid in cluster.groups if (name := cluster.leader(gid))}
         if CONTROLLERS not in leaders:

@@ -26,7 +26,7 @@ from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES
 from twisted_kv.transport.protocol import CTL_CHANGE, CTL_ENROLL, CTL_QUERY
 
 PAUSE_SECONDS: Final = (0.0, 0.5)
-"""Time before a mistake."""
+"""The range of delays before a mistake."""
 FOUNDING_SECONDS: Final = (0.0, 0.25)
 LATE_SECONDS: Final = (0.1, 1.5)
 CHECK_SECONDS: Final = 0.05
@@ -35,7 +35,7 @@ ELECTION_SECONDS: Final = 1.5
 
 
 class _Mistaken(Operator):
-    """Makes one mistake."""
+    """The base class of operators that make one mistake."""
 
     pause_seconds = PAUSE_SECONDS
 
@@ -51,7 +51,7 @@ class _Mistaken(Operator):
         await self._until(lambda: self._stopping)
 
     def _choose_gid(self, lowest: int = CONTROLLERS) -> int:
-        """Return a group with fixed voters; the controllers if there is none."""
+        """Return a random group that does not change its own voters, or the controllers if there is none."""
         gids = [gid for gid in self._cluster.groups if gid >= lowest and gid not in self._cluster.self_changing]
         return one_of(self._random, gids or [CONTROLLERS])
 
@@ -101,7 +101,7 @@ class _Mistaken(Operator):
 
 
 class OtherGroup(_Mistaken):
-    """A server of another group gets the addresses of a member."""
+    """Mistake: a server of another group listens at a member's addresses."""
 
     async def _change(self) -> None:
         cluster, gid = self._cluster, self._choose_gid(1)
@@ -114,7 +114,7 @@ class OtherGroup(_Mistaken):
 
 
 class OtherCluster(_Mistaken):
-    """An old ``kv-node`` gets the addresses of a controller, or of a member of a group with its own gid."""
+    """Mistake: an old ``kv-node`` listens at the addresses of a controller, or of a member with the same gid."""
 
     def __init__(self, world: World, cluster: Cluster) -> None:
         super().__init__(world, cluster)
@@ -142,7 +142,9 @@ class OtherCluster(_Mistaken):
         strays.stop(*strays.running)
 
     def _answer(self, verb: str, handler: Handler, body: bytes) -> Deferred[bytes]:
-        """Answer all but new clients, which must trust the only controller they reach (routing/cluster_vote)."""
+        """Handle any request except a new client's, since a new client must trust the only controller that
+        it reaches.
+        """
         is_client = verb in (CTL_ENROLL, CTL_CHANGE) or (
             verb == CTL_QUERY and not CONFIGURATION_QUERIES.decode(body).gid
         )
@@ -150,7 +152,7 @@ class OtherCluster(_Mistaken):
 
 
 class NeedlessRecovery(_Mistaken):
-    """A server is recovered while its group's majority is alive. It must not get the claim or stop any server."""
+    """Mistake: a server is recovered while its group's majority is alive. It must not take the gid or stop a server."""
 
     async def _change(self) -> None:
         cluster, gid = self._cluster, self._choose_gid()
@@ -184,7 +186,7 @@ class NeedlessRecovery(_Mistaken):
 
 
 class TwoRecoveries(_Mistaken, GroupRecoverer):
-    """A second operator recovers the same group from another directory, and asks for the claim after the first."""
+    """Mistake: a second operator recovers the same group from another directory, and then also claims its gid."""
 
     async def _complete(self, gid: int, lost: Sequence[str]) -> None:
         name = one_of(self._random, lost)
@@ -204,7 +206,7 @@ class TwoRecoveries(_Mistaken, GroupRecoverer):
 
 
 class OlderCopies(_Mistaken):
-    """A group is stopped, and most or all members restart on older directory copies. None of them may lead."""
+    """Mistake: most or all members of a group restart on older copies of their directories. None of them may lead."""
 
     async def _change(self) -> None:
         cluster, gid = self._cluster, self._choose_gid(1)
@@ -243,7 +245,7 @@ class OlderCopies(_Mistaken):
 
 
 class LateServer(_Mistaken, ServerReplacer):
-    """A server is replaced by one that does not listen yet."""
+    """Mistake: a server is replaced with one that is not listening yet."""
 
     def _add_successor(self, gid: int, old: str) -> str:
         new = super()._add_successor(gid, old)
@@ -254,7 +256,7 @@ class LateServer(_Mistaken, ServerReplacer):
 
 
 class SameNumber(_Mistaken, ServerReplacer):
-    """A server is replaced by one with its number, at another address."""
+    """Mistake: a server is replaced with one that has the same node number, at another address."""
 
     def _add_successor(self, gid: int, old: str) -> str:
         if gid in self._cluster.self_changing:
@@ -264,7 +266,7 @@ class SameNumber(_Mistaken, ServerReplacer):
 
 
 class NewAddresses(_Mistaken, ServerReplacer):
-    """After a replacement, all servers of the group are restarted at other addresses."""
+    """Mistake: after a replacement, all servers of the group are restarted at other addresses."""
 
     async def _change(self) -> None:
         gid = self._choose_gid()

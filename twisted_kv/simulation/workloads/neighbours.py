@@ -1,6 +1,6 @@
-"""A light client, whose calls must succeed in bounded time, and the large work that its neighbours do meanwhile.
+"""A light client (one with small calls) that must succeed in bounded time, and large work that runs beside it.
 
-The sizes are those of large requests of real programs, divided by ``SCALE`` where the processor decides their duration.
+The sizes come from large requests in real programs, divided by ``SCALE`` where the processor decides their duration.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class LightClient(ClerkOwner):
 
 
 class LargeWork(ABC):
-    """Work that takes seconds. Its errors are violations.
+    """The base class of workloads that take seconds. Any error in them is a violation.
 
     Attributes:
         speeds: the machines' speeds.
@@ -115,7 +115,7 @@ class LargeWork(ABC):
         self._clerk = context.make_clerk()
 
     async def prepare(self) -> None:
-        """Store the data, while the machines have no limits."""
+        """Store the data that the work needs. This runs before the machines' speed limits are applied."""
         await self._clerk.put(LARGE_PREFIX, "")
 
     @abstractmethod
@@ -132,7 +132,7 @@ class LargeWork(ABC):
 
 
 class NoWork(LargeWork):
-    """Only lets the time pass."""
+    """No large work: only lets time pass."""
 
     async def do(self) -> None:
         await deferLater(self._clock, 5.0)

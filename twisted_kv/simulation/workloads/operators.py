@@ -92,7 +92,10 @@ class Operator(Actor):
 
 
 class ServerReplacer(Operator):
-    """Replaces servers one at a time. Half of them are lost just before, and the rest keep running."""
+    """Replaces servers one at a time.
+
+    Half of the time the old server is killed first, and otherwise it keeps running.
+    """
 
     async def _change(self) -> None:
         await self._replace_one(one_of(self._random, [gid for gid in self._cluster.groups if gid >= 0]))
@@ -143,9 +146,10 @@ class GroupRecoverer(Operator):
 
     async def _change(self) -> None:
         cluster = self._cluster
-        # Controllers cannot continue without their last configurations: the groups have applied them.
+        # The controllers cannot be recovered from an old directory, because groups have already applied their last
+        # configurations.
         lowest = 1 if self._from_old_directories else CONTROLLERS
-        # A server of two that has left its epoch needs controllers that remember their decisions.
+        # A server of a pair that has left its epoch needs controllers that remember their decisions.
         if not all(map(cluster.survives_loss, cluster.self_changing)):
             lowest = 1
         gids = [gid for gid in cluster.groups if gid >= lowest and gid not in cluster.self_changing]
@@ -193,7 +197,7 @@ class GroupRecoverer(Operator):
         await self._repeat(lambda: self._readdress(gid))
 
     async def _complete(self, gid: int, lost: Sequence[str]) -> None:
-        """Let a recovered group serve."""
+        """Make a recovered group serve again, by registering it with the controllers."""
         if gid != CONTROLLERS:
             await self._repeat(lambda: self._readdress_recovered(gid))
 

@@ -48,7 +48,9 @@ def busy_gid(cluster: Cluster) -> int:
 
 @contextmanager
 def timing_pauses(seconds: Callable[[], float]) -> Iterator[Callable[[], float]]:
-    """Yield a function that returns how long backups have been taking snapshots, at most SYSTEM_COMMAND_SECONDS.
+    """Yield a function that returns the total time that backups have spent taking snapshots.
+
+    The result is capped at SYSTEM_COMMAND_SECONDS.
 
     The groups are paused for nearly all of that time, until every transaction with locks has ended, even a long one,
     and all snapshots exist.
@@ -67,9 +69,12 @@ def timing_pauses(seconds: Callable[[], float]) -> Iterator[Callable[[], float]]
 
 
 class HeavyCaller(Actor):
-    """Repeats one kind of work, on keys of its own. Each call must succeed, unless the caller is impatient.
+    """A caller that repeats one kind of long-running work on its own keys.
 
-    An impatient caller's error must be definite, unless a leader has changed meanwhile, for example for lack of memory.
+    Each call must succeed, unless the caller is *impatient* (has a short timeout).
+
+    An impatient caller's error must be definite, unless a leader has changed meanwhile, for example because memory ran
+    out.
 
     Attributes:
         finished: the number of its calls that have succeeded.

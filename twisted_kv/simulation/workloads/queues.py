@@ -126,7 +126,7 @@ class QueueClient(ClerkOwner):
             self._records.finished[job.value] = min(job.token, self._records.finished.get(job.value, job.token))
 
     async def _for_a_while(self, call: Deferred[Any]) -> Any:
-        """Return the result of a call, or cancel it after some time."""
+        """Return the result of a call, but cancel the call if it takes longer than a random time."""
         timer = self._clock.callLater(between(self._random, *WAIT_SECONDS), call.cancel)
         try:
             return await call

@@ -39,7 +39,7 @@ ALL: Final = ("",)
 PREFIXES: Final = ("{key", "{}key", "{key0}/", "{key0}/0", "{client-", "key", "client-0}", "{key0}/client-1/")
 """Prefixes of keys that the clients of a run use (``keys``), and one that matches none of them."""
 PROBES: Final = ("{key0}/0", "{key0}/client-7/1", "{}key1/0", "{client-0}/0", "strange")
-"""Similar keys that no client uses."""
+"""Keys that resemble the clients' keys but that no client uses, for testing permissions."""
 
 USER_ADMIN_PAUSE_SECONDS: Final = (0.05, 0.6)
 ESCALATION_PAUSE_SECONDS: Final = (0.3, 1.5)
@@ -81,7 +81,7 @@ class UserWorkload:
         )
 
     def identity_of(self, number: int) -> ClientIdentity:
-        """Return the identity for a client. Every second one names a user on whose behalf a server calls."""
+        """Return the identity for a client. Every second client is a server that calls on behalf of a user."""
         name = NAMES[number % len(NAMES)]
         return forwarded_user(name) if number % 2 else authenticated_user(name)
 
@@ -183,7 +183,7 @@ class UserAdmin(EscalationClient):
 
 
 PERMISSION_VERBS: Final[Mapping[Verb, str]] = {"put": "p", "append": "a", "get": "r", "delete": "d", "put_hash": "h"}
-"""Call of a Clerk → its letter in ``PermissionChecker``."""
+"""Maps each Clerk method to the letter by which ``PermissionChecker`` knows the operation."""
 
 
 class CheckedClerk(ClerkWrapper):

@@ -55,7 +55,7 @@ class VirtualClock:
         return list(self._world_calls.timers)
 
     def spend(self, work: int) -> None:
-        """Keep the host whose call is running busy for the time that its processor needs for this work."""
+        """Keep the currently running host busy for as long as its processor needs for this amount of work."""
         owner = self._running_owner
         owner.busy_until = max(self._now, owner.busy_until) + work / owner.work_per_second
 
@@ -125,8 +125,8 @@ class VirtualClock:
         assert delay >= 0, f"a call {-delay} s ago"
         timer = VirtualCall(self, owner, work, args, kwargs)
         owner.timers[timer] = None
-        # As in a reactor, what arrives during the work of an iteration is handled before the calls that the iteration
-        # requests.
+        # As in a real reactor, input that arrives while an iteration is busy is handled before the calls that the
+        # iteration schedules.
         due = (math.nextafter(owner.busy_until, math.inf) if owner.busy_until > self._now else self._now) + delay
         # Rounding must not swallow a delay: a caller that waits for the rest of a deadline would never see it pass.
         self._enqueue(timer, math.nextafter(due, math.inf) if delay and due == self._now else due)
@@ -201,7 +201,7 @@ class HostClock:
         """Pause the host: calls that become due wait, in order, until ``resume``.
 
         Args:
-            frozen: the time stands still too, as on a suspended machine, so that no timer gets closer.
+            frozen: whether the host's time stops too, as on a suspended machine, so that no timer gets closer.
         """
         assert not self.stopped and not self.is_paused
         self._owner.paused_calls = []
@@ -231,7 +231,7 @@ class HostClock:
             timer.cancel()
 
     def _to_local_time(self, due: float) -> float:
-        """Convert a time of the world to the time of this host."""
+        """Convert a time on the world's clock to this host's clock."""
         return self.seconds() + (due - self._clock.seconds()) * self._rate
 
 

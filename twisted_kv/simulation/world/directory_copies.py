@@ -1,4 +1,5 @@
-"""Copies of members' directories that an operator restores later, which docs/internals/storage.md forbids.
+"""Copies members' directories, so that an operator can later restore them, although docs/internals/storage.md forbids
+it.
 
 A copy is restored only if this does no harm: nothing may depend on what the member acknowledged or promised since then.
 At any other time an acknowledged write could be lost, and no program could detect it.
@@ -38,7 +39,8 @@ class DirectoryCopies:
     def can_restore(
         self, path: str, log: Restored, leader: Restored, others: Sequence[Restored], chained: bool
     ) -> bool:
-        """Whether a directory can be replaced by its older copy, because all other members have its whole log.
+        """Return whether a directory can safely be replaced with its older copy, as all other members have its whole
+        log.
 
         Args:
             log: the content of its log now.

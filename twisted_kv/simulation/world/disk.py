@@ -41,8 +41,8 @@ class SimulatedDisk:
         seconds: the (minimum, maximum) duration of a piece of work. With NO_LATENCY, it is done before ``run`` returns.
         bytes_per_second: the transfer speed, which adds to that duration unless ``seconds`` is NO_LATENCY.
         size_of: returns the bytes that a piece of work has written or read, given its result.
-        stalled: the disk hangs: nothing runs until ``resume``.
-        full: work that needs space is not done, and fails with SaveRefused.
+        stalled: whether the disk hangs, so that nothing runs until ``resume``.
+        full: whether the disk is full, so that work which needs space fails with SaveRefused.
         needs_space: returns whether a piece of work needs space; by default all work does.
         fails_before, fails_after: probability of an I/O error before the work is done, or after it.
         trap_before, trap_after: called once, right before the next piece of work, or after it and before its result is

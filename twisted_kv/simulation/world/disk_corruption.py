@@ -25,7 +25,7 @@ _FRAME_HEADER_BYTES: Final = 24
 
 
 def power_cut(path: str, close: Callable[[], None], unsynced: Collection[str] = ()) -> None:
-    """Close a directory, and restore its files to their state before the close.
+    """Close a directory, and then restore its files to their state just before the close, as after a power failure.
 
     Args:
         unsynced: files whose commits are not synced one by one: everything in their write-ahead logs is lost.
@@ -69,7 +69,7 @@ def _choose_file(sizes: Mapping[str, int], random: Random) -> str:
 
 
 def _flippable_bytes(name: str, content: bytes | None) -> int:
-    """Return the number of bytes at the beginning of a file in which a bit may be flipped."""
+    """Return the length of the initial part of a file in which a bit may be flipped."""
     if content is None or not name.endswith("-wal"):
         return len(content or b"")
     ends = _transaction_ends(content)
@@ -92,7 +92,7 @@ def _transaction_ends(content: bytes) -> list[int]:
 
 
 def _torn_frames(content: bytes, random: Random) -> bytes:
-    """Return part of one or two frames of a transaction without a commit."""
+    """Return a random prefix of one or two write-ahead log frames that have no commit record."""
     if len(content) < _HEADER_BYTES:
         return b""
     (page_bytes,) = struct.unpack_from(">I", content, 8)

@@ -17,7 +17,7 @@ from twisted_kv.simulation.world.name_resolver import LookupFault
 
 
 class Conditions(msgspec.Struct, frozen=True, kw_only=True):
-    """How a link treats messages.
+    """The latency, bandwidth and fault probabilities of a link.
 
     Pairs are (minimum, maximum) seconds, uniformly distributed. Fields without a unit are probabilities.
 
@@ -25,8 +25,8 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
         request_seconds, reply_seconds: latency.
         bytes_per_second: bandwidth, which all connections of the link share; only on simulated TCP.
         request_loss, reply_loss: the message is lost.
-        silence: share of the lost messages after which the caller sees nothing for a second, or while the link is
-            cut; otherwise it sees a lost connection after ``error_seconds``.
+        silence: the share of lost messages after which the caller sees nothing for a second, or for as long as the link
+            is cut. After the others, it sees a lost connection after ``error_seconds``.
         duplicate: the request is delivered twice; the second answer is discarded. If a call is executed a second time,
             the caller gets no answer, because a stream never repeats a request that was answered.
         late: the message is delayed by ``late_seconds`` more.
@@ -78,7 +78,7 @@ class Links:
             self._cuts.update((source, target) for source in left_side for target in right_side)
 
     def set_conditions(self, source: str, target: str, conditions: Conditions) -> None:
-        """Give this link conditions of its own."""
+        """Override the default conditions for one link."""
         self._link_conditions[source, target] = conditions
 
     def bridge(self, one: Iterable[str], other: Iterable[str], both: str) -> None:
@@ -101,7 +101,7 @@ class Links:
         self._cuts.discard((source, target))
 
     def heal(self) -> None:
-        """Restore all links, and remove their own conditions and the faults of name look-ups."""
+        """Restore all links, reset them to the default conditions, and end all name lookup faults."""
         self._cuts.clear()
         self._link_conditions.clear()
         self.names.clear()

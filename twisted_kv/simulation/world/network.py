@@ -48,7 +48,7 @@ class Traffic(msgspec.Struct):
 
 
 class Hub(Links):
-    """The network between all hosts of a run.
+    """The simulated network that connects all hosts of a run.
 
     Attributes:
         traffic: counters of the traffic.
@@ -122,7 +122,7 @@ class Hub(Links):
         """Handle the end of a process: its listeners are gone.
 
         Args:
-            silent: its host has lost power. Waiting callers notice this anyway; watchers do not.
+            silent: whether its host has lost power. Waiting callers notice this anyway; watchers do not.
         """
         for endpoint in [name for name, listener in self._listeners.items() if listener.host is host]:
             self._stop_listening(endpoint, silent)
@@ -143,8 +143,8 @@ class Hub(Links):
 
         Args:
             of: selects the sending hosts. None selects all.
-            twice: keep the messages, to deliver them again later.
-            elected: the reason is the election of a leader.
+            twice: whether to keep the messages, to deliver them again later.
+            elected: whether they are released because a leader was elected.
         """
         kept = [request for request in self._withheld if of is None or of(request.source.name)]
         if not twice:
@@ -241,7 +241,7 @@ class Listener:
 
 
 class SimulatedRequest:
-    """A request on its way, and its answer if the sender waits for one."""
+    """A request in flight, and its pending response if the sender waits for one."""
 
     def __init__(self, hub: Hub, source: Host, endpoint: str, verb: str, body: bytes) -> None:
         assert isinstance(body, bytes), f"{verb} carries {type(body).__name__}, not bytes"
@@ -260,7 +260,7 @@ class SimulatedRequest:
         self._executed_again = False
 
     def duplicate(self) -> SimulatedRequest:
-        """Return a duplicate without an answer. From now on a failure of this request is never reported as NotSent."""
+        """Return a duplicate whose response is discarded. From now on, this request never fails with NotSent."""
         self._has_duplicate = True
         copy = SimulatedRequest(self._hub, self.source, self.endpoint, self.verb, self.body)
         copy._original = self if self.answer is not None else None

@@ -20,7 +20,7 @@ from unittest.mock import patch
 from twisted_kv.storage import directory
 
 SYNCS_MAX: Final = 7
-"""Number of syncs when a directory is created. The power fails before one of them, or not at all."""
+"""The number of syncs made while creating a directory. The power fails before one of them, or not at all."""
 
 _SHARED_MEMORY: Final = "-shm"
 """Suffix of SQLite's shared memory file, which is never synced and always created anew."""

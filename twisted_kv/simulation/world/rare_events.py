@@ -1,8 +1,8 @@
 """The rare events that simulations must cover, with a description of each.
 
-A simulation that never reaches a branch says nothing about it. So these events are counted where they certainly happen
-(``World.reach``), and ``simulate --demand-rare`` fails if one never did. Most of them are branches that were wrong in
-some other system.
+A simulation that never reaches a branch says nothing about it. These events are therefore counted at points where they
+have certainly happened (``World.reach``), and ``simulate --demand-rare`` fails if one never did. Most of them are
+branches that were wrong in some other system.
 """
 
 from __future__ import annotations
@@ -219,7 +219,7 @@ LIKELY_PLANS: Final[Mapping[str, str]] = {
 
 
 def likely_plans(missing: Iterable[str]) -> frozenset[str]:
-    """Return the plans that often reach some of the missing events; none if any plan may reach them.
+    """Return the plans that most often reach the missing events. The set is empty if no plan is especially likely to.
 
     >>> sorted(likely_plans(["flipped bit refused", "restart with users", "tail replayed"]))
     ['disks', 'rights']

@@ -83,7 +83,7 @@ class Direction:
     """One direction of a connection. Everything is delivered in order, after some time.
 
     Attributes:
-        frozen: nothing is delivered until ``thaw``.
+        frozen: whether nothing is delivered until ``thaw``.
     """
 
     def __init__(self, streams: TcpConnections, source: SimulatedSocket) -> None:
@@ -98,7 +98,7 @@ class Direction:
         self.frozen = False
 
     def put(self, work: Callable[..., None], *arguments: object, delay: float = 0.0, sure: bool = True) -> None:
-        """Send something: ``work`` is called at the other side when it arrives.
+        """Send something in this direction. ``work`` is called on the receiving side when it arrives.
 
         Args:
             delay: seconds in addition to the latency of the link.
@@ -158,8 +158,8 @@ class Direction:
 class SimulatedSocket:
     """One end of a connection: the transport of a protocol.
 
-    The socket (``open``) belongs to the operating system. The program uses it (``connected``) from ``connect_protocol``
-    until its protocol is informed that the connection is lost.
+    ``open`` says whether the operating system still has the socket. ``connected`` says whether the program is using it,
+    which lasts from ``connect_protocol`` until the protocol is notified that the connection is lost.
 
     Attributes:
         number: port number.
@@ -266,7 +266,7 @@ class SimulatedSocket:
     # ── called by ports and connectors, in iterations of the host ──────────────────────────────────
 
     def connect_protocol(self, protocol: Any) -> None:
-        """Connect the protocol of the program."""
+        """Attach the program's protocol to this socket."""
         self.connected = True
         self._protocol = protocol
         protocol.makeConnection(self)
@@ -276,7 +276,7 @@ class SimulatedSocket:
             self.call_soon(self._connection_lost, ConnectionLost())
 
     def refuse(self) -> None:
-        """Close the connection, which the program does not accept."""
+        """Close a connection that the program does not accept."""
         if self.open:
             self._close(reset=bool(self._unread))
 
@@ -327,7 +327,7 @@ class SimulatedSocket:
             self._read_soon()
 
     def on_reset(self) -> None:
-        """Handle a reset: the other side does not have this connection, or no longer."""
+        """Handle a TCP reset, which means that the other side does not know this connection."""
         self.break_connection(ConnectionLost(), "is reset")
 
     # ── receiving ──────────────────────────────────────────────────────────────────────────────────
@@ -414,7 +414,7 @@ class SimulatedSocket:
     # ── closing ────────────────────────────────────────────────────────────────────────────────────
 
     def _close(self, reset: bool) -> None:
-        """Close the socket and tell the other side."""
+        """Close the socket, and notify the other side."""
         self._close_socket("resets" if reset else "closes")
         if reset:
             self.outgoing.put(self.other.on_reset, sure=False)
@@ -432,7 +432,7 @@ class SimulatedSocket:
         )
 
     def _connection_lost(self, error: Exception) -> None:
-        """Tell the protocol that the connection is lost; called in an iteration of the host."""
+        """Notify the protocol that the connection is lost. This runs in a reactor iteration of the host."""
         if not self.connected:
             return
         self.connected = False
@@ -470,7 +470,7 @@ class TcpConnections:
         self._last_port = 50_000
 
     def reactor(self, host: Host) -> HostReactor:
-        """Return the reactor of a process that boots on a host."""
+        """Return a new reactor for a process that starts on a host."""
         self._without_power.discard(host.name)
         return HostReactor(self, host)
 
@@ -482,7 +482,7 @@ class TcpConnections:
         """Handle the end of a process: none of its code runs any more, and its sockets are closed.
 
         Args:
-            silent: the host has lost power: its sockets are not closed, and it answers nothing.
+            silent: whether the host has lost power, so that its sockets are not closed and it does not respond.
         """
         if silent:
             self._without_power.add(host.name)
@@ -676,7 +676,7 @@ class Connector:
         self._send_later(self._reach_host, 0, self._host.name, self._address[0])
 
     def _reach_host(self, tries: int) -> None:
-        """Reach the other host, unless the attempt was cancelled meanwhile."""
+        """Deliver the connection request to the other host, unless the attempt was cancelled meanwhile."""
         streams, (name, number) = self._streams, self._address
         if not self.connecting or self._host.clock.stopped:
             return

@@ -49,12 +49,14 @@ class World:
         self.reached[name] = self.reached.get(name, 0) + 1
 
     def random_for(self, actor: str) -> Random:
-        """Return the random numbers of one actor. They depend on seed and name only, not on what others draw."""
+        """Return an actor's random generator, which depends only on the seed and the name, not on other
+        actors' draws.
+        """
         digest = hashlib.sha256(f"{self.seed}/{actor}".encode()).digest()
         return Random(int.from_bytes(digest[:16], "big"))
 
     def host(self, name: str) -> Host:
-        """Return a newly booted host. A second one of the same name is that host after a restart."""
+        """Return a newly booted host. Asking for the same name again simulates a restart of that host."""
         return Host(name, HostClock(self.clock, name))
 
     def run_until(self, predicate: Callable[[], bool], seconds_max: float, interval: float = 0.0) -> bool:
@@ -112,7 +114,7 @@ def _line_of(at: float, actor: str, what: str, facts: Mapping[str, object]) -> s
 
 
 class Trace:
-    """The events of a run. All of them count for the digest.
+    """The events of a run, all of which contribute to its digest.
 
     ``notable_events`` has the last ``EVENTS_KEPT`` events other than network traffic.
     """

@@ -93,7 +93,7 @@ class RandomFaults:
         self._transfer_rate = 0.0
         self._wipes_disks = chance(self._random, 0.3)
         self._restores_copies = not self._wipes_disks and chance(self._random, 0.3)
-        # Each run leaves out some kinds, so that others come more often (swarm testing).
+        # Each run leaves out some kinds of faults, so that the others occur more often (swarm testing).
         self._left_out_kinds = {kind for kind in FAULT_KINDS if chance(self._random, 0.4)}
         self._last_roles: dict[int, tuple[int, Role]] = {}
         self.count = 0

@@ -16,13 +16,13 @@ from typing import Any
 import msgspec
 
 Normalizers = Mapping[type, Mapping[str, Callable[[Any], Any]] | Callable[[Any], Any]]
-"""Class, or class and attribute → function whose result is stored instead of the content."""
+"""Maps a class, or a class and an attribute name, to a function whose result ``freeze`` stores in its place."""
 
 _ATOMS = frozenset({int, bytes, str, bool, type(None), frozenset, type})
 
 
 class LargestRandom(Random):
-    """Always returns the largest number, so that timeouts are as long as possible."""
+    """A stand-in for Random that always returns the largest number, so that timeouts are as long as possible."""
 
     def random(self) -> float:
         return 1 - 2**-53
@@ -35,7 +35,7 @@ LARGEST_RANDOM = LargestRandom()
 
 
 def freeze(value: Any, normalizers: Normalizers) -> Any:
-    """Return the value as nested tuples: ``(class, content…)`` for mutable objects, immutable ones as they are.
+    """Convert a value to hashable nested tuples. A mutable object becomes ``(class, content…)``; others are unchanged.
 
     Raises:
         TypeError: for objects that cannot be converted.
@@ -65,7 +65,7 @@ def freeze(value: Any, normalizers: Normalizers) -> Any:
 
 
 def thaw(frozen: Any) -> Any:
-    """Return a new object from a frozen value."""
+    """Rebuild a new mutable object from the result of ``freeze``."""
     if type(frozen) is not tuple or len(frozen) != 2 or not isinstance(frozen[0], type):
         return frozen
     kind, content = frozen
@@ -88,12 +88,12 @@ def rename(
     node_fields: frozenset[str],
     names: bool = False,
 ) -> Any:
-    """Return the frozen value with node ids and commands exchanged.
+    """Return a frozen value with its node IDs and commands renamed.
 
     Args:
-        nodes, commands: old → new; others do not change.
+        nodes, commands: mappings from old to new names. Names that are not listed stay unchanged.
         node_fields: names of the fields that contain node ids: one, several, or as keys.
-        names: the value itself contains node ids.
+        names: whether the value itself contains node ids.
     """
     structs: dict[int, Any] = {}
 
@@ -113,7 +113,8 @@ def rename(
         if isinstance(value, tuple):
             return kind(*[walk(item, name in node_fields) for name, item in value._asdict().items()])  # type: ignore
         if isinstance(value, msgspec.Struct):
-            # Keep references to one object equal: a core checks that it gets back the same Ready that it returned.
+            # Preserve shared references, because a core checks that it gets back the same Ready object that it
+            # returned.
             other = structs.get(id(value))
             if other is None:
                 fields = [walk(getattr(value, name), name in node_fields) for name in value.__struct_fields__]

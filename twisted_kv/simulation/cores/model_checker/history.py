@@ -23,7 +23,7 @@ class TermLeader(NamedTuple):
 
 
 class ConsensusHistory(NamedTuple):
-    """The history so far. It only grows.
+    """What has happened so far across all nodes: leaders, commits and reads. It only grows.
 
     Attributes:
         leaders: all leaders, by term.
@@ -111,7 +111,7 @@ def durable_entries(past: ConsensusHistory, disk: Disk) -> DurableEntries:
 
 
 def find_lost_entry(past: ConsensusHistory, disks: Sequence[DurableEntries]) -> str:
-    """Return a violation if a committed entry is on fewer disks than a majority, else ""."""
+    """Return a violation if a committed entry is not on a majority of the disks, or else ""."""
     quorum = majority(range(len(disks)))
     in_snapshots = sorted([kept.rows for kept in disks])[-quorum]
     for entry in past.committed[in_snapshots:]:
@@ -121,7 +121,7 @@ def find_lost_entry(past: ConsensusHistory, disks: Sequence[DurableEntries]) -> 
 
 
 def _is_committed(entry: Entry | None, committed: Entry | None = None) -> bool:
-    """Whether this is the committed entry of its index. A committed term of 0 matches every term."""
+    """Return whether an entry equals the committed entry at its index. A committed term of 0 matches any term."""
     if entry is None or committed is None:
         return False
     return entry.commands == committed.commands and committed.term in (0, entry.term)

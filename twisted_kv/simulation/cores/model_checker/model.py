@@ -1,16 +1,16 @@
 """The model that ``twisted-kv explore`` searches: a few consensus cores, with a limited number of events.
 
-The network keeps every message and may deliver it at any time, repeatedly or never. So loss, delay, reordering and
-duplicates have no limit and cost nothing, and a delivery without effect is not a step. A node that is down is the same
-as one that receives nothing, so a crash includes the restart. All other events have a limit, the *budget*.
+The network keeps every message and may deliver it at any time, repeatedly or never. Loss, delay, reordering and
+duplication are therefore unlimited and cost no budget. A delivery that has no effect is not a step. A node that is down
+is the same as one that receives nothing, so a crash includes the restart. All other events have a limit, the *budget*.
 
 Heartbeats, and answers that do not change their sender, are added to the sent messages immediately. This excludes no
 schedule, because they may still arrive late or never. For the same reason, a state covers every state that differs only
 in having fewer sent messages.
 
-A state consists of numbers that stand for values seen before: each node, the history, the set of sent messages, the
-remaining budget, and a violation. So equal states are equal bytes, and the effect of an event on a node is computed by
-the real core only once.
+A state is a packed sequence of numbers, each of which identifies an interned value: each node, the history, the set of
+sent messages, the remaining budget, and a violation. So equal states are equal bytes, and the effect of an event on a
+node is computed by the real core only once.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _INTERRUPTIONS = BUDGET_POSITION["interruptions"]
 
 
 class ModelStep(NamedTuple):
-    """An event at a node. ``held`` means that the save that it starts takes time."""
+    """One step of the model: an event at a node. ``held`` means that the save which it starts does not finish yet."""
 
     node: int
     event: tuple[Any, ...]
@@ -111,7 +111,8 @@ class ClusterModel(NodeReactions):
         ways = (False, True) if budget[_STALLS] or budget[_INTERRUPTIONS] else (False,)
         for place, number in enumerate(nodes) if budget[_INTERRUPTIONS] else ():
             if self._nodes.by_number[number].saving is not None:
-                # A node sends nothing while it saves, so a later crash in this save has the effect of one right now.
+                # A node sends nothing while it saves, so a crash later in this save has the same effect as a crash
+                # right now.
                 own = self._own_steps(nodes, place, past, sent, left, ways)
                 yield from [(step, after) for step, after in own if step.event[0] in ("crash", "saved")]
                 return
@@ -150,7 +151,7 @@ class ClusterModel(NodeReactions):
     def _possible_events(
         self, nodes: list[int], number: int, budget: tuple[int, ...]
     ) -> Iterator[tuple[int | None, tuple[Any, ...], int]]:
-        """Yield a node's events other than messages, each with its budget position and any new read's token."""
+        """Yield a node's possible events other than messages, each with its index in the budget and any read token."""
         for kind, event in self._own_events(number):
             if kind is not None and not budget[kind]:
                 continue
@@ -174,25 +175,25 @@ class ClusterModel(NodeReactions):
         return next((after for other, after in self.steps(state) if other == step), None)
 
     def canonical(self, state: bytes) -> bytes:
-        """Return the smallest of the states that differ from this one only in names of nodes and commands."""
+        """Return the smallest of the states that differ from this one only in the names of nodes and commands."""
         if not self._adapter.is_symmetric or self._epochs is not None:  # commands name the voters
             return state
         *nodes, past, sent, left, wrong = self._layout.unpack(state)
         if wrong != self._no_violation:
-            # The text contains names, but not the part before the colon.
+            # A violation's text contains node names, so keep only the part before the colon, which does not.
             wrong = self._violations[self._violations.by_number[wrong].partition(":")[0]]
         commands = self._budget[_PROPOSALS] - self._remaining_budgets.by_number[left][_PROPOSALS]
         renamings = self._renamings.candidates(tuple([self._shape(number) for number in nodes]), commands)
         return min([self._rename_state(renaming, nodes, past, sent, left, wrong) for renaming in renamings])
 
     def covering_key(self, state: bytes) -> tuple[bytes, frozenset[int]]:
-        """Return the state without its sent messages, and these messages, of which a covering state may have more."""
+        """Return the state without its sent messages, and the set of sent messages. A covering state may have more."""
         *nodes, past, sent, left, wrong = self._layout.unpack(state)
         messages: frozenset[int] = self._message_sets.by_number[sent]
         return self._layout.pack(*nodes, past, 0, left, wrong), messages
 
     def cost(self, state: bytes) -> int:
-        """Return the number of events so far that had a budget."""
+        """Return how much of the budget has been used."""
         return self._budget_total - int(sum(self._remaining_budgets.by_number[self._layout.unpack(state)[-2]]))
 
     def equivalent_states(self, state: bytes) -> Sequence[bytes]:
@@ -278,7 +279,7 @@ class ClusterModel(NodeReactions):
 
     @property
     def counts(self) -> str:
-        """The number of values computed so far, in one line."""
+        """A line that reports how many node states, messages and reactions have been computed so far."""
         text = f"{len(self._nodes):,} node states, {len(self._messages):,} messages, {len(self._reactions):,} reactions"
         return text if self._recoveries is None else f"{text}, {self._recoveries.count:,} recoveries"
 
@@ -316,7 +317,7 @@ class ClusterModel(NodeReactions):
         return self._layout.pack(*changed, past, sent, left, wrong)
 
     def _add_sent(self, nodes: tuple[int, ...], sent: int, place: int, messages: tuple[int, ...]) -> int:
-        """Add these messages to the sent set, along with all answers that do not change their sender."""
+        """Return the set of sent messages with ``messages`` added, and any responses that change no node's state."""
         key = nodes, sent, messages
         found = self._sent_after.get(key)
         if found is None:
@@ -386,7 +387,7 @@ def _value_text(value: Any) -> str:
 
 
 def event_text(event: tuple[Any, ...]) -> str:
-    """Return the description of an event, to follow the id of its node."""
+    """Return the description of an event, as a phrase that follows the node's ID."""
     kind, *rest = event
     if kind in ("step", "late"):
         after = "after a long wait " if kind == "late" else ""

@@ -30,7 +30,7 @@ from twisted_kv.simulation.cores.model_checker.core_adapters import CoreAdapter,
 from twisted_kv.simulation.cores.model_checker.freeze import Normalizers, freeze, thaw
 
 OwnEvents = tuple[tuple[str | None, tuple[Any, ...]], ...]
-"""Events, each with the budget that it is charged to, or None if it is free."""
+"""Events, each with the name of the budget that it is charged to, or None if it is free."""
 READYS_MAX: Final = 64
 """The maximum number of Readys after a single event."""
 
@@ -61,7 +61,7 @@ class Reaction(NamedTuple):
     Attributes:
         node: the node after it.
         messages: messages that are sent.
-        acknowledged: the highest index of a proposal that is reported as done; 0: none.
+        acknowledged: the highest index of a proposal that is reported as done, or 0 if there is none.
         answered: answered reads, each with the applied index.
         violation: a violation, or "".
     """
@@ -78,7 +78,7 @@ class ImpossibleEvent(Exception):
 
 
 class EventRunner:
-    """Computes the results of events.
+    """Computes how an event changes a node, by running the real consensus core.
 
     Args:
         core: kind of the consensus core.
@@ -111,7 +111,7 @@ class EventRunner:
         return self._adapter.make_core(node, self._voters, restored, applied)
 
     def own_events(self) -> OwnEvents:
-        """Return additional events of a node without the network, as in reactions.py."""
+        """Return additional events that need no message, in the format of reactions.py. Subclasses override this."""
         return ()
 
     def shared_events(self, node: Node, nodes: Sequence[Node]) -> Iterable[tuple[str | None, tuple[Any, ...]]]:
@@ -123,7 +123,7 @@ class EventRunner:
         return self._adapter.view_of(thaw(node.core))
 
     def normalize(self, node: Node) -> Node:
-        """Return the node with its messages in the fixed order, after names were exchanged."""
+        """Return the node with its messages sorted again, which is needed after node IDs have been renamed."""
         saving = None if node.saving is None else self._normalize_ready(node.saving)
         return node._replace(core=freeze(thaw(node.core), self._normalizers), saving=saving)
 
@@ -140,7 +140,7 @@ class EventRunner:
             event: ("step", message), ("late", message), ("propose", command), ("read", token), ("elapse", what),
                 ("saved",), ("crash", whether the save in progress reached the disk), ("compact",), ("rows", position or
                 None).
-            hold_save: a save that begins now is not finished by this event.
+            hold_save: whether a save that this event starts is left unfinished.
 
         Raises:
             ImpossibleEvent: the event is impossible now.
@@ -163,7 +163,7 @@ class EventRunner:
         except ImpossibleEvent:
             raise
         except Exception as error:
-            # A core must never raise an exception, whatever it receives. The path to it is the result.
+            # A core must never raise an exception, whatever it receives, so report the exception as a violation.
             where = extract_tb(error.__traceback__)[-1]
             self._report(f"assertion: {type(error).__name__} in {where.name}, {where.line!r}: {error}")
             return Reaction(node, violation=self._violation)

@@ -1,6 +1,6 @@
 """The reactions of single nodes to events, each computed once by the real core.
 
-Nodes, messages, events and results are numbers that stand for values seen before (``ValueNumbers``).
+Nodes, messages, events and results are interned, and represented by their numbers (``ValueNumbers``).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ EVENT_KINDS: Final[Mapping[str, str]] = {
 
 
 class Outcome(NamedTuple):
-    """The result of an event; all values are numbers."""
+    """The result of an event. Each field is the number of an interned value."""
 
     node: int
     messages: tuple[int, ...]
@@ -46,7 +46,7 @@ class Outcome(NamedTuple):
 
 
 BUDGET_POSITION: Final[Mapping[str, int]] = {kind: position for position, kind in enumerate(EVENT_KINDS)}
-"""Event → its position in a budget."""
+"""Maps each kind of event to its index in a budget tuple."""
 
 _OWN_EVENTS: Final[OwnEvents] = (
     (None, ("saved",)),
@@ -63,14 +63,14 @@ _OWN_EVENTS: Final[OwnEvents] = (
     ("interruptions", ("crash", True)),
     ("compactions", ("compact",)),
 )
-"""Events of a node without the network, and what they cost. Some arguments are added later."""
+"""The events that need no message, each with the budget that it is charged to. Some arguments are added later."""
 
 _REPEATED = frozenset({"heartbeats", "elections", "campaigns"})
-"""These events cost nothing if they change nothing, because their messages are always sent already."""
+"""These events are free if they change no state, because their messages are already in the sent set."""
 
 
 class NodeReactions:
-    """All reactions computed so far.
+    """Computes and caches the reactions of nodes to events.
 
     Args:
         core: kind of the consensus core.
@@ -119,7 +119,7 @@ class NodeReactions:
         return found
 
     def _deliver(self, number: int, message: int, stalls: bool) -> tuple[tuple[tuple[Any, ...], bool, Outcome], ...]:
-        """Return the different results that this message can have at this node."""
+        """Return the distinct outcomes that delivering this message to this node can have."""
         key = number, message, stalls
         found = self._deliveries.get(key)
         if found is None:
@@ -156,7 +156,7 @@ class NodeReactions:
         return outcome
 
     def _timed_messages(self, number: int) -> tuple[int, ...]:
-        """Return the messages that a node sends by its clock without changing its state."""
+        """Return the messages that a node sends when time passes, such as heartbeats, without changing its state."""
         found = self._timed.get(number)
         if found is None:
             passing = ("heartbeat", "timeout", "late")
@@ -166,7 +166,7 @@ class NodeReactions:
         return found
 
     def _answers_to_all(self, number: int, messages: frozenset[int]) -> frozenset[int]:
-        """Return a node's answers to the messages that do not change it."""
+        """Return a node's responses to any of these messages that leave its state unchanged."""
         key = number, messages
         found = self._answers_to_sets.get(key)
         if found is None:
@@ -175,7 +175,7 @@ class NodeReactions:
         return found
 
     def _answers_of(self, number: int, message: int) -> tuple[int, ...]:
-        """Return the answers of a node to a message that does not change it."""
+        """Return a node's responses to a message, if handling it leaves the node's state unchanged."""
         key = number, message
         found = self._answers.get(key)
         if found is None:
@@ -200,7 +200,7 @@ class NodeReactions:
         return found
 
     def _shape(self, number: int) -> int:
-        """Return a number that identifies a node's state without any names."""
+        """Return a number that identifies a node's state, ignoring node IDs and command names."""
         found = self._shape_of.get(number)
         if found is None:
             node, view = self._nodes.by_number[number], self._view_of(number)

@@ -26,19 +26,22 @@ from twisted_kv.state_machine.members import read_membership
 
 
 class DirectoryContent(NamedTuple):
-    """The facts and the log of a directory."""
+    """The identity fields and the log of a replica directory."""
 
     facts: Mapping[str, str]
     disk: Disk
 
     def read(self) -> Survivor:
-        """Return what a recovery reads."""
+        """Return the Survivor that a recovery would read from this directory."""
         restored = Restored(self.disk.hard_state, self.disk.boundary, self.disk.entries)
         return Survivor(f"directory {self.facts['node']}", self.facts, restored, self.disk.boundary)
 
 
 class RecordingLog:
-    """The part of a log store that a recovery writes to. ``contents`` has its first state and each later one."""
+    """A stand-in for the log store that a recovery writes to.
+
+    ``contents`` lists its state before and after each write.
+    """
 
     def __init__(self, content: DirectoryContent) -> None:
         self.contents = [content]
@@ -79,7 +82,7 @@ class RecoveryChecker:
             for left in permutations(enumerate(disks, 1), size):
                 try:
                     found = self._check_choice(past, left)
-                except Exception as error:  # the path to it is the result
+                except Exception as error:  # # an exception is reported as a violation
                     found = f"recovery succeeds: {type(error).__name__}: {error}"
                 if found:
                     return f"{found} (from the directories {', '.join([str(node) for node, _ in left])})"
@@ -125,7 +128,7 @@ class RecoveryChecker:
 
 
 def _recover(contents: Mapping[int, DirectoryContent], name: str) -> tuple[Recovery, Sequence[DirectoryContent]]:
-    """Return a recovery with ``--again``, and the contents of its directory before it and after each write."""
+    """Run a recovery with ``--again``. Return it, and the directory's contents before and after each write."""
     survivors = [each.read() for each in contents.values()]
     check_survivors(survivors, again=True)
     recovery = recover(survivors, name, name)

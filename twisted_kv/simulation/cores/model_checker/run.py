@@ -41,7 +41,7 @@ PLANS: Final[Mapping[str, Mapping[str, int]]] = {
 
 
 def budgets_from(text: str) -> Mapping[str, int]:
-    """Return the limits given on the command line.
+    """Parse the event budgets given on the command line.
 
     Raises:
         ValueError: the text has another format, or an unknown event.

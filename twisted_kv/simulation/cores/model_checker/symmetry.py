@@ -1,8 +1,8 @@
-"""Finds states that differ only in node ids and command names, so that one of them can stand for all.
+"""Symmetry reduction: identifies states that differ only in node IDs and command names, so that one stands for all.
 
 If a core treats all nodes alike, node ids can be exchanged in a whole state without changing what can follow. The
-smallest packed state stands for all exchanges. To try only a few of them, nodes are sorted by their *shape*: the part
-of their state without any names.
+smallest packed state represents all such renamings. To avoid trying every renaming, nodes are sorted by their *shape*:
+the part of their state without any names.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from twisted_kv.simulation.cores.model_checker.freeze import rename
 
 
 class ValueNumbers(dict[Any, int]):
-    """Gives each new value the next number. ``by_number`` contains the values by number."""
+    """Interns values: gives each new value the next number. ``by_number`` lists the values by number."""
 
     def __init__(self) -> None:
         self.by_number: list[Any] = []
@@ -27,7 +27,7 @@ class ValueNumbers(dict[Any, int]):
 
 
 class Renaming:
-    """One exchange of names. Remembers the result for each number.
+    """One permutation of node IDs and command names. It caches the result for each interned value.
 
     Args:
         places: the new position of each node.
@@ -71,7 +71,7 @@ class Renaming:
 
 
 class Renamings:
-    """All exchanges of names in a model.
+    """All permutations of node IDs and command names in a model.
 
     Args:
         size: number of nodes.
@@ -86,7 +86,9 @@ class Renamings:
         self._made: dict[tuple[tuple[int, ...], tuple[int, ...]], Renaming] = {}
 
     def candidates(self, shapes: tuple[int, ...], commands: int) -> tuple[Renaming, ...]:
-        """Return the exchanges that sort the nodes by shape, for each order of the first commands."""
+        """Return the renamings that sort the nodes by shape, combined with each order of the first ``commands``
+        commands.
+        """
         key = shapes, commands
         chosen = self._chosen.get(key)
         if chosen is None:
@@ -96,7 +98,7 @@ class Renamings:
         return chosen
 
     def all(self) -> Iterable[Renaming]:
-        """Return every exchange of node ids."""
+        """Return every permutation of the node IDs."""
         return self.candidates((0,) * self._size, 0)
 
     def _renaming(self, places: tuple[int, ...], order: tuple[int, ...]) -> Renaming:
