@@ -404,9 +404,7 @@ class ClusterReport(Struct, kw_only=True):
         return group == "controller" or group in self.config.groups
 
     def is_served_elsewhere(self, name: GroupName) -> bool:
-        """Return whether a group that is down has not received any of its shards yet, and their sources serve
-        them all.
-        """
+        """Return whether a group that is down has none of its shards yet, and their sources still serve them all."""
         moves = [move for move in self.stalled_moves if move.waits_for == name]
         served = {shard for move in moves if move.is_served for shard in move.shards}
         owned = {shard for shard, gid in enumerate(self.config.shards) if gid == name}
