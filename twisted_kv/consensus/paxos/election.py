@@ -161,9 +161,7 @@ def _has_all_chosen(state: State, parts: dict[int, Promise]) -> bool:
 
 
 def handle_ballot_refused(state: State, role: object, message: BallotRefused) -> None:
-    """Become a follower if another node has promised a higher ballot, since that node now rejects this
-    node's ballot.
-    """
+    """Become a follower if another node has promised a higher ballot, since it now rejects this node's ballot."""
     if message.ballot > state.ballot:
         become_follower(state, message.ballot)
 
