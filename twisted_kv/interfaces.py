@@ -209,9 +209,7 @@ class ILogStore(Protocol):
     """
 
     def identity(self) -> Mapping[str, str]:
-        """Return the identity of this directory's replica: cluster, kind, gid, node, incarnation, consensus
-        and more.
-        """
+        """Return the identity of the directory's replica: cluster, kind, gid, node, incarnation and more."""
 
     def bind(self, identity: Mapping[str, str]) -> None:
         """Add or replace fields of the identity, durably, in one transaction."""
@@ -284,9 +282,7 @@ class IDataStore(Protocol):
         """
 
     def compaction(self, copies: Collection[tuple[int, int]]) -> IMaintenance:
-        """Return a maintenance task that deletes the outdated rows of these (shard, num) copies and shrinks
-        the file.
-        """
+        """Return a task that deletes the outdated rows of these (shard, num) copies and shrinks the file."""
 
     def snapshot(self) -> ISnapshot:
         """Return a consistent read-only view, from which rows can be streamed while writes continue."""
