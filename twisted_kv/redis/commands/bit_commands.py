@@ -47,9 +47,7 @@ class _Field(NamedTuple):
         value[start:stop] = (number ^ ((number >> shift ^ new) % (1 << self.width) << shift)).to_bytes(stop - start)
 
     def _surroundings(self, value: bytes | bytearray) -> tuple[int, int, int, int]:
-        """Return the bytes containing the field as an integer, the number of bits after the field, and the
-        byte range.
-        """
+        """Return the bytes containing the field as an integer, the bit count after it, and their byte range."""
         start, stop = self.offset // 8, (self.offset + self.width + 7) // 8
         return (
             int.from_bytes(value[start:stop].ljust(stop - start, b"\0")),
@@ -178,9 +176,7 @@ def _offset(word: bytes, unit: int = 1) -> int:
 
 
 def _bits_in(value: bytes, words: Sequence[bytes]) -> tuple[int, int, int]:
-    """Parse the range [first [last [BYTE
-    BIT]]]. Return its bits as a number, and its start and stop bit offsets.
-    """
+    """Parse the range [first [last [BYTE | BIT]]]. Return its bits as a number, and its start and stop in bits."""
     first, last = [*map(integer, words[:2]), *(0, -1)[len(words) :]]
     unit = {b"BYTE": 8, b"BIT": 1}.get(words[2].upper() if words[2:] else b"BYTE")
     if unit is None:

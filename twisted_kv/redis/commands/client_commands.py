@@ -74,10 +74,7 @@ def unblock(client: RedisClient, id_: bytes, *words: bytes) -> Reply:
 
 
 def set_replies(client: RedisClient, mode: bytes) -> Reply:
-    """CLIENT REPLY ON
-    OFF
-    SKIP. With OFF and SKIP, this command's own reply is suppressed too.
-    """
+    """CLIENT REPLY ON | OFF | SKIP. With OFF and SKIP, this command's own reply is suppressed too."""
     counts = {b"ON": 0.0, b"OFF": math.inf, b"SKIP": max(2.0, client.replies_to_skip)}
     if mode.upper() not in counts:
         raise RedisError(SYNTAX)
