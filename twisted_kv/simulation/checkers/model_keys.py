@@ -219,9 +219,7 @@ class ModelKeys:
         return not self.must_wait([*lock.part.parts(), *overdue], leases)
 
     def leases_used(self, part: Transaction) -> frozenset[int]:
-        """Return the leases involved in a transaction's part: the leases of its keys, and the leases named in
-        its puts.
-        """
+        """Return the leases that a transaction's part involves: its keys' leases, and any named in its puts."""
         of_keys = [
             found.lease
             for key, found in self.present.items()

@@ -119,9 +119,7 @@ class ReferenceModel:
         self._shard(shard).skip_numbers(recoveries << 32)
 
     def begin_generation(self, shard: int, floor: int) -> None:
-        """Raise a shard's revision and session numbers to at least ``floor``, as a recovered group does when
-        it starts.
-        """
+        """Raise a shard's revision and session numbers to at least ``floor``, as a recovered group does."""
         self._shard(shard).raise_numbers(floor)
 
     def freeze(self, shard: int, num: int) -> None:

@@ -144,9 +144,7 @@ class Cluster(ReplaceableMembers):
 
     @property
     def on_crash_point(self) -> Callable[[str, str], None]:
-        """The function that is called when a member reaches a crash point (nemesis/crash_points.py), with
-        both names.
-        """
+        """The function called with a crash point's name (nemesis/crash_points.py) and the member that is at it."""
         return self.coverage.on_crash_point
 
     @on_crash_point.setter

@@ -122,9 +122,7 @@ class Machines:
         return CUT_DELAY_SECONDS
 
     def _delay_by(self, machine: Sequence[str], step_seconds: float) -> float:
-        """Return how many seconds a slow machine may add to a call, which is 0 if the groups do not need
-        that machine.
-        """
+        """Return how many seconds a slow machine may add to a call, or 0 if the groups do not need it."""
         can_be_spared = machine is self._members[-1] and not self._cluster.dead
         return 0.0 if can_be_spared else STEPS_PER_CALL * step_seconds
 

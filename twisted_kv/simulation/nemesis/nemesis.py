@@ -97,8 +97,7 @@ class Nemesis(Crashes, CrashPoints, NetworkFaults, ProcessFaults):
         self._handlers["before promotion"] = split
 
     def reunite_at_leave(self) -> None:
-        """When a server of a pair leaves its epoch, reconnect it to its peer, but drop the controllers' responses to
-        it.
+        """When a server of a pair leaves its epoch, reconnect it to its peer, but drop the controllers' replies.
 
         In half of the cases, the server also restarts.
         """

@@ -219,9 +219,7 @@ class NetworkFaults(Faults):
         return any(isinstance(message, types) for message in kind.codec.decode(STEP.decode(body).body))
 
     def _start_network_fault(self, seconds: float | None = None) -> None:
-        """End the previous network fault, and schedule the end of the new one after ``seconds`` or the
-        plan's duration.
-        """
+        """End the previous network fault, and end the new one after ``seconds`` or the plan's duration."""
         self._network_fault += 1
         self._heal()
         self._cluster.hub.conditions = self._plan.conditions

@@ -1,5 +1,4 @@
-"""Randomizes the production code's limits and timeouts (*knobs*), since extreme values reach states that defaults do
-not.
+"""Randomizes the production code's limits and timeouts (*knobs*), to reach states that the defaults never do.
 
 Values are passed as arguments where the production classes have them. Others, such as the sizes of session tables, are
 patched for one run.

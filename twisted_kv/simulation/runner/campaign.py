@@ -162,9 +162,7 @@ class Campaign:
 
 
 def by_program(records: Sequence[CampaignRecord]) -> dict[tuple[str, str], tuple[list[tuple[int, int]], float, Tally]]:
-    """Return the seeds, duration in seconds and tally for each (program, plan), with the most recently
-    recorded last.
-    """
+    """Return the seeds, duration in seconds and tally for each (program, plan), most recently recorded last."""
     found: dict[tuple[str, str], tuple[list[tuple[int, int]], float, Tally]] = {}
     for record in records:
         seeds, seconds, tally = found.pop((record.program, record.plan), ([], 0.0, Tally()))

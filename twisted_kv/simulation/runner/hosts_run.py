@@ -277,9 +277,7 @@ class HostsRun:
         return [machine for machine in self.cluster.machines.values() if machine.process is not None]
 
     def _spare_machine(self) -> SimulatedMachine | None:
-        """Return a machine whose disk can safely be lost, or None if a fault is active or a group is short
-        of voters.
-        """
+        """Return a machine whose disk can safely be lost, or None during a fault or if a group needs voters."""
         cluster, table = self.cluster, self.cluster.controller_machine()
         if table is None or self._world.clock.seconds() < self._disturbed_until + SILENT_SECONDS / 2:
             return None
@@ -378,9 +376,7 @@ class HostsRun:
         raise RecoveryTimeout(checkers.SETTLES, f"no rest after {REST_SECONDS} s: {steps}")
 
     def _lost_half(self, overview: Overview) -> list[str]:
-        """Return the lost hosts that were not replaced, if there are too many for the cluster to repair itself, else
-        [].
-        """
+        """Return the lost hosts that were not replaced, if there are too many for automatic repair, else []."""
         gone = {machine.address.name for machine in self.cluster.machines.values() if machine.is_gone}
         active = [host for host in overview.hosts if host.state == "active" and host.name in gone]
         lost = [host.name for host in active if {server.role for server in host.servers} != {"unneeded"}]

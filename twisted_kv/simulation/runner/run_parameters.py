@@ -176,9 +176,7 @@ def _with_mistake(random: Random, shape: Shape, mistake: str) -> Shape:
 
 
 def _with_parts(random: Random, shape: Shape) -> Shape:
-    """Return a shape in which messages are sent in parts, either because values are large or because parts
-    are small.
-    """
+    """Return a shape in which messages are sent in parts, because either values are large or parts are small."""
     if random.random() < 0.4:
         # With thousands of fragments a value would still be on its way when the run ends. No real command has that
         # many.

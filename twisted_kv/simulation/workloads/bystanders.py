@@ -99,9 +99,7 @@ class Bystander(ClerkOwner):
         return calls
 
     def _insist(self, free: Sequence[str], blocked: Sequence[str]) -> None:
-        """Keep several transactions pending that each need a free key and a blocked one, and also add a job to
-        a queue.
-        """
+        """Keep transactions pending that each need a free key and a blocked one, and add a job to a queue."""
 
         def on_end(_: Any) -> None:
             self._insisting -= 1

@@ -204,9 +204,7 @@ class LostDestination:
         return any(is_reached(copy, self.gid) for copy in copies)
 
     def _is_independent(self, shard: int) -> bool:
-        """Return whether a running group serves a shard, and no move of the shard to the dead group has
-        been committed.
-        """
+        """Return whether a running group serves a shard, and no move of it to the dead group is committed."""
         cluster = self._cluster
         leaders = {gid: name for gid in cluster.groups if (name := cluster.leader(gid))}
         if CONTROLLERS not in leaders:

@@ -142,9 +142,7 @@ class OtherCluster(_Mistaken):
         strays.stop(*strays.running)
 
     def _answer(self, verb: str, handler: Handler, body: bytes) -> Deferred[bytes]:
-        """Handle any request except a new client's, since a new client must trust the only controller that
-        it reaches.
-        """
+        """Handle any request except a new client's, which must trust the only controller that it reaches."""
         is_client = verb in (CTL_ENROLL, CTL_CHANGE) or (
             verb == CTL_QUERY and not CONFIGURATION_QUERIES.decode(body).gid
         )

@@ -1,5 +1,4 @@
-"""Copies members' directories, so that an operator can later restore them, although docs/internals/storage.md forbids
-it.
+"""Copies members' directories for an operator to restore later, which docs/internals/storage.md forbids.
 
 A copy is restored only if this does no harm: nothing may depend on what the member acknowledged or promised since then.
 At any other time an acknowledged write could be lost, and no program could detect it.
@@ -39,8 +38,7 @@ class DirectoryCopies:
     def can_restore(
         self, path: str, log: Restored, leader: Restored, others: Sequence[Restored], chained: bool
     ) -> bool:
-        """Return whether a directory can safely be replaced with its older copy, as all other members have its whole
-        log.
+        """Return whether a directory can safely revert to its older copy, as all others have its whole log.
 
         Args:
             log: the content of its log now.

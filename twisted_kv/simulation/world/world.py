@@ -49,9 +49,7 @@ class World:
         self.reached[name] = self.reached.get(name, 0) + 1
 
     def random_for(self, actor: str) -> Random:
-        """Return an actor's random generator, which depends only on the seed and the name, not on other
-        actors' draws.
-        """
+        """Return an actor's random generator. It depends only on the seed and the name, not on others' draws."""
         digest = hashlib.sha256(f"{self.seed}/{actor}".encode()).digest()
         return Random(int.from_bytes(digest[:16], "big"))
 

@@ -164,9 +164,7 @@ class RandomFaults:
         )
 
     def _draw(self, kind: str, choices: Sequence[T]) -> T:
-        """Draw one of the choices, or return the first (which means no fault) if this run excludes this kind
-        of fault.
-        """
+        """Draw one of the choices, or return the first (no fault) if this run excludes this kind of fault."""
         drawn = one_of(self._random, choices)
         return choices[0] if kind in self._left_out_kinds else drawn
 

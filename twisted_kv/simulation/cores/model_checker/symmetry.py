@@ -86,9 +86,7 @@ class Renamings:
         self._made: dict[tuple[tuple[int, ...], tuple[int, ...]], Renaming] = {}
 
     def candidates(self, shapes: tuple[int, ...], commands: int) -> tuple[Renaming, ...]:
-        """Return the renamings that sort the nodes by shape, combined with each order of the first ``commands``
-        commands.
-        """
+        """Return the renamings that sort the nodes by shape, for each order of the first ``commands`` commands."""
         key = shapes, commands
         chosen = self._chosen.get(key)
         if chosen is None:
