@@ -79,8 +79,7 @@ def state_parts(seen: StatusSample, loads: Loads, loads_before: Loads) -> Parts:
 
 
 def placement_part(overview: Overview, report: ClusterReport) -> Parts:
-    """Return the console's ``placement`` part: the host overview, and the groups whose members are placed
-    automatically.
+    """Return the console's ``placement`` part: the host overview, and the automatically placed groups.
 
     A group with a member that runs on no managed host is managed manually.
     """
