@@ -182,7 +182,7 @@ class _Group:
                     if os.WSTOPSIG(ended[1]) in (signal.SIGTTIN, signal.SIGTTOU):
                         self._waits_for_terminal = True
                     else:
-                        self._send(signal.SIGCONT)  # # a suspended program would keep the lock
+                        self._send(signal.SIGCONT)  # a suspended program would keep the lock
                 elif ended[0] == self._program:
                     code = os.waitstatus_to_exitcode(ended[1])
                     self._status = code if code >= 0 else 128 - code

@@ -508,7 +508,7 @@ def set_command(
     twisted-kv host set --no-leaders 10.0.0.3
     twisted-kv host set --backup-to s3://backups/kv --backup-every 3600 --backup-keep 48
     """
-    if target := given["backup_target"]:  # # check it locally, since a target that contains a secret must not be sent
+    if target := given["backup_target"]:  # check it locally, since a target that contains a secret must not be sent
         check_backups(BackupSettings(str(target)))
         options = replace(options, timeout=options.timeout or 2 * TRIAL_SECONDS)
 
