@@ -47,7 +47,7 @@ class Severity(IntEnum):
     NOTICE = auto()  # a change is in progress
     DEGRADED = auto()  # something is broken, but clients may still be served
     DANGER = auto()  # one more fault can lose writes or stop a group; the command line prints "WARNING"
-    # # only an administrator can help; at this severity and above, ``status --check`` and ``host list`` fail
+    # only an administrator can help; at this severity and above, ``status --check`` and ``host list`` fail
     BLOCKED = auto()
     OUTAGE = auto()  # keys cannot be read or written
 

@@ -98,7 +98,7 @@ class LearnerStatus(ServerFields):
     endpoint: str = ""
     answers: bool = False
     behind: int | None = None  # in entries; None while it copies the data or does not respond
-    late: bool = False  # # it is missing entries that were committed several seconds ago
+    late: bool = False  # it is missing entries that were committed several seconds ago
     spare: bool = False
     returns: bool = False  # it is promoted automatically once it has caught up
 
@@ -164,7 +164,7 @@ class MemberStatus(ServerFields):
     applied: int = 0  # the index of the last applied log entry
     commit: int | None = None  # the index of the last committed entry
     behind: int | None = None  # committed entries that it has not applied; None while it fetches the data
-    late: bool = False  # # it is missing entries that were committed several seconds ago
+    late: bool = False  # it is missing entries that were committed several seconds ago
     lagging: list[int] = []  # only from a leader: the voters that do not answer it, or have not caught up
     last: int = 0  # the last index of its log; sent only without a leader
     missing: int = 0  # entries that the group has reported as committed, and its log lacks
@@ -186,7 +186,7 @@ class MemberStatus(ServerFields):
     cluster: str = ""  # its id
     level: int = 0  # the feature level of its group
     users: int = 0  # the version of its table of users
-    sessions: int = 0  # # this and the next three fields are counts of the stored items
+    sessions: int = 0  # this and the next three fields are counts of the stored items
     keys: int = 0
     bytes: int = 0
     shards: int = 0
@@ -205,14 +205,14 @@ class MemberStatus(ServerFields):
 
     # Only groups (state_machine/shards/status, replica/tasks/group_tasks)
     configuration: int | None = None  # the number of the newest one that it has applied
-    copies: int = 0  # # the number of shards whose data it stores, whether or not it serves them
+    copies: int = 0  # the number of shards whose data it stores, whether or not it serves them
     arriving: list[ArrivingShard] = []
     pending: list[PendingShard] = []  # at most 256
-    pending_untold: int = 0  # # the number of pending shards omitted from that list
+    pending_untold: int = 0  # the number of pending shards omitted from that list
     expiring: int = 0  # the number of keys that expire
     leases: int = 0
     locks: int = 0  # the locks of cross-shard transactions
-    open_transactions: int = 0  # # the unfinished cross-shard transactions that its group coordinates
+    open_transactions: int = 0  # the unfinished cross-shard transactions that its group coordinates
     oldest_lock: OldestLock | None = None  # only from a leader
     history_bytes: int = 0  # the size of the changes retained for watches
     memory_limit: int = 0  # this and the next three are in bytes (replica/tasks/memory_watch)
@@ -224,16 +224,16 @@ class MemberStatus(ServerFields):
     disk_spare: int | None = None  # bytes of disk space for new data; negative within the margin (memory/disk_space)
     waiting_for_memory: list[int] = []  # shards that this leader does not receive, because they do not fit
     waiting_for_disk: list[int] = []  # the same, if only disk space is missing
-    writes: int | None = None  # # this and the next five fields are counted since the server started
+    writes: int | None = None  # this and the next five fields are counted since the server started
     reads: int = 0
     transactions: int = 0
-    two_phase_commits: int = 0  # # the two-phase commits that its group has started
-    aborts: int = 0  # # how many of them were aborted
+    two_phase_commits: int = 0  # the two-phase commits that its group has started
+    aborts: int = 0  # how many of them were aborted
     lease_changes: int = 0
     other_group_joined: bool = False  # other servers have joined with its gid
     recovering: bool = False  # its group was recovered, and does not know the newest configuration yet
     cut_off: bool = False  # it leads, and reaches no controller
-    contradicted: bool = False  # # the controllers have a different configuration with the same number as its own
+    contradicted: bool = False  # the controllers have a different configuration with the same number as its own
     gone: list[int] = []  # shards that it should receive, and their old owners no longer have
 
     def has_configuration(self, num: int | None) -> bool:
@@ -288,7 +288,7 @@ class Outage(Struct):
     disks: list[int] = []  # voters whose disks are full or stalled, if the others are no majority
     missing: int = 0  # committed entries that no server which answers has
     unchecked: bool = False  # its servers have started, and wait for the controllers
-    other_group_joined: bool = False  # # other servers joined with this gid, for example before these lost their disks
+    other_group_joined: bool = False  # its servers are not the ones that joined, as after losing their disks
     recovering: bool = False  # it was recovered, and does not know the newest configuration yet
     unconfigured: bool = False  # it has received no configuration since it joined
     unlisted: int = 0  # the node of its leader, if the configuration lacks that server
@@ -380,7 +380,7 @@ class ClusterReport(Struct, kw_only=True):
     ahead: dict[int, int] = {}  # gid → number of the configuration that the group has and no controller knows
     joining: list[LearnerStatus] = []  # learners that are not spares
     spares: list[LearnerStatus] = []
-    # # given endpoints that neither respond nor belong to this cluster, if at least half do not
+    # given endpoints that neither respond nor belong to this cluster, if at least half do not
     other_controllers: list[str] = []
     moved: list[AffectedServer] = []  # voters that answer at an address which the configuration lacks
     alone: list[GroupName] = []  # groups of two in which one server serves alone
