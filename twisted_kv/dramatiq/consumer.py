@@ -147,7 +147,7 @@ class JobConsumer(dramatiq.Consumer):
 
     def _on_too_late(self, delivery: JobDelivery) -> None:
         """Keep the outcome of a task that ended after its job was lost, in case this worker retakes the job."""
-        if delivery.claim.is_held:  # # this worker has already taken the job again
+        if delivery.claim.is_held:  # this worker has already taken the job again
             self._store_again(delivery)
             return
         log.warning("Message %r may run again: it has been taken again, cancelled or cleared.", delivery.message_id)

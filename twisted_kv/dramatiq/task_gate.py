@@ -28,7 +28,7 @@ class TaskGate:
         """Wait until a task may start."""
         if not alone:
             self._running.add(id(task))
-            if self._exclusive is None:  # # an exclusive task sets this before it checks ``_running``
+            if self._exclusive is None:  # an exclusive task sets this before it checks ``_running``
                 return
             self.leave(task)
         with self._changed:
