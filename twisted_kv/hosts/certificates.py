@@ -252,7 +252,7 @@ class HostCertificates:
             # A certificate that was signed while the clock was ahead is not valid yet.
             if certificate.not_valid_after_utc < due or certificate.not_valid_before_utc > now:
                 return True
-            if owner_of(certificate) != row.id:  # # an older version signed it without the host ID
+            if owner_of(certificate) != row.id:  # an older version signed it without the host ID
                 return True
             if name != ADMIN and not names_exactly(certificate, _hosts_for(name, row, self._names)):
                 return True

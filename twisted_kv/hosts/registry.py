@@ -295,7 +295,7 @@ class HostRegistry(Handlers):
 
     def _neighbours(self, row: HostRow) -> dict[str, str]:
         others = [each for each in self._machine.hosts.hosts.values() if each.state != "removed" and each.id != row.id]
-        others.sort(key=lambda each: each.id < row.id)  # # the hosts with higher IDs come first, as in a ring
+        others.sort(key=lambda each: each.id < row.id)  # the hosts with higher IDs come first, as in a ring
         gids = {server.gid for server in row.servers}
         sharing = [each for each in others if any(server.gid in gids for server in each.servers)]
         return {each.id: each.address.endpoint() for each in (*sharing, *others[:FURTHER_NEIGHBOURS])}
