@@ -22,7 +22,7 @@ if TYPE_CHECKING:  # clients import this module, too
 ALWAYS_BYTES: Final = 8 * MIB
 """Each kind of buffer may always hold this much, so that deletions, backups and snapshots continue."""
 COPIES: Final = 4
-"""Handling a request or response needs this multiple of its size in free memory, since coding it makes copies."""
+"""A request or response needs this multiple of its size in free memory, since decoding and encoding copy it."""
 READING_SECONDS: Final = 0.01
 """A reading of the free memory is reused for this long."""
 
