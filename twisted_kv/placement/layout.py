@@ -176,7 +176,7 @@ class Action(StrEnum):
 
     # Changes of the table of hosts
     FOUND = "found"  # a host gets the first server of a new group
-    ASSIGN = "assign"  # # a host gets an additional server of an existing group
+    ASSIGN = "assign"  # a host gets an additional server of an existing group
     DELETE = "delete"  # a host is to delete a server
     DISSOLVE = "dissolve"  # all servers of a group are to be deleted
     RETIRE = "retire"  # a leaving host has handed over everything
