@@ -180,7 +180,7 @@ class ReferenceModel:
                 )
             shards = {shard_of_key(key, len(configuration.shards)) for key in keys}
             if shards & self._forgotten:
-                self.forget(shards)  # # what the transaction writes to its other shards is unknown
+                self.forget(shards)  # what the transaction writes to its other shards is unknown
                 continue
             self._follow_level(shards & serving, machine)
             allowed = may_execute(machine.users, write.caller, operation)

@@ -67,7 +67,7 @@ class WatchedChanges:
     def add(self, change: Change) -> None:
         """Check the next change."""
         if (change.revision, change.key) in self._model.history_of(shard_of_key(change.key, self._shards)).lost:
-            self._known[change.key] = change.revision  # # it was sent before the loss, and the watch must resync later
+            self._known[change.key] = change.revision  # it was sent before the loss, and the watch must resync later
         elif not change.resync:
             self._add_change(change)
         elif change.key:
@@ -123,7 +123,7 @@ class WatchedChanges:
         if values != (change.value, change.previous):
             self.violations.append(f"{change} has other values than {logged}")
         if self._has_state and self._complete_since is None:
-            self._complete_since = self._revisions()  # # the initial state has now been read completely
+            self._complete_since = self._revisions()  # the initial state has now been read completely
         if key in self._known:
             if self._known[key] != before:
                 self.violations.append(f"{change} follows revision {self._known[key]}, not {before}")

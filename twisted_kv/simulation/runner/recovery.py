@@ -337,7 +337,7 @@ class RecoveryPhase:
         """Compare the digests of replicas. All have applied the same index."""
         for gid, names in healed.items():
             machines = [self._cluster.machine(name) for name in names]
-            for _ in range(2):  # # computing one digest may change what all digests include (``digest_of``)
+            for _ in range(2):  # computing one digest may change what all digests include (``digest_of``)
                 digests = dict(zip(names, map(self._cluster.checker.digest_of, machines), strict=True))
             if gid == CONTROLLERS:
                 for name in names:

@@ -336,7 +336,7 @@ class SingleRun(ClusterRun):
         self._nemesis.start()
         for hostile in self._hostile_clients:
             hostile.start()
-        if self._shape.mistake:  # # a mistake can stop all writes until the faults end
+        if self._shape.mistake:  # a mistake can stop all writes until the faults end
             self.world.run_until(lambda: self._writes_since() >= WRITES_DURING_MIN, EXTRA_SECONDS_MAX)
         for operator in self._operators:
             operator.start()

@@ -1,8 +1,8 @@
 """Checks failure isolation: while one group is down, calls that do not need it succeed in bounded time.
 
-A *bystander* is a client that does not need the failed group. It uses the other clients' accounts. Its Clerk also keeps
-making calls that need the failed group, or keys that the group left locked, so that both kinds of calls share every
-queue in the Clerk and the leaders.
+A *bystander* is a client whose checked calls do not need the failed group. It uses the other clients' accounts. Its
+Clerk also keeps making calls that need the failed group, or keys that the group left locked, so that both kinds of
+calls share every queue in the Clerk and the leaders.
 """
 
 from __future__ import annotations

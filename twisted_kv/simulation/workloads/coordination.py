@@ -121,7 +121,7 @@ class WatchingClient(ClerkOwner):
             await self._receive(watch)
             self.is_complete = self._is_finishing and not self.missing
         if (started or self._position is not None) and chance(self._random, 0.5):
-            self._position = watch.position  # # the position also advances on responses without a change
+            self._position = watch.position  # the position also advances on responses without a change
         watch.close()
         other.close()
         await clerk.close()

@@ -32,7 +32,7 @@ class SimulatedResolver(Resolver):
 
     def __init__(self, reactor: Any, clock: IReactorTime, fault_of: Callable[[str], LookupFault]) -> None:
         super().__init__(reactor)
-        self.users = 0  # # each network that uses this resolver increments it
+        self.users = 0  # each network that uses this resolver increments it
         self._clock = clock
         self._fault_of = fault_of
 

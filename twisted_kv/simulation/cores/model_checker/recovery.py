@@ -82,7 +82,7 @@ class RecoveryChecker:
             for left in permutations(enumerate(disks, 1), size):
                 try:
                     found = self._check_choice(past, left)
-                except Exception as error:  # # an exception is reported as a violation
+                except Exception as error:  # an exception is reported as a violation
                     found = f"recovery succeeds: {type(error).__name__}: {error}"
                 if found:
                     return f"{found} (from the directories {', '.join([str(node) for node, _ in left])})"
