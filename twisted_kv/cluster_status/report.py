@@ -380,7 +380,7 @@ class ClusterReport(Struct, kw_only=True):
     ahead: dict[int, int] = {}  # gid → number of the configuration that the group has and no controller knows
     joining: list[LearnerStatus] = []  # learners that are not spares
     spares: list[LearnerStatus] = []
-    # given endpoints that neither respond nor belong to this cluster, if at least half do not
+    # Given endpoints that do not respond and are not in this cluster. Set only if they are at least half of all.
     other_controllers: list[str] = []
     moved: list[AffectedServer] = []  # voters that answer at an address which the configuration lacks
     alone: list[GroupName] = []  # groups of two in which one server serves alone
