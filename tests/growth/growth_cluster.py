@@ -10,7 +10,7 @@ import json
 import shutil
 import sqlite3
 from base64 import b64encode
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from inspect import isawaitable
 from pathlib import Path
@@ -145,15 +145,19 @@ class Cluster:
         kept: what a row or a dimension needs later.
     """
 
+    shards, link_seconds, listener_gid = SHARDS, LINK_SECONDS, GID
+    listeners: Mapping[str, int] = {"etcd": ETCD_PORT, "redis": REDIS_PORT, "web": WEB_PORT}
+
     def __init__(self, path: Path, world: World, meter: Meter, members: int) -> None:
         self.path, self.world, self.meter = path, world, meter
         self.size = 0
         self.kept: dict[str, Any] = {}
-        self.random = Random(1)
+        self.random = Random(world.seed)
         self.members = {0: 1, GID: members, OTHER_GID: 1}
         self.controllers = [endpoint(0)]
         self.servers: dict[tuple[int, int], Any] = {}
-        self._tcp = TcpConnections(world, Links(Conditions(request_seconds=LINK_SECONDS, reply_seconds=LINK_SECONDS)))
+        conditions = Conditions(request_seconds=self.link_seconds, reply_seconds=self.link_seconds)
+        self._tcp = TcpConnections(world, Links(conditions))
         self._failures: list[Failure] = []
         self._hosts: dict[tuple[int, int], Any] = {}
         self.reactor = Reactor(self._tcp, world.host(CLIENT))
@@ -187,7 +191,7 @@ class Cluster:
         return [endpoint(gid, node) for node in range(1, self.members[gid] + 1)]
 
     async def start(self, gid: int, node: int = 1) -> None:
-        listeners = {"etcd": ETCD_PORT, "redis": REDIS_PORT, "web": WEB_PORT} if (gid, node) == (GID, 1) else {}
+        listeners = self.listeners if (gid, node) == (self.listener_gid, 1) else {}
         settings = Settings(
             "group" if gid else "controller",
             self.path / f"{gid}-{node}",
@@ -196,7 +200,7 @@ class Cluster:
             dict(enumerate(self.endpoints(gid), 1)),
             tuple(self.controllers) if gid else (),
             gid,
-            shards=None if gid else SHARDS,
+            shards=None if gid else self.shards,
             compare_seconds=-1,
             **{name: f"tcp:{port}:interface=127.0.0.1" for name, port in listeners.items()},
         )
@@ -232,7 +236,7 @@ class Cluster:
             await self.sleep(0.1)
 
     def connect(self, port: int) -> Deferred[Stream]:
-        return connectProtocol(TCP4ClientEndpoint(self.reactor, address(GID), port), Stream())
+        return connectProtocol(TCP4ClientEndpoint(self.reactor, address(self.listener_gid), port), Stream())
 
     async def etcd(self, path: str, **fields: Any) -> Any:
         """Make a call of etcd in JSON; bytes are encoded."""
@@ -269,8 +273,8 @@ def etcd_json(fields: dict[str, Any]) -> bytes:
 
 
 @contextmanager
-def running_cluster(meter: Meter, members: int) -> Iterator[Cluster]:
-    world, connect = World(1), sqlite3.connect
+def running_cluster(meter: Meter, members: int, make: Callable[..., Cluster] = Cluster, seed: int = 1) -> Iterator[Any]:
+    world, connect = World(seed), sqlite3.connect
 
     def connect_counted(*arguments: Any, **options: Any) -> sqlite3.Connection:
         connection = connect(*arguments, **options)
@@ -278,7 +282,7 @@ def running_cluster(meter: Meter, members: int) -> Iterator[Cluster]:
         return connection
 
     replaced = {
-        "os.urandom": Random(1).randbytes,
+        "os.urandom": Random(seed).randbytes,
         "time.time_ns": lambda: int(1e9 * (WALL_SECONDS + world.clock.seconds())),
         "sqlite3.connect": connect_counted,
         "twisted_kv.storage.disk_executor.ThreadPool": lambda *_: Threads(world),
@@ -289,7 +293,7 @@ def running_cluster(meter: Meter, members: int) -> Iterator[Cluster]:
         for name in ("setTcpNoDelay", "setTcpKeepAlive"):
             stack.enter_context(patch.object(SimulatedSocket, name, lambda *_: None, create=True))
         path = stack.enter_context(TemporaryDirectory(prefix="twisted-kv-", dir=memory_directory()))
-        cluster = Cluster(Path(path), world, meter, members)
-        cluster.run(Cluster.open)
+        cluster = make(Path(path), world, meter, members)
+        cluster.run(type(cluster).open)
         yield cluster
         cluster.run(Cluster.close)
