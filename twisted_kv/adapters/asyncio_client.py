@@ -79,7 +79,7 @@ def as_coroutine(
             deferred.cancel()
             raise
         finally:
-            del future  # Its error refers to this frame: a reference cycle.
+            del future  # # its exception refers to this frame, which would be a reference cycle
 
     return copy_signature(call, method)
 
@@ -120,7 +120,7 @@ _await: Callable[[Clerk, Callable[[], Deferred[Any]]], Awaitable[Any]] = as_coro
 def as_tx_read(
     method: Callable[Concatenate[Any, P], Deferred[T]],
 ) -> Callable[Concatenate[Tx, P], Coroutine[Any, Any, T]]:
-    """Return a read of a transaction as a coroutine method."""
+    """Wrap a transaction's read method as a coroutine method."""
 
     async def call(self: Tx, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await method(self, *args, **kwargs)
@@ -129,7 +129,7 @@ def as_tx_read(
 
 
 def as_tx_scan(method: Callable[Concatenate[Any, P], KeyIterator[T]]) -> Callable[Concatenate[Tx, P], AsyncIterator[T]]:
-    """Return a scan of a transaction for ``async for``."""
+    """Wrap a transaction's scan method for use with ``async for``."""
 
     def call(self: Tx, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
         return method(self, *args, **kwargs)

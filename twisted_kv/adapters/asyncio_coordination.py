@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 def to_future(deferred: Deferred[T]) -> asyncio.Future[T]:
-    """Return a Future with the result. Cancelling it cancels the Deferred."""
+    """Return a Future for a Deferred's result. Cancelling the Future cancels the Deferred."""
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     deferred.addBoth(pass_result, future)
     future.add_done_callback(lambda done: deferred.cancel() if done.cancelled() else None)
@@ -42,7 +42,7 @@ def pass_result(result: Any, future: asyncio.Future[Any]) -> None:
 
 
 class LossFuture(asyncio.Future[None]):
-    """A Future for a loss that may never happen. The lease keeps it alive only while it has callbacks."""
+    """A Future that completes if a lease is lost. The lease keeps it alive only while it has callbacks."""
 
     def __init__(self, lost: Deferred[None]) -> None:
         self._lost = lost
@@ -75,7 +75,7 @@ class LossFuture(asyncio.Future[None]):
 
 
 def keep_in(result: T, found: list[Any]) -> T:
-    """Store a result unless it is None, and pass it on."""
+    """Append a result to ``found`` unless it is None, and return it. For use as a callback."""
     if result is not None:
         found.append(result)
     return result

@@ -1,9 +1,9 @@
 """A private Twisted reactor on a running asyncio event loop, one per client.
 
 Unlike Twisted's asyncio reactor it is never installed, so a program can use any other reactor or none, and several
-event loops one after the other. Its clock also counts the time in which the machine sleeps, as those of servers do:
-after waking, a program must know that its lock is lost. A wall clock that is set back would delay timeouts. It sets no
-signal handlers and never stops the loop. Host names are looked up in daemon threads.
+event loops one after the other. Its clock keeps running while the machine sleeps, as the servers' clocks do, because a
+program that wakes up must know that its lock is lost. It is not the wall clock, which would delay timeouts if it were
+set back. The reactor sets no signal handlers and never stops the loop. Host names are looked up in daemon threads.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from twisted_kv.scheduling.undelayed_call import UndelayedCall
 from twisted_kv.transport.resolver import Resolver
 
 LEASES_CHECK_SECONDS: Final = 1.0
-"""Interval between checks whether a client that the program has dropped still has leases."""
+"""How often a client that the program has discarded is checked for remaining leases."""
 NEVER_SECONDS: Final = 1e9
 
 
 class DeferredClient(Protocol):
-    """A Deferred client, as far as ``LoopClient`` needs it."""
+    """The parts of a Deferred client that ``LoopClient`` uses."""
 
     def close(self) -> Deferred[None]: ...
 
@@ -72,7 +72,10 @@ class LoopClient(Generic[C_co]):
         self._when_dropped.atexit = False
 
     def close(self) -> Deferred[None]:
-        """Close the client, then its reactor. Fires when both have left nothing in the loop. Cannot be stopped."""
+        """Close the client, then its reactor.
+
+        Fires when neither has anything left in the loop. It cannot be cancelled.
+        """
         if self._closing is None:
             self._when_dropped.detach()
             self._closing = self.wrapped.close().addBoth(_close_reactor, self._reactor, self.loop)
@@ -106,7 +109,7 @@ def _close_reactor(result: Any, reactor: LoopReactor, loop: asyncio.AbstractEven
 
 
 def _close_dropped(loop: asyncio.AbstractEventLoop, client: Any, reactor: LoopReactor, process: int) -> None:
-    """Close a client that the program has dropped without ``close``, but not before its leases have ended.
+    """Close a client that the program has discarded without calling ``close``, once its leases have ended.
 
     The keys of a lease must stay as long as it is renewed, and those of a released lock must be deleted.
     Python can call this at any place in any thread, so it must not wait for a lock.
@@ -126,8 +129,9 @@ def _close_dropped(loop: asyncio.AbstractEventLoop, client: Any, reactor: LoopRe
 class _LoopCloseHook:
     """Calls a function when a loop is closed.
 
-    A loop has no such hook, but it drops its timers then, and one of them holds the only reference to this object. The
-    hook of ``call_at_end`` comes too early: other generators may still make calls, and not every program runs it.
+    A loop has no such hook, but it drops its timers when it closes, and one of them holds the only reference to this
+    object. The hook of ``call_at_end`` comes too early: other generators may still make calls, and not every program
+    runs it.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, function: Callable[[], None]) -> None:
@@ -146,7 +150,7 @@ class LoopReactor(AsyncioSelectorReactor):
         loop: must be able to watch file descriptors, like every loop on POSIX.
     """
 
-    _registerAsIOThread = False  # True is for the only reactor of a process.
+    _registerAsIOThread = False  # # True is meant for a process's only reactor
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

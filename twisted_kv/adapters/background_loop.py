@@ -33,7 +33,7 @@ LOG_SECONDS_MAX: Final = 5.0
 
 
 class LoopUser(Protocol):
-    """A user of the loop: a blocking client."""
+    """The methods that the background thread calls on a blocking client."""
 
     def _close_after_fork(self) -> None:
         """Close the connections in a forked child; they belong to the parent."""
@@ -43,7 +43,7 @@ class LoopUser(Protocol):
 
 
 class _Wake:
-    """A request to the loop to run what is queued.
+    """A request that wakes the loop to run the queued functions.
 
     Attributes:
         has_begun: whether the loop has started running the queue. Functions queued after that need another request.
@@ -106,7 +106,7 @@ class LoopThread:
         self._queue: deque[Callable[[], None]] = deque()
         self._wake = _Wake()
         self._wake.has_begun = True
-        # A program can wait for a result while it handles a log record, so these are two threads.
+        # Two threads are needed, because a log handler may wait for a result.
         self._results, self._log_records = _Worker("twisted-kv results"), _Worker("twisted-kv log")
         _this_process().log_workers.add(self._log_records)
         self._loop = asyncio.new_event_loop()
@@ -116,7 +116,7 @@ class LoopThread:
 
     @property
     def belongs_to_parent(self) -> bool:
-        """Whether this process was forked from the one that has the thread."""
+        """Whether this process is a forked child of the process that runs the thread."""
         return self._process != os.getpid()
 
     @property
@@ -147,7 +147,7 @@ class LoopThread:
         return False
 
     def deliver(self, function: Callable[[], object]) -> None:
-        """Run a function that may wait for a lock, in another thread; one after the other."""
+        """Run a function that may wait for a lock, in the results thread. Such functions run one at a time."""
         self._results.run(function)
 
     def check_caller(self) -> None:
@@ -169,7 +169,7 @@ class LoopThread:
         self._thread.join()
 
     def on_fork(self) -> None:
-        """Close the connections of its clients, in a forked child."""
+        """In a forked child, close the connections of this thread's clients."""
         for client in self._users:
             client._close_after_fork()
 
@@ -234,7 +234,7 @@ def acquire(client: LoopUser) -> LoopThread:
 
 
 def release(client: LoopUser, thread: LoopThread) -> None:
-    """Release the thread; the last client ends it."""
+    """Release a client's use of the thread. The thread stops when its last client releases it."""
     process = _this_process()
     with process.lock:
         thread._users.discard(client)
@@ -245,8 +245,8 @@ def release(client: LoopUser, thread: LoopThread) -> None:
 
 
 def _on_exit() -> None:
-    """Finish the work of the daemon threads, which Python stops wherever they are."""
-    # After Ctrl-C, others would wait for a lock or a job until its time to live is over.
+    """Finish the daemon threads' pending work at exit, since Python would stop them abruptly."""
+    # Otherwise, after Ctrl-C, other clients would wait for a lock or a job until its time to live is over.
     process = _this_process()
     if (thread := process.thread) is not None:
         ended: SimpleQueue[object] = make_queue(thread.is_greenlet)

@@ -43,8 +43,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 L = TypeVar("L", bound=Lock)
 
 INTERRUPT_SECONDS: Final = 0.25
-"""A waiting thread wakes up this often. Only then can it receive an exception that another thread raises in it, which
-is how Dramatiq enforces time limits."""
+"""A waiting thread wakes up this often, so that it can receive an exception raised in it by another thread.
+
+Dramatiq enforces time limits in this way.
+"""
 
 
 class BlockingClient(ClientBase[C_co]):
@@ -123,7 +125,7 @@ class BlockingClient(ClientBase[C_co]):
         return self._acquire_thread()
 
     def _settle(self, future: Future[T], result: T | Failure) -> None:
-        """Give a Future its result, in another thread: the one that waits for it may hold its lock."""
+        """Set a Future's result in the results thread, because the thread that waits for it may hold its lock."""
         if self._thread is None or sys.is_finalizing():
             set_result(future, result)
         else:
@@ -299,7 +301,7 @@ def as_lock(method: Callable[Concatenate[C_co, P], locks.Lock], kind: type[L]) -
 
 
 def as_tx_read(method: Callable[Concatenate[Any, P], Deferred[T]]) -> Callable[Concatenate[Tx, P], T]:
-    """Return a read of a transaction. It blocks without further help, since the Tx was given ``Clerk._call``."""
+    """Wrap a transaction's read method. It already blocks, because the Tx was given ``Clerk._call``."""
 
     def call(self: Tx, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return cast(T, method(self, *args, **kwargs))
@@ -308,7 +310,7 @@ def as_tx_read(method: Callable[Concatenate[Any, P], Deferred[T]]) -> Callable[C
 
 
 def as_tx_scan(method: Callable[Concatenate[Any, P], KeyIterator[T]]) -> Callable[Concatenate[Tx, P], Iterator[T]]:
-    """Return a scan of a transaction for a ``for`` loop."""
+    """Wrap a transaction's scan method for use in a ``for`` loop."""
 
     def call(self: Tx, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         found = method(self, *args, **kwargs)

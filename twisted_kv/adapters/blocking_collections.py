@@ -1,4 +1,4 @@
-"""Live dictionaries and job queues whose calls block: those of the Deferred client, used in the background thread."""
+"""Blocking wrappers for the Deferred client's live dictionaries and job queues, which run in the background thread."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Watches, leases and locks whose calls block: the objects of the Deferred client, used in the background thread."""
+"""Blocking wrappers for the Deferred client's watches, leases and locks, which run in the background thread."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class OfClient:
         try:
             self._background._call(take)
         except Closed:
-            return  # the client has ended all that it had
+            return  # # the closed client has already ended all its watches and leases
         except (KVError, RuntimeError):
             raise
         except BaseException:

@@ -1,4 +1,4 @@
-"""What the asyncio and the blocking clients have in common: the arguments from which they make a Deferred client."""
+"""The base class of the asyncio and blocking clients, which stores the arguments for creating a Deferred client."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Passes the events of asyncio and blocking clients to the standard ``logging``, as ``twisted_kv``.
+"""Forwards the log events of asyncio and blocking clients to the standard ``logging`` logger ``twisted_kv``.
 
-They are published in Twisted's log, which such a program does not use. As soon as a program begins Twisted's log, it
-has them there, and no longer here. A record has the attributes ``event``, a name that later versions keep, and
-``fields``, the values in its text.
+The events are published in Twisted's log, which such programs usually do not use. If a program does start Twisted's
+logging, the events go there and are no longer forwarded. A record has the attributes ``event``, a name that later
+versions keep, and ``fields``, the values in its text.
 """
 
 from __future__ import annotations

@@ -137,11 +137,11 @@ class ControllerClerk(controller_clerk.ControllerClerk):
 clients_without_controllers: Final[WeakKeyDictionary[Clerk | ControllerClerk, AbstractEventLoop | None]] = (
     WeakKeyDictionary()
 )
-"""The event loop in which each client must be used, or None for Twisted's reactor."""
+"""The clients that were given no controllers, each with its event loop, or None for Twisted's reactor."""
 
 
 def redirect_clients() -> None:
-    """Let the existing clients that were given no controllers use those that the environment names now."""
+    """Point the existing clients that were given no controllers at the ones that the environment now names."""
     controllers = find_controllers(None)
     for client, loop in [*clients_without_controllers.items()]:
         redirect = client._redirect if isinstance(client, Clerk) else partial(controller_clerk.redirect, client)
@@ -159,7 +159,7 @@ def _process_name() -> str:
 def _make_parts(
     controllers: Endpoints | None, reactor: Any, credentials: Credentials | None, timeout: float
 ) -> tuple[Sequence[str], Any, Random, PBNetwork]:
-    """Check the arguments of a client; return those of its base class."""
+    """Validate a client's arguments, and return the arguments for its base class."""
     reactor, endpoints = reactor or _installed_reactor(), find_controllers(controllers, credentials)
     credentials = credentials or find_credentials(endpoints)
     security = load_security(credentials)
@@ -214,7 +214,7 @@ def _must_be_started(reactor: Any) -> bool:
 
 
 def _warn_unless_started(reactor: Any, network: PBNetwork) -> None:
-    """Warn at the end of a program that made calls and never started the reactor: it looks as if they had succeeded."""
+    """Warn at exit if the program made calls but never started the reactor, since the calls may seem to have worked."""
     made = ref(network)
 
     def warn() -> None:
@@ -227,7 +227,7 @@ def _warn_unless_started(reactor: Any, network: PBNetwork) -> None:
 
 
 def _show_unless_logged(event: LogEvent) -> None:
-    """Write a warning that a guarantee is given up to standard error, if the program has not set up logging."""
+    """Write a warning about a lost guarantee to standard error, if the program has not set up logging."""
     if event.get("event") not in GUARANTEES_GIVEN_UP or has_log_begun():
         return
     # Events of asyncio and blocking clients are passed to this logger (adapters/client_log).

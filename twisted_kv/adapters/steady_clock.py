@@ -1,4 +1,4 @@
-"""Keeps timers from following the wall clock, which can be set."""
+"""Makes timers independent of the wall clock, which can be set forward or back."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC",
 
 
 def seconds_since_boot() -> float:
-    """Return a time that also passes while the machine sleeps, as the leases of its programs do."""
+    """Return a monotonic time that keeps advancing while the machine sleeps, since leases keep expiring then too."""
     return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 
@@ -29,10 +29,11 @@ def with_steady_timers(reactor: Any) -> Any:
 
 
 class SteadyTimers:
-    """A view of a reactor, with a clock of its own.
+    """A wrapper around a reactor that has its own monotonic clock.
 
-    Each timer has an alarm in the reactor. After a step forward the alarm comes early, and is set again. After a step
-    back the reactor would sleep too long, so a thread looks for steps as long as there are timers.
+    Each timer is backed by a call in the real reactor. If the wall clock steps forward, that call fires early and is
+    rescheduled. If it steps back, the reactor would sleep too long, so a thread watches for steps while there are
+    timers.
     """
 
     def __init__(self, reactor: Any) -> None:
@@ -106,7 +107,7 @@ _views: Final[WeakValueDictionary[int, SteadyTimers]] = WeakValueDictionary()
 
 
 def use_steady_clock(reactor: Any, steady: Callable[[], float]) -> None:
-    """Let the clock of a reactor advance like another one from now on.
+    """Make a reactor's clock advance at the rate of the clock ``steady`` from now on.
 
     It continues from its current time, so existing timers stay correct, as do the dates in the logs of a program that
     shares the reactor.
