@@ -79,7 +79,7 @@ def as_coroutine(
             deferred.cancel()
             raise
         finally:
-            del future  # # its exception refers to this frame, which would be a reference cycle
+            del future  # its exception refers to this frame, which would be a reference cycle
 
     return copy_signature(call, method)
 

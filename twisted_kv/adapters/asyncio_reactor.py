@@ -150,7 +150,7 @@ class LoopReactor(AsyncioSelectorReactor):
         loop: must be able to watch file descriptors, like every loop on POSIX.
     """
 
-    _registerAsIOThread = False  # # True is meant for a process's only reactor
+    _registerAsIOThread = False  # True is meant for a process's only reactor
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

@@ -70,7 +70,7 @@ class OfClient:
         try:
             self._background._call(take)
         except Closed:
-            return  # # the closed client has already ended all its watches and leases
+            return  # the closed client has already ended all its watches and leases
         except (KVError, RuntimeError):
             raise
         except BaseException:
