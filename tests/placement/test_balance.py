@@ -47,6 +47,16 @@ def test_a_nearly_idle_cluster_is_left_alone():
     assert find_imbalance([1, 1, 2, 2], [ShardLoad(1000, 10)] * 2 + [ShardLoad()] * 2, frozenset()) is None
 
 
+def test_a_shard_is_blamed_only_if_it_has_most_of_the_load():
+    owners, idle = [1] * 5 + [2] * 5, [ShardLoad()] * 5
+    for hottest, where in [(110, "spread over several shards"), (500, "most of them in shard 0")]:
+        loads = [ShardLoad(0, hottest), *[ShardLoad(0, 100)] * 4, *idle]
+        found = find_imbalance(owners, loads, {*range(5)})
+        assert (
+            found.text == f"group 1 has 2.0 times the mean of requests, {where}, and no exchange of shards would help"
+        )
+
+
 def history_of(*changes):
     history = [empty_configuration(6)]
     for change in changes:

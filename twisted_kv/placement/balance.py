@@ -38,6 +38,7 @@ class Imbalance(NamedTuple):
         measure: the measure that is too high, one of MEASURES.
         shards: one of its shards, and another group's shard to exchange it with. Empty if no exchange helps.
         heaviest: its shard with the most load.
+        heaviest_share: that shard's share of the group's load, from 0 to 1.
     """
 
     gid: int
@@ -45,6 +46,7 @@ class Imbalance(NamedTuple):
     measure: str
     shards: tuple[int, ...]
     heaviest: int
+    heaviest_share: float
 
     @property
     def text(self) -> str:
@@ -52,7 +54,8 @@ class Imbalance(NamedTuple):
         finding = f"group {self.gid} has {self.factor:.1f} times the mean of {self.measure}"
         if self.shards:
             return f"exchange shards {self.shards[0]} and {self.shards[1]}, because {finding}"
-        return f"{finding}, most of them in shard {self.heaviest}, and no exchange of shards would help"
+        where = f"most of them in shard {self.heaviest}" if self.heaviest_share > 0.5 else "spread over several shards"
+        return f"{finding}, {where}, and no exchange of shards would help"
 
 
 def find_imbalance(owners: Sequence[int], loads: Sequence[ShardLoad], pinned: Set[int]) -> Imbalance | None:
@@ -76,8 +79,9 @@ def find_imbalance(owners: Sequence[int], loads: Sequence[ShardLoad], pinned: Se
     for share, gid, measure in sorted(excesses, reverse=True):
         if share <= UNEVEN:
             break
-        heaviest = max([(loads[shard][measure], shard) for shard in groups.shards[gid]])[1]
-        found = Imbalance(gid, share, MEASURES[measure], groups.best_exchange(gid, measure), heaviest)
+        most, heaviest = max([(loads[shard][measure], shard) for shard in groups.shards[gid]])
+        total = sum([loads[shard][measure] for shard in groups.shards[gid]])
+        found = Imbalance(gid, share, MEASURES[measure], groups.best_exchange(gid, measure), heaviest, most / total)
         if found.shards:
             return found
         worst = worst or found
