@@ -126,7 +126,8 @@ class Env:
     def use(self, replica):
         """Run the tasks at this replica."""
         self.replica = replica
-        parts = some_parts(clock=self.clock, stats=self.counts, ask_controllers=partial(self.client, ["c"]))
+        ask_controllers, peers = partial(self.client, ["c"]), {1: "a", 2: "b", 3: "c"}
+        parts = some_parts(clock=self.clock, stats=self.counts, ask_controllers=ask_controllers, node=2, peers=peers)
         others = (self.client, self.asked_at, None, self.refusals.append, self.pauses, Mock(oldest_lock=lambda: None))
         self.group = group = GroupTasks(parts, replica, self.machine, *others)
         group._claim._is_confirmed = True

@@ -4,7 +4,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.constants import CONFIGURATION_POLL_SECONDS
 from twisted_kv.replica.handlers.group_reports import LOST_SECONDS, NO_CONFIGURATION, REPORT_SECONDS, GroupReports
-from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 
 
@@ -75,3 +75,15 @@ def test_the_time_in_which_another_controller_led_does_not_count() -> None:
     clock.advance(LOST_SECONDS)
     reports.lead(3)
     assert reports.is_running("x") is None
+
+
+def test_a_hint_names_the_leader_of_a_recent_poll() -> None:
+    clock = Clock()
+    reports = GroupReports(clock.seconds)
+    groups = Configuration(members=tuple([GroupEntry(gid, 1, ("a", "b", "c")) for gid in range(100, 105)]))
+    polls = [(100, ("c", 0), "x"), (101, ("behind a proxy", 1), "x"), (102, None, "x"), (103, ("a", 0), "rival")]
+    for gid, leader, identity in polls:
+        reports.add(QueryConfiguration(2, gid, identity=identity, leader=leader), ConfigurationAnswer("C", groups, "x"))
+    assert reports.leaders(groups) == ((100, 2), (101, 1))
+    clock.advance(REPORT_SECONDS)
+    assert reports.leaders(groups) == ()

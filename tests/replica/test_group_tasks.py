@@ -109,7 +109,7 @@ def test_newer_users_are_logged_before_the_configuration():
     env.reconciler.poke()
     assert env.logged() == [AdoptUsers("C", USERS), Configure("C", configuration(), True)]
     assert CONFIGURATION_QUERIES.decode(env.client.requests[0][2]) == QueryConfiguration(
-        1, 7, 3, "C", controllers=0, identity="me"
+        1, 7, 3, "C", controllers=0, identity="me", leader=("b", 1)
     )
 
 

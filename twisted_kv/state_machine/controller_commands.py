@@ -292,6 +292,7 @@ class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
             controllers do not know the voters of this epoch.
         capacity_bytes, needs: the group's capacity (memory/group_room), and each shard with its size in KiB.
         level: the group's feature level.
+        leader: the peer endpoint of the sender, which leads its group, and its position among the members by node.
     """
 
     num: int
@@ -304,6 +305,7 @@ class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
     capacity_bytes: int = 0
     needs: tuple[tuple[int, int], ...] = ()
     level: int = 0
+    leader: tuple[str, int] | None = None
 
 
 class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"):
@@ -326,6 +328,8 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
         lacks_arrival: whether an Arrive must be logged before the group may have this configuration.
         revision_floor: a revision above all that abandoned or recovered groups had used; 0 below LOSSES_LEVEL.
         finished: the requested gid's shards whose sources have deleted their copies. It is empty in a group's poll.
+        leaders: (gid, index into the group's endpoints) for each group whose leader has polled recently. These hints
+            are not replicated and may be wrong. Only a query for the newest configuration without a gid gets them.
     """
 
     cluster: str
@@ -344,6 +348,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
     lacks_arrival: bool = False
     revision_floor: int = 0
     finished: tuple[int, ...] = ()
+    leaders: tuple[tuple[int, int], ...] = ()
 
 
 class QueryUsers(msgspec.Struct, frozen=True, array_like=True, tag="qu"):

@@ -254,7 +254,12 @@ class ControllerHandlers(Handlers):
         """Handle CTL_QUERY. The read is linearizable, so it reflects every completed change."""
         if query.users is not None:
             return self._reject("users are no part of a configuration")
-        return self._read(query, self._with_controllers)
+        return self._read(query, self._with_leaders if query.num == -1 and not query.gid else self._with_controllers)
+
+    def _with_leaders(self, answer: ConfigurationAnswer | ErrorOutcome) -> Any:
+        if isinstance(answer, ConfigurationAnswer):
+            answer = msgspec.structs.replace(answer, leaders=self._reports.leaders(answer.configuration))
+        return self._with_controllers(answer)
 
     def read(self, query: QueryUsers | QueryAudit | EndEpoch) -> Deferred[Any]:
         """Handle CTL_USERS, whose answer contains no passwords, and CTL_AUDIT."""

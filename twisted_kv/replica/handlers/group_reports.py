@@ -1,6 +1,7 @@
 """Tracks the state of the groups at the controllers' leader, using their continual polls for the next configuration.
 
-This lets the leader reject changes that would harm a group, whichever program requests them.
+This lets the leader reject changes that would harm a group, whichever program requests them. It also tells
+clients which servers lead, so that they need not search for each group's leader.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from typing import Final
 
 from twisted_kv.constants import CONFIGURATION_POLL_SECONDS, KIB
 from twisted_kv.memory.group_room import GroupRoom
+from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 
 NO_CONFIGURATION: Final = 1 << 53
@@ -34,6 +36,8 @@ class GroupReports:
         self.applied: dict[int, int] = {}
         # The time and contents of each group's last memory report, by gid.
         self._rooms: dict[int, tuple[float, GroupRoom]] = {}
+        # The time and sender of each group's last poll, by gid.
+        self._leaders: dict[int, tuple[float, tuple[str, int] | None]] = {}
         # The time of each group's last poll, by identity.
         self._asked: dict[str, float] = {}
         # When ``is_running`` was first asked about each group, by identity.
@@ -56,6 +60,21 @@ class GroupReports:
             self.applied[query.gid] = before if query.num == NO_CONFIGURATION else query.num - 1
             needs = {shard: KIB * size for shard, size in query.needs}
             self._rooms[query.gid] = self._seconds(), GroupRoom(query.capacity_bytes, needs)
+            self._leaders[query.gid] = self._seconds(), query.leader
+
+    def leaders(self, configuration: Configuration) -> tuple[tuple[int, int], ...]:
+        """Return ``ConfigurationAnswer.leaders``.
+
+        Clients may reach a group at other addresses than its peers, such as proxies. Those are assumed to be listed in
+        the order of the nodes.
+        """
+        hints, now = [], self._seconds()
+        for gid, endpoints in configuration.groups.items():
+            at, leader = self._leaders.get(gid, (now, None))
+            if leader is not None and now - at < REPORT_SECONDS and len(endpoints) > 1:
+                endpoint, position = leader
+                hints.append((gid, endpoints.index(endpoint) if endpoint in endpoints else position % len(endpoints)))
+        return tuple(hints)
 
     def rooms(self) -> dict[int, GroupRoom]:
         """Return the memory of the groups that have reported it recently, by gid."""

@@ -93,6 +93,7 @@ class GroupTasks(Tasks):
         assert ask_controllers is not None
         self._consistency_check = consistency_check
         self._gid = gid
+        self._node, self._peers = parts.node, parts.peers
         self._identity = replica.members.identity
         self._replica = replica
         self._ask_controllers = ask_controllers
@@ -264,6 +265,7 @@ class GroupTasks(Tasks):
             *group,
             *self._memory_watch.report(),
             self._machine.level,
+            (self._peers.get(self._node, ""), sum([node < self._node for node in self._peers])),
         )
         answer = await self._query(CTL_NEXT, query, CONFIGURATION_POLL_SECONDS + ASK_SECONDS)
         if answer.users is not None and (answer.users.version > users or answer.users.previous):
