@@ -26,6 +26,7 @@ from twisted_kv.client.calls.optimistic import (
 )
 from twisted_kv.client.calls.prefix_deletion import delete_prefixes
 from twisted_kv.client.calls.router import Router
+from twisted_kv.client.calls.snapshot_reads import read_values
 from twisted_kv.client.calls.transactions import (
     AnyStep,
     Delete,
@@ -310,7 +311,10 @@ class Clerk(KeyCalls):
         if not keys:
             return {}
         first, transaction, _ = encode_transaction((), [Get(key) for key in keys], (), self._router.value_bytes_max)
-        found = (await self._router.read_steps(first, transaction, timeout)).results
+        deadline = self._router.deadline_after(timeout)
+        if (values := await read_values(self._router, keys, deadline)) is not None:
+            return values
+        found = (await self._router.read_steps(first, transaction, self._router.seconds_until(deadline))).results
         return {key: Entry(*entry).value for key, entry in zip(keys, found, strict=True) if entry is not None}
 
     async def _change_together(

@@ -273,6 +273,10 @@ class Read(msgspec.Struct, frozen=True, array_like=True, tag="r"):
 
     If ``permissions`` is true, no keys are read, and the result is Done(the served shards) followed by Done(the
     prefixes that the caller may write). An older server ignores this field, and returns an empty result.
+
+    ``versions`` is empty, or has the version that the client knows of each key, or 0 (``KeyTable.version_of``). A key
+    that still has this version gives UNCHANGED, and another absent key gives Done(its version). An older server ignores
+    this field.
     """
 
     keys: Annotated[tuple[str, ...], msgspec.Meta(max_length=OPERATIONS_PER_REQUEST_MAX)]
@@ -280,6 +284,10 @@ class Read(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     cluster: str = ""
     entries: bool = False
     permissions: bool = False
+    versions: Annotated[tuple[int, ...], msgspec.Meta(max_length=OPERATIONS_PER_REQUEST_MAX)] = ()
+
+
+UNCHANGED: Final = Done(True)
 
 
 class Scan(msgspec.Struct, frozen=True, array_like=True, tag="s"):
@@ -465,6 +473,8 @@ class ReadSteps(msgspec.Struct, frozen=True, array_like=True, tag="rt"):
         key: any key of the shard.
         transaction: encoded, as in an Operation.
         is_cross_shard: whether it has keys of several shards. The result is WrongGroup unless the group serves all.
+        versions: if not None, the result of a cross-shard transaction is Done((versions, encoded result)), or UNCHANGED
+            if the versions are equal to these. There is one for each shard. An older server ignores this field.
     """
 
     key: str
@@ -472,6 +482,7 @@ class ReadSteps(msgspec.Struct, frozen=True, array_like=True, tag="rt"):
     caller: str = ""
     cluster: str = ""
     is_cross_shard: bool = False
+    versions: Annotated[tuple[int, ...], msgspec.Meta(max_length=SHARDS_MAX)] | None = None
 
 
 class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag="ra"):

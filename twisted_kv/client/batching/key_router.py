@@ -338,10 +338,13 @@ class KeyRouter:
         self._refresh()
 
     def write_seconds(self, key: str) -> float:
-        """Return how long a write to a key's group takes, or else to the slowest group. Return 0 if none is known."""
+        """Return how long a write to a key's group takes, or 0 if there is no estimate.
+
+        Without a recent write to that group, this is the time of its last read, or of the slowest write to another.
+        """
         shards = self._group_of_shard
         group = shards[shard_of(key, len(shards))] if shards else None
-        if group is not None and (seconds := group.writes.request_time.seconds):
+        if group is not None and (seconds := group.writes.request_time.seconds or group.reads.request_time.seconds):
             return seconds
         return max([each.writes.request_time.seconds for each in self._groups.values()], default=0.0)
 

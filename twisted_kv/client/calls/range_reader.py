@@ -89,8 +89,7 @@ class RangeReader:
         """
         shards = {*shards_of(keys, await self._router.count_shards(deadline))}
         query = ReadSteps(keys[0], transaction, self._router.caller, self._router.cluster, len(shards) > 1)
-        body = SCANS.encode(query)
-        if len(body) > SCAN_BYTES_MAX:
+        if len(SCANS.encode(query)) > SCAN_BYTES_MAX:
             return None
         if len(shards) == 1:
             return cast(bytes, (await self._read_shard(shards.pop(), query, Done, deadline)).value)
@@ -98,8 +97,7 @@ class RangeReader:
         if leader is None or others:
             return None
         try:
-            answer = await _call(leader, KV_SCAN, body, deadline)
-            answer = await self._after_locks(leader, query, answer, deadline)
+            answer = await self.ask(leader, query, deadline)
         except KVError:  # if the error is permanent, the logged transaction fails in the same way
             return None
         return answer.value if isinstance(answer, Done) else None
@@ -186,8 +184,7 @@ class RangeReader:
         async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[Covered[RangePage]] | None:
             end, names = end_of_prefix(prefix), (self._router.caller, self._router.cluster)
             query = ReadRange(tuple(asked), start, end, False, largest, 0, "sizes", *names, length_max=len(prefix))
-            page = await _call(leader, KV_SCAN, SCANS.encode(query), deadline)
-            page = await self._after_locks(leader, query, page, deadline)
+            page = await self.ask(leader, query, deadline)
             served = set(asked).difference(page.missing) if isinstance(page, RangePage) else None
             return ((page, served), served) if served else None
 
@@ -203,12 +200,16 @@ class RangeReader:
         query = ReadRange((), "", "", False, 0, 0, "count", self._router.caller, self._router.cluster, restore=report)
         await self._read_shard(shard, query, RangePage, deadline)
 
+    async def ask(self, leader: LeaderClient, query: Scan | ReadRange | ReadSteps | ReadAt, deadline: float) -> Any:
+        """Return one group's response to a query, after waiting for any locks. Raise Unavailable if they remain."""
+        answer = await _call(leader, KV_SCAN, SCANS.encode(query), deadline)
+        return await self._after_locks(leader, query, answer, deadline)
+
     async def _read_shard(
         self, shard: int, query: Scan | ReadRange | ReadSteps | ReadAt, kind: type[T], deadline: float
     ) -> T:
         async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[T] | None:
-            answer = await _call(leader, KV_SCAN, SCANS.encode(query), deadline)
-            answer = await self._after_locks(leader, query, answer, deadline)
+            answer = await self.ask(leader, query, deadline)
             if isinstance(answer, ErrorOutcome):
                 if isinstance(query, ReadSteps):
                     raise refusal_error(answer, query.key, query.transaction)

@@ -20,6 +20,7 @@ from twisted_kv.client.calls.key_scans import PageRequest
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease
 from twisted_kv.client.calls.range_reader import RETRY_SECONDS, RangeReader
 from twisted_kv.client.calls.shielded_work import ShieldedWork
+from twisted_kv.client.calls.snapshot_reads import read_transaction
 from twisted_kv.client.calls.transactions import (
     AnyStep,
     Enqueue,
@@ -48,6 +49,7 @@ from twisted_kv.state_machine.keys.transaction_checks import check_cross_shard_l
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import (
+    READ_STEP,
     TRANSACT,
     TRANSACT_CROSS_SHARD,
     TRANSACTION_RESULTS,
@@ -231,13 +233,18 @@ class Router(KeyRouter):
     def read_steps(
         self, key: str, transaction: Transaction, timeout: float | None = None
     ) -> Deferred[TransactionResult]:
-        """Execute a read-only transaction linearizably. It needs no log entry if one group has all its keys."""
+        """Execute a read-only transaction linearizably. It needs a log entry only if it is large or contended."""
         return ensureDeferred(self.read_encoded(key, transaction, timeout)).addCallback(TRANSACTION_RESULTS.decode)
 
     async def read_encoded(self, key: str, transaction: Transaction, timeout: float | None) -> bytes:
         """Like ``read_steps``, but the result stays encoded."""
         deadline, encoded = self.deadline_after(timeout), TRANSACTIONS.encode(transaction)
-        result = await self.reader.read_steps([key, *[part.key for part in transaction.parts()]], encoded, deadline)
+        keys = [key, *[part.key for part in transaction.parts()]]
+        result = await self.reader.read_steps(keys, encoded, deadline)
+        if result is None and self._spans_groups(keys):
+            if refused := finish(check_cross_shard_limits(transaction, len(encoded), self.known_shards)):
+                raise by_name(refused.error, refused.text)
+            result = await read_transaction(self, self.reader, transaction, deadline)
         while result is None:
             try:
                 result = await self.send_transaction(key, transaction, encoded, self.seconds_until(deadline))
@@ -245,6 +252,10 @@ class Router(KeyRouter):
                 if self.seconds_until(deadline) <= RETRY_SECONDS:
                     raise Unavailable("the read timed out: a group does not answer, or a key is locked") from None
         return result
+
+    def _spans_groups(self, keys: Sequence[str]) -> bool:
+        shards = {*shards_of(keys, self.known_shards)} if self.known_shards else ()
+        return len({self.leader_of(shard) for shard in shards}) > 1
 
     def transact(
         self,
@@ -268,6 +279,8 @@ class Router(KeyRouter):
             done = ensureDeferred(
                 self._transact_leased(leased, partial(self.send_transaction, key, transaction, encoded), timeout)
             )
+        elif _only_reads(transaction) and self._spans_groups([part.key for part in transaction.parts()]):
+            done = ensureDeferred(self.read_encoded(key, transaction, timeout))
         else:
             done = self.send_transaction(key, transaction, encoded, timeout)
         return done.addCallback(decode_result, then, otherwise)
@@ -317,3 +330,7 @@ class Router(KeyRouter):
                 raise
         self.has_old_group_until = self.clock.seconds() + OLD_GROUP_SECONDS
         return None
+
+
+def _only_reads(transaction: Transaction) -> bool:
+    return all(step.verb == READ_STEP for step in transaction.then + transaction.otherwise)

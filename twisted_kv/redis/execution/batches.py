@@ -27,7 +27,7 @@ from twisted_kv.redis.execution.jobs import QueuedCommand, run_all, run_one, spe
 from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.recent_writes import RecentWrites
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.view import BATCH_KEYS, Outdated, View
+from twisted_kv.redis.execution.view import BATCH_KEYS, Outdated, View, revision_of
 from twisted_kv.redis.older_servers import WITHDRAW_SECONDS, may_refuse_edits, withdraw_if_too_new
 from twisted_kv.redis.replies import Reply
 from twisted_kv.state_machine.feature_level import EDITS_LEVEL
@@ -205,13 +205,14 @@ class CommandBatch:
 
     async def _is_unchanged(self, view: View) -> bool:
         """Return whether the keys that the view used form a consistent snapshot, reading them again if necessary."""
-        if view.is_snapshot or len(view.used) < 2:
+        if view.is_snapshot or len(view.used) < 2 or await self._reader.are_unchanged(view.used):
             return True
+        # A key has changed or is locked, or its server is too old to confirm versions.
         revisions, is_snapshot = await self._reader.read_revisions([*view.used], view.now)
-        if revisions != view.used:
+        if revisions != {key: revision_of(version) for key, version in view.used.items()}:
             return False
         # All keys had their revisions between the two reads, but one that is absent may have existed meanwhile.
-        if is_snapshot or all(view.used.values()):
+        if is_snapshot or all(revisions.values()):
             return True
         try:
             return await self._commit(view, (), ())

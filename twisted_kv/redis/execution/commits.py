@@ -131,7 +131,7 @@ def _on_refused(failure: Failure) -> bool:
 def _condition(key: str, version: Version) -> Condition:
     if isinstance(version, bytes):
         return Condition(key, "bytes", "=", data=version)
-    return Condition(key, "revision", "=", version)
+    return Condition(key, "revision", "=", max(version, 0))
 
 
 def _has_groups(item: Item | None) -> bool:

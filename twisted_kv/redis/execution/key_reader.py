@@ -6,7 +6,7 @@ another server could still extend its deadline after this one has replied that i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.entry import Entry
 from twisted_kv.errors import OutcomeUnknown, Unavailable
 from twisted_kv.redis.execution.caches import Guesses
 from twisted_kv.redis.execution.commits import Commit
@@ -59,8 +60,18 @@ class KeyReader:
 
     async def read_strings(self, keys: Sequence[str], now: int) -> list[bytes | None] | None:
         """Return a snapshot of the keys' string values, or None if the slower ``read_keys`` is needed."""
-        stored, is_snapshot = await self._values.read(keys)
-        return values_of(stored, now) if stored is not None and is_snapshot else None
+        router = self._clerk.router
+        if len(keys) == 1 or len(router.leaders_of(range(router.known_shards))) <= 1:
+            stored, is_snapshot = await self._values.read(keys)
+            return values_of(stored, now) if stored is not None and is_snapshot else None
+        read, is_snapshot = await self._entries.read(keys)
+        if read is None:
+            return None
+        values = values_of([each.value if type(each) is Entry else None for each in read], now)
+        if values is None or is_snapshot:
+            return values
+        versions = [each.revision if type(each) is Entry else each or 0 for each in read]
+        return values if await self._have_versions(keys, versions) else None
 
     async def read_keys(self, keys: Sequence[str], now: int) -> tuple[Found, bool]:
         while True:
@@ -69,22 +80,39 @@ class KeyReader:
             found: Found = {}
             expired: dict[str, int] = {}
             for key, entry in zip(keys, entries, strict=True):
-                item = None if entry is None else from_stored(key, entry.value)
-                found[key] = 0 if entry is None else entry.revision, item
-                if item is not None and item.has_expired(now):
+                if entry is None or type(entry) is int:
+                    found[key] = entry or 0, None
+                    continue
+                found[key] = entry.revision, (item := from_stored(key, entry.value))
+                if item.has_expired(now):
                     expired[key] = entry.revision
             if not expired:
                 return found, len(keys) == 1 or (read is not None and is_snapshot)
             await self._delete_if_unchanged(expired)
 
     async def read_revisions(self, keys: Sequence[str], now: int) -> tuple[dict[str, Version], bool]:
-        """Like ``read_keys``, but accept any number of keys and return only their revisions."""
+        """As ``read_keys``, for any number of keys, but return only their revisions, which are 0 for absent keys."""
         revisions: dict[str, Version] = {}
         is_snapshot = True
         for first in range(0, len(keys), BATCH_KEYS):
             found, is_snapshot = await self.read_keys(keys[first : first + BATCH_KEYS], now)
-            revisions |= {key: revision for key, (revision, _) in found.items()}
+            revisions |= {key: 0 if item is None else revision for key, (revision, item) in found.items()}
         return revisions, is_snapshot and len(keys) <= BATCH_KEYS
+
+    async def are_unchanged(self, versions: Mapping[str, Any]) -> bool:
+        """Return True if the servers confirm that these keys have not changed since they were read.
+
+        The keys then formed a snapshot when this call began (docs/internals/snapshot-reads.md).
+        """
+        keys, known = [*versions], [*versions.values()]
+        for first in range(0, len(keys), BATCH_KEYS):
+            if not await self._have_versions(keys[first : first + BATCH_KEYS], known[first : first + BATCH_KEYS]):
+                return False
+        return True
+
+    async def _have_versions(self, keys: Sequence[str], versions: Sequence[int]) -> bool:
+        read, _ = await self._entries.read(keys, versions) if all(versions) else (None, False)
+        return read is not None and all(each is True for each in read)
 
     async def read_pages(self, keys: Sequence[str]) -> Pages:
         keys = keys[:PAGES_PER_READ]
@@ -141,7 +169,7 @@ class KeyReader:
         expired = [key for key, item in items.items() if item.has_expired(now)]
         for first in range(0, len(expired), BATCH_KEYS):
             found, _ = await self.read_keys(expired[first : first + BATCH_KEYS], now)
-            for key in [key for key, (revision, _) in found.items() if not revision]:
+            for key in [key for key, (_, item) in found.items() if item is None]:
                 del items[key]
         start = None if page.rest is None else page.rest[0]
         if start is not None and PAGE_MARK in start:

@@ -39,19 +39,20 @@ Results = tuple[list[Any] | None, bool]
 class _Read:
     """One call of ``read``, in an iteration that queries several groups. Its keys are the slice ``start:end``."""
 
-    def __init__(self, done: Deferred[Results], start: int, end: int, is_snapshot: bool) -> None:
+    def __init__(self, done: Deferred[Results], start: int, end: int, groups: int) -> None:
         self.done = done
         self.start = start
         self.end = end
-        self.missing = end - start
-        self.is_snapshot = is_snapshot
+        self.groups_left = groups
+        self.is_snapshot = groups == 1
 
 
 class ShardReads:
     """The reads of one Clerk.
 
     Args:
-        reads_entries: whether to return each key's Entry instead of its value.
+        reads_entries: whether to return each key's Entry instead of its value. An absent key then gives its version
+            (``KeyTable.version_of``), or None from an older server.
         on_waited: called when a reactor iteration has passed during a read.
     """
 
@@ -63,30 +64,34 @@ class ShardReads:
         self._reads_entries = reads_entries
         self._keys: list[str] = []
         self._shards: list[int] = []
+        self._versions: list[int] = []
         self._waiting: list[tuple[Deferred[Results], int]] = []
         self._timer: IDelayedCall | None = None
 
-    async def read(self, keys: Sequence[str]) -> Results:
-        """Read at most BATCH_KEYS keys."""
-        outcomes = self._shared.read_at_once(self._query(keys)) if len(keys) <= AT_ONCE_KEYS_MAX else None
+    async def read(self, keys: Sequence[str], known: Sequence[int] = ()) -> Results:
+        """Read at most BATCH_KEYS keys. A key that still has its version in ``known`` gives True."""
+        versions = known or [0] * len(keys)
+        outcomes = self._shared.read_at_once(self._query(keys, versions)) if len(keys) <= AT_ONCE_KEYS_MAX else None
         if outcomes is not None and not any(map(check_key, keys)):
             values = [outcome.value for outcome in outcomes if type(outcome) is Done]
             if len(values) == len(keys):
                 return values, True
         shard_count = await self._clerk.router.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
-        results, is_snapshot = await self._read_with_others(keys, shards_of(keys, shard_count))
+        results, is_snapshot = await self._read_with_others(keys, shards_of(keys, shard_count), versions)
         self._on_waited()
         if self._reads_entries and results is not None:
-            results = [fields and Entry(*fields) for fields in results]
+            results = [Entry(*each) if type(each) is list else each for each in results]
         return results, is_snapshot
 
-    def _query(self, keys: Sequence[str]) -> Read:
-        return Read(tuple(keys), self._clerk.router.caller, self._clerk.cluster, self._reads_entries)
+    def _query(self, keys: Sequence[str], versions: Sequence[int]) -> Read:
+        known = tuple(versions) if self._reads_entries else ()
+        return Read(tuple(keys), self._clerk.router.caller, self._clerk.cluster, self._reads_entries, False, known)
 
-    def _read_with_others(self, keys: Sequence[str], shards: Sequence[int]) -> Deferred[Results]:
+    def _read_with_others(self, keys: Sequence[str], shards: Sequence[int], known: Sequence[int]) -> Deferred[Results]:
         done: Deferred[Results] = Deferred()
         self._keys += keys
         self._shards += shards
+        self._versions += known
         self._waiting.append((done, len(self._keys)))
         if len(self._keys) >= BATCH_KEYS:
             self.flush()
@@ -98,37 +103,43 @@ class ShardReads:
         """Send the queued reads."""
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
-        keys, shards, waiting = self._keys, self._shards, self._waiting
-        self._keys, self._shards, self._waiting, self._timer = [], [], [], None
+        keys, shards, versions, waiting = self._keys, self._shards, self._versions, self._waiting
+        self._keys, self._shards, self._versions, self._waiting, self._timer = [], [], [], [], None
         leaders = {shard: self._clerk.router.leader_of(shard) for shard in set(shards)}
         if len({*leaders.values()}) == 1:
-            self._ask(leaders[shards[0]], keys).addCallback(_deliver, waiting)
+            self._ask(leaders[shards[0]], keys, versions).addCallback(_deliver, waiting)
             return
         # Each read waits only for its own groups.
-        by_leader: dict[LeaderClient | None, list[tuple[_Read, int]]] = {}
+        owners = [leaders[shard] for shard in shards]
+        places: dict[LeaderClient | None, list[int]] = {leader: [] for leader in dict.fromkeys(owners)}
+        reads: dict[LeaderClient | None, list[_Read]] = {leader: [] for leader in places}
+        for place, leader in enumerate(owners):
+            places[leader].append(place)
         results: list[Any] = [None] * len(keys)
         start = 0
         for done, end in waiting:
-            own = [leaders[shard] for shard in shards[start:end]]
-            read = _Read(done, start, end, len({*own}) == 1)
-            for place, leader in enumerate(own, start):
-                by_leader.setdefault(leader, []).append((read, place))
+            own = {*owners[start:end]}
+            read = _Read(done, start, end, len(own))
+            for leader in own:
+                reads[leader].append(read)
             start = end
-        for leader, places in by_leader.items():
-            self._ask(leader, [keys[place] for _, place in places]).addCallback(_collect, places, results)
+        for leader, some in places.items():
+            answer = self._ask(leader, [keys[place] for place in some], [versions[place] for place in some])
+            answer.addCallback(_collect, some, reads[leader], results)
 
-    def _ask(self, leader: LeaderClient | None, keys: list[str]) -> Deferred[list[Any]]:
+    def _ask(self, leader: LeaderClient | None, keys: list[str], versions: list[int]) -> Deferred[list[Any]]:
         if leader is None or not leader.leader_known or self._clerk.is_closed:
             return succeed([_FAILED] * len(keys))
-        body = READS.encode(self._query(keys))
+        body = READS.encode(self._query(keys, versions))
         return leader.attempt(KV_READ, body, ATTEMPT_SECONDS).addCallback(_results_of, len(keys))
 
 
-def _collect(answer: list[Any], places: list[tuple[_Read, int]], results: list[Any]) -> None:
-    for (read, place), result in zip(places, answer, strict=True):
+def _collect(answer: list[Any], places: list[int], reads: list[_Read], results: list[Any]) -> None:
+    for place, result in zip(places, answer, strict=True):
         results[place] = result
-        read.missing -= 1
-        if not read.missing:
+    for read in reads:
+        read.groups_left -= 1
+        if not read.groups_left:
             own = results[read.start : read.end]
             read.done.callback((None if _FAILED in own else own, read.is_snapshot))
 

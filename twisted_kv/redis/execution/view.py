@@ -35,13 +35,21 @@ CHANGED: Final = -1
 """The revision reported for a key that a command has changed in this view."""
 
 Version = int | bytes
-"""The revision of a key, 0 if it is absent. A guess has no revision, so its version is its stored value."""
+"""The revision of a key, or at most 0 if it is absent (``KeyTable.version_of``).
+
+A guess has no revision, so its version is its stored value.
+"""
 Found = dict[str, tuple[Version, Item | None]]
 """Maps each stored key to its version and its value, which is None if it is absent."""
 Pages = dict[str, tuple[TreeNode, int]]
 """Maps each page's key to its node and its stored size."""
 Message = tuple[str, bytes, bytes]
 """A published message: the kind of channel (redis/execution/channels), the channel's name, and the content."""
+
+
+def revision_of(version: Version) -> Version:
+    """Return a version in the form that conditions use, where every absent key has the revision 0."""
+    return max(version, 0) if isinstance(version, int) else version
 
 
 class Outdated(Exception):

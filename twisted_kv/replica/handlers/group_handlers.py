@@ -180,6 +180,8 @@ class GroupHandlers(GroupWrites):
             return foreign
         if query.permissions:
             return self._read(Read(()), lambda _: self._permissions_of(query.caller))
+        if query.versions and len(query.versions) != len(query.keys):
+            return self._reject("a read needs one version for each key")
         for key in query.keys:
             refused = check_key(key)
             if refused is not None:
@@ -200,7 +202,9 @@ class GroupHandlers(GroupWrites):
         if not held:
             return self._read(query, self._outcomes)
         is_free = [shard not in held for shard in shards_of(query.keys, len(self._machine.configuration.shards))]
-        free = replace(query, keys=tuple(compress(query.keys, is_free)))
+        free = replace(
+            query, keys=tuple(compress(query.keys, is_free)), versions=tuple(compress(query.versions, is_free))
+        )
         return self._read(free, lambda found: self._outcomes(with_locked(found, is_free)))
 
     def open(self, command: Open) -> Deferred[Any]:

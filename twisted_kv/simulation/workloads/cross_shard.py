@@ -36,6 +36,8 @@ PREFIX: Final = "spanning/"
 LISTS: Final = [f"{PREFIX}list{number}" for number in range(6)]
 ACCOUNTS: Final = [f"{PREFIX}account{number}" for number in range(5)]
 """The accounts, which start at 0 and can be overdrawn."""
+PAIR: Final = {f"{PREFIX}credit": "5", f"{PREFIX}debit": "-5"}
+"""Two keys that are created and deleted together."""
 TAGS: Final = [f"{PREFIX}{{key{number}}}/" for number in range(4)]
 RANGES: Final = [f"{PREFIX}{{range{number}}}/" for number in range(3)]
 """The prefixes of ranges to which keys are only added."""
@@ -107,16 +109,23 @@ class TransferClient(CrossShardClient):
 
     async def _transact(self) -> None:
         (source, target), amount = self._some(ACCOUNTS, 2, 2), one_of(self._random, range(1, 10))
-        match one_of(self._random, ("increments", "function", "read", "read by function")):
+        match one_of(self._random, ("increments", "function", "read", "read by function", "pair", "read pair")):
             case "increments":
                 steps = [Increment(source, -amount), Increment(target, amount)]
                 await self._clerk.transact((), steps, timeout=self._timeout)
             case "function":
                 await self._clerk.transaction(partial(_transfer, source, target, amount), timeout=self._timeout)
+            case "pair":
+                await self._clerk.put_many(PAIR, atomic=True, timeout=self._timeout)
+                await self._clerk.delete_many(PAIR, atomic=True, timeout=self._timeout)
+            case "read pair":
+                with self._history.transaction(self._name) as recorded:
+                    done = await self._clerk.transact((), [*map(Get, PAIR)], timeout=self._timeout)
+                    recorded.read_balances(int(entry.value) for entry in done.results if entry is not None)
             case how:
                 with self._history.transaction(self._name) as recorded:
                     if how == "read":
-                        balances = await self._clerk.get_many(ACCOUNTS, atomic=True, timeout=self._timeout)
+                        balances = await self._clerk.get_many([*ACCOUNTS, *PAIR], atomic=True, timeout=self._timeout)
                     else:
                         balances = await self._clerk.transaction(_read_one_by_one, timeout=self._timeout)
                     recorded.read_balances(map(int, balances.values()))

@@ -17,6 +17,7 @@ from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     LOCKED,
+    UNCHANGED,
     Begin,
     ChangesPage,
     CloseSessions,
@@ -204,6 +205,7 @@ class ClientRequests:
         self.reads += len(query.keys)
         outcomes: list[Outcome] = []
         denied = size = 0
+        known = query.versions
         for key, shard in zip(query.keys, shards_of(query.keys, shards), strict=True):
             copy = serving.get(shard)
             if copy is None:
@@ -218,6 +220,11 @@ class ClientRequests:
                     outcomes.append(LOCKED)
                     continue
                 contents.reads += 1
+                if known:
+                    version = keys.version_of(key)
+                    if version < 0 or version == known[len(outcomes)]:
+                        outcomes.append(UNCHANGED if version == known[len(outcomes)] else Done(version))
+                        continue
                 if query.entries:
                     entry = keys.entry(key)
                     value = None if entry is None else entry.value
@@ -277,7 +284,7 @@ class ClientRequests:
             self._on_event(AccessDenied(caller, "read", 1))
             return ErrorOutcome("NotAuthorized", missing_right_text(caller, "read this key"))
         if query.is_cross_shard:
-            return (yield from self.cross_shard.read(transaction, caller))
+            return (yield from self.cross_shard.read(transaction, caller, query.versions))
         locks = copy.contents.keys.locks
         if locks.rows and locks.blocks_read(footprint_of(transaction.parts())):
             return LOCKED

@@ -21,7 +21,16 @@ from msgspec.structs import replace
 
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.state_machine.abort_reasons import TOO_MANY_OPEN, is_redirect
-from twisted_kv.state_machine.commands import LOCKED, UNDECIDED, Done, ErrorOutcome, Operation, Outcome, WrongGroup
+from twisted_kv.state_machine.commands import (
+    LOCKED,
+    UNCHANGED,
+    UNDECIDED,
+    Done,
+    ErrorOutcome,
+    Operation,
+    Outcome,
+    WrongGroup,
+)
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
     VOTES,
@@ -162,15 +171,23 @@ class CrossShardTransactions:
     def _is_full_of_open(self) -> bool:
         return sum([len(row.transaction) for _, row in self.coordinated() if type(row) is Begun]) >= OPEN_BYTES_MAX
 
-    def read(self, transaction: Transaction, caller: str) -> Work[Outcome]:
-        """Execute a transaction that only reads, if the group serves all its shards."""
+    def read(self, transaction: Transaction, caller: str, known: tuple[int, ...] | None = None) -> Work[Outcome]:
+        """Execute a transaction that only reads, if the group serves all its shards.
+
+        ``known`` is ``ReadSteps.versions``.
+        """
         tables = yield from self._tables_of(transaction)
         if isinstance(tables, WrongGroup):
             return tables
         if (yield from _is_blocked(transaction, tables, SHARING_LEVEL)):  # reads have never waited for readers
             return LOCKED
+        versions = None if known is None else (yield from _versions_of(transaction, tables))
+        if versions is not None and versions == known:
+            return UNCHANGED
         effect = yield from execute_cross_shard(transaction, tables, self._value_bytes_max, caller, self._level)
-        return effect.outcome
+        if versions is None or type(effect.outcome) is not Done:
+            return effect.outcome
+        return Done((versions, effect.outcome.value))
 
     def read_decisions(self, query: ReadDecisions) -> tuple[Outcome, ...]:
         """Return the results of transactions. A stored result is final, so this needs no quorum."""
@@ -490,6 +507,20 @@ def _is_blocked(transaction: Transaction, tables: Mapping[str, KeyTable], level:
             if table.blocks(access_of(steps), level):
                 return True
     return False
+
+
+def _versions_of(transaction: Transaction, tables: Mapping[str, KeyTable]) -> Work[tuple[int, ...]]:
+    """Return a number for each shard that changes whenever something that a transaction reads there changes.
+
+    For a range, that is the shard's revision.
+    """
+    versions: dict[int, int] = {}
+    for part in transaction.parts():
+        keys = tables[part.key]
+        version = abs(keys.version_of(part.key)) if part.end is None else keys.revision
+        versions[id(keys)] = max(version, versions.get(id(keys), 0))
+        yield KEY_WORK
+    return tuple(versions.values())
 
 
 def _prolongs_overdue(keys: KeyTable, footprint: Footprint, leases: Iterable[int]) -> Work[bool]:

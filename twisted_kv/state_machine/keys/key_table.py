@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol, TypeVar
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.keys.creation_order import CreationOrders
 from twisted_kv.state_machine.keys.database_counts import COUNTED_MARK, DatabaseCounts, count_alike
+from twisted_kv.state_machine.keys.deletions import RecentDeletions
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
 from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, ChangedKey, History, row_name
@@ -31,6 +32,7 @@ from twisted_kv.state_machine.keys.records import (
     entry_of,
     line_length,
     next_record,
+    revision_in,
     value_in,
     value_size,
 )
@@ -110,6 +112,7 @@ class KeyTable:
 
     __slots__ = (
         "_changed_records",
+        "_deletions",
         "_order",
         "_split_keys",
         "bytes",
@@ -147,6 +150,7 @@ class KeyTable:
             COORDINATOR_SPACE: self.coordinated,
         }
         self._changed_records: MutableMapping[str, Value | None] = {}
+        self._deletions: RecentDeletions | None = None
         self._order: KeyOrder | None = None
         self._split_keys = 0
         self.group_order: KeyOrder | None = None
@@ -180,6 +184,19 @@ class KeyTable:
         record = self.record(key)
         return None if record is None else entry_of(key, record, *self.end_of(key))
 
+    def version_of(self, key: str) -> int:
+        """Return a number that changes whenever the key does: its revision, or a negative number if it is absent.
+
+        After a change, the absolute value is higher than any version that a server of this shard returned before. The
+        version of an absent key can also change for other reasons.
+        """
+        record = self.records.get(key)
+        if record is not None:
+            return revision_in(record)
+        if self._deletions is None:
+            self._deletions = RecentDeletions(self.revision)
+        return -self._deletions.latest(key)
+
     def end_of(self, key: str) -> tuple[int | None, int]:
         """Return the milliseconds until a key expires (None: never) and its lease (0: none)."""
         lease = self.expiries.lease_of(key)
@@ -195,6 +212,8 @@ class KeyTable:
         old = records.get(key)
         record = None if value is None else next_record(old, value, self.revision + 1)
         self.revision += 1
+        if record is None and self._deletions is not None:
+            self._deletions.add(key, self.revision)
         if self.history.is_kept:
             has_changed = record is not None or old is not None
             end = None if keeps_ttl else NO_END
@@ -243,6 +262,8 @@ class KeyTable:
         ``ends`` has the new time to live or lease of each key for which that changes.
         """
         self._changed_records = with_room(self._changed_records, len(changed))
+        if len(changed) > DELETED_AT_ONCE:
+            self._deletions = None  # starting again is faster, and most counters would change anyway
         changes: list[ChangedKey] = []
         unstored: Iterable[tuple[str, Value | None]] = changed.items()
         if len(changed) > DELETED_AT_ONCE and not self.history.is_kept and not self.creation_orders.starts:
@@ -250,6 +271,8 @@ class KeyTable:
         for key, record in unstored:
             records = self.records.part(key)
             old = records.get(key)
+            if record is None and self._deletions is not None:
+                self._deletions.add(key, self.revision + 1)
             # A key that was created and deleted by one transaction has not changed.
             if self.history.is_kept and (record is not None or old is not None):
                 changes.append(self._changed_key(key, record, old, NO_END if record is None else ends.get(key)))
@@ -365,7 +388,7 @@ class KeyTable:
             self.revision = int(rows.get(REVISION_ROW) or self.revision)
             return
         assert space == KEY_SPACE, f"keys have no space {space!r}"
-        self._order = None
+        self._order = self._deletions = None
         self.creation_orders.clear()
         rows = self._as_in_memory(rows)
         if replaced := self.records.replace_all(rows):

@@ -86,6 +86,11 @@ def numbers_of(record: Value) -> tuple[int, int, int]:
     return int(revision), int(created), int(version)
 
 
+def revision_in(record: Value) -> int:
+    """Return a record's last revision."""
+    return int(record[:20].split(None, 1)[0])
+
+
 def entry_of(key: str, record: Value, ttl_ms: int | None = None, lease: int = 0) -> Entry:
     """Return the Entry for a key and its record. ``ttl_ms`` is the time until the key expires."""
     return Entry(key, value_in(record), *numbers_of(record), None if ttl_ms is None else ttl_ms / 1000, lease)
