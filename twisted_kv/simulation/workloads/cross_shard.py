@@ -1,7 +1,7 @@
 """Clients with transactions over several shards: appends to lists, transfers, scans, random steps, and backups.
 
-A ``TransactionHistory`` checks the first three from outside, and the reference model checks all where they are
-executed.
+A ``TransactionHistory`` checks the appends, transfers and scans from the clients' side. The reference model checks all
+transactions as the servers execute them.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ class TransferClient(CrossShardClient):
 
 
 class BuyerClient(CrossShardClient):
-    """Sends bursts of transactions that each write a key of their own, and all write the same one or two hot keys."""
+    """Sends bursts of transactions, each of which writes its own key and the same one or two hot keys."""
 
     _count = 0
 
@@ -165,7 +165,7 @@ async def _read_one_by_one(tx: Tx) -> dict[str, str]:
 
 
 class RangeClient(CrossShardClient):
-    """Scans and counts ranges in the functions of transactions, while it adds and replaces their keys."""
+    """Scans and counts key ranges inside transaction functions, while adding and replacing keys in these ranges."""
 
     _count = 0
 
@@ -197,7 +197,7 @@ async def _scan_and_add(read: Mapping[str, bool], added: Sequence[str], tx: Tx) 
 
 
 async def _replace_coin(name: str, tx: Tx) -> list[int]:
-    """Move the first value to a key of this name, if one is given. Return all values, which are read in two scans."""
+    """Move the first coin's value to the key ``name``, if given. Return all coins' values, read in two scans."""
     first = [item async for item in tx.items(COINS, limit=1)]
     if name and not first:
         tx.put(COINS + name, "5")
