@@ -144,3 +144,13 @@ def test_clients_of_one_key_share_a_transaction_again_after_a_pause(server: Simu
     assert sorted(client.replies()[0] for client in clients) == [*range(1, 31)]
     assert cluster.run(cluster.clerk().entry("{redis:1}n")).version < 10
     assert not server.stores[""]._queues and not server.stores[""]._aside
+
+
+@pytest.mark.slow
+def test_commands_that_need_a_failing_group_leave_the_shared_queue(server: SimulatedRedis) -> None:
+    keys, client = Keys(server), server.connect()
+    keys.kill()
+    for name, seconds in (("stalls", 3.0), ("passes", 0.03)):
+        server.connect().send(f"MSET {{redis:{keys.a}}}{name} 1 {keys.dead} 1")
+        client.send(f"MSET {{redis:{keys.a}}} 1 {keys.b} 1")
+        assert client.received(seconds) == ["OK"]

@@ -25,7 +25,7 @@ class Bank:
         self.cluster, self.clerk, self.withheld, self.requests = cluster, cluster.clerk(), set(), []
         self.background = []
         self._owners = cluster.run(self.clerk.configuration()).shards
-        self.accounts = self.ann, self.bob, self.eve = [self.key_in(gid) for gid in cluster.groups]
+        self.accounts = self.ann, self.bob, self.eve = [self.key_in(gid) for gid in cluster.groups][:3]
         cluster.run(self.clerk.put_many(dict.fromkeys(self.accounts, "10")))
         hub = cluster._open_cluster.hub
         self._send = hub.send_request
@@ -59,9 +59,9 @@ class Bank:
 
 
 @contextmanager
-def opened_bank(members=1, settings=CONTENTION):
+def opened_bank(members=1, settings=CONTENTION, groups=3):
     with (
         patch.object(assembly, "CONTENTION", settings),
-        SimulatedCluster(groups=3, members=members, controllers=1, shards=SHARDS) as cluster,
+        SimulatedCluster(groups=groups, members=members, controllers=1, shards=SHARDS) as cluster,
     ):
         yield Bank(cluster)

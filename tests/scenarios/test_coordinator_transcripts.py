@@ -8,7 +8,7 @@ from tests.scenarios.bank_cluster import opened_bank
 from twisted_kv import Increment
 from twisted_kv.errors import KVError
 from twisted_kv.replica.tasks.step_sender import StepSender
-from twisted_kv.state_machine.commit_commands import AskHome, Forget
+from twisted_kv.state_machine.commit_commands import NO_WAIT, AskHome, Forget
 from twisted_kv.transport.protocol import SHARD_FINISH
 
 pytestmark = pytest.mark.slow
@@ -26,11 +26,11 @@ def transcript(bank, monkeypatch):
     """A function that returns the steps sent since its last call. Repetitions and cleanup are left out."""
     lines, send = [], StepSender.send
 
-    def record(sender, gid, step, seconds=0.0, age=0.0, is_probe=False, weight=0):
+    def record(sender, gid, step, wait=NO_WAIT, is_probe=False, weight=0):
         if not isinstance(step, (AskHome, Forget)):
             name = "probe" if is_probe else type(step).__name__
-            lines.append(f"{sender._gid} -> {gid} {name}{', may wait' if seconds else ''}")
-        return send(sender, gid, step, seconds, age, is_probe, weight)
+            lines.append(f"{sender._gid} -> {gid} {name}{', may wait' if wait.seconds else ''}")
+        return send(sender, gid, step, wait, is_probe, weight)
 
     def take():
         taken, lines[:] = [line for line, _ in groupby(lines)], []
@@ -46,7 +46,7 @@ def test_the_coordinator_reserves_its_own_part_and_locks_the_other(bank, transcr
     assert transcript() == ["100 -> 101 LockPart", "100 -> 100 Conclude", "100 -> 101 FinishPart"]
 
 
-def test_the_other_groups_are_locked_in_ascending_order(bank, transcript):
+def test_the_own_part_is_concluded_after_the_votes_of_all_other_groups(bank, transcript):
     bank.cluster.run(bank.clerk.transact((), [*map(Increment, reversed(bank.accounts))]))
     bank.cluster.settle()
     assert transcript() == [

@@ -1,7 +1,8 @@
 """Executes the commands of one user through a Clerk.
 
-There is a queue for each set of groups that commands need. The commands that a client sends together go into the same
-queue, so they keep their order.
+There is a queue for each group, and one for all commands that need several groups. Commands that need a failing group
+get separate queues, so that they delay no others. The commands that a client sends together go into the same queue, so
+they keep their order.
 """
 
 from __future__ import annotations
@@ -164,11 +165,12 @@ class RedisStore:
     def on_conflict(self, name: QueueName, batch: CommandBatch, keys: Iterable[str]) -> QueueName:
         """Return the name of the queue in which to retry a batch after a conflict.
 
-        That queue covers the groups of both conflicting batches. The batch's keys are routed to it for a while.
+        That queue is for the groups of this batch and, if known, of the batch with which it conflicted. If these are
+        several groups, the batch's keys are routed to it for CONTENDED_SECONDS.
         """
         if isinstance(name, int) or batch.is_long:
             return name
-        name = name.union(self._groups_of([*batch.view.used]), batch.contender_groups)
+        name = self._name_for(name.union(self._groups_of([*batch.view.used]), batch.contender_groups))
         if len(name) > 1:
             self._contended.update(dict.fromkeys(chain(keys, batch.view.used), name))
             self._contended_until = self._clock.seconds() + CONTENDED_SECONDS
@@ -208,10 +210,21 @@ class RedisStore:
         if self._contended and (now > self._contended_until or len(self._contended) > 10 * BATCH_KEYS):
             self._contended.clear()
         keys, groups = [key for job in jobs for key in job.keys], self._clerk.router.leaders_of(range(self._shards))
-        name: QueueName = frozenset(groups) if len(groups) == 1 else self._groups_of(keys)
+        name: QueueName = frozenset(groups) if len(groups) == 1 else self._name_for(self._groups_of(keys))
         if self._contended:
             name = next((self._contended[key] for key in keys if key in self._contended), name)
         return self.queue_of(name, is_shared and len(keys) <= BATCH_KEYS)
+
+    def _name_for(self, needed: frozenset[object]) -> frozenset[object]:
+        """Return the name of the queue for commands that need the groups with these leaders."""
+        if len(needed) == 1:
+            return needed
+        # A batch that only writes contacts most of its groups through the listener's own Clerk.
+        routers = self._clerk.router, self._shared.background.clerk().router
+        own, others = (router.leaders_of(range(self._shards)) for router in routers)
+        failing = {leader.gid for leader in chain(own, others) if leader.monitor.is_failing}
+        shared = frozenset([leader for leader in own if leader.gid not in failing] if failing else own)
+        return shared if needed <= shared else needed
 
     def _groups_of(self, keys: Sequence[str]) -> frozenset[object]:
         return frozenset([self._clerk.router.leader_of(shard) for shard in {*shards_of(keys, self._shards)}])

@@ -57,7 +57,10 @@ class CoordinatorSettings:
         first_vote_seconds: a transaction is aborted if no group has voted or reported progress after this time.
         other_votes_seconds: a transaction is also aborted if the next vote does not arrive within this time, because a
             group may be down, and a shard move can cause a deadlock.
-        in_order_seconds_max: if asking the remaining groups one at a time would take longer, they are asked together.
+        unordered_votes: a transaction that has locks out of order waits for a lock for this many times the duration of
+            its votes. That is enough for another transaction to finish, unless the two are in a deadlock.
+        contended_seconds: after a key was found locked, the transactions on it lock in order for this long.
+        in_order_seconds_max: if locking the remaining groups in order would take longer, they are asked together.
         suspect_seconds: how long a group is suspected after it has failed to vote in time. Transactions probe a
             suspected group before they lock keys in other groups.
         probe_seconds: the interval between those probes.
@@ -72,6 +75,8 @@ class CoordinatorSettings:
     retry_seconds: float = 0.05
     first_vote_seconds: float = 2.0
     other_votes_seconds: float = 1.0
+    unordered_votes: int = 3
+    contended_seconds: float = 1.0
     in_order_seconds_max: float = 1.5
     suspect_seconds: float = 30.0
     probe_seconds: float = 0.1
@@ -85,6 +90,10 @@ class CoordinatorSettings:
         assert self.retry_seconds < lock_wait_seconds(self.other_votes_seconds, 0), "a later part must be able to wait"
         assert self.suspect_waiters_max < LEVEL_3_OPEN_MAX and self.queued_max < OPEN_MAX, "others need capacity too"
         assert 1 < self.active_max < OVERLOAD_MIN, "the lock must never be idle, nor overloaded by one coordinator"
+
+    def limit_unordered_wait(self, vote_seconds: float) -> float:
+        """Return how long a transaction with locks out of order may wait for another lock."""
+        return min(self.unordered_votes * vote_seconds, lock_wait_seconds(self.other_votes_seconds, 0))
 
 
 @dataclass(frozen=True)

@@ -56,7 +56,7 @@ class CommandBatch:
     """Runs a batch of commands, one attempt at a time.
 
     Args:
-        groups: the leaders that all of the commands need.
+        groups: the leaders of its queue's groups.
         serve: serves the blocked clients that wait for keys which a command has filled.
         is_given_up: returns whether the attempt must not be committed, since some of its clients have gone.
 
@@ -264,13 +264,13 @@ class CommandBatch:
                 timer.cancel()
 
     async def _wait_for_other_groups(self, view: View, commit: Commit, shard_count: int) -> None:
-        """Wait until the groups that only some of the commands need respond to a read.
+        """Wait until each group of a write has responded to a read.
 
         This happens before the write, so that the batch can still be split if one of these groups is down.
         """
         leader_of = self._clerk.router.leader_of
         keys = {leader_of(shard): key for shard, key in commit.shards.items()}
-        if len(keys) > 1 and not all(leader in self._groups for leader in keys):
+        if len(keys) > 1:
             for shard in {*shards_of([*view.found.keys() - view.guessed], shard_count)}:
                 keys.pop(leader_of(shard), None)
             await self._shared.background.clerk().get_many(keys.values())

@@ -19,6 +19,7 @@ from twisted_kv.redis.execution.pages import PAGE_WORK, PageChanges
 from twisted_kv.redis.execution.view import BATCH_KEYS, Version, View
 from twisted_kv.redis_values.stored_keys import Item, prefix_of_pages, to_stored
 from twisted_kv.redis_values.tree import TreeNode, each
+from twisted_kv.state_machine.commit_commands import SMALL_BYTES_MAX
 from twisted_kv.state_machine.edits import EDITED_BYTES_MAX, make_edit
 from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
 from twisted_kv.state_machine.keys.growth import from_reserve
@@ -37,6 +38,7 @@ from twisted_kv.state_machine.transactions import (
     Step,
     Transaction,
     encode_in_turn,
+    with_redirects,
 )
 
 NESTED_STEPS_MAX: Final = LEVEL_0_STEPS_MAX * LEVEL_0_STEPS_MAX
@@ -89,6 +91,8 @@ class Commit:
         transaction = self._nest(conditions, steps) if is_nested else Transaction(conditions, tuple(steps))
         self._verb = TRANSACT_CROSS_SHARD if self.is_cross_shard else TRANSACT
         self._argument = encoded = encode_in_turn(transaction, turn)
+        if self.is_cross_shard and len(encoded) < SMALL_BYTES_MAX:
+            self._argument = with_redirects(encoded, True)
         if len(encoded) > VALUE_BYTES_CEILING:
             raise ValueTooLarge(f"this would write {len(encoded)} bytes; a transaction can write {VALUE_BYTES_CEILING}")
         is_long = max(len(conditions), len(steps)) > LEVEL_1_STEPS_MAX or len(encoded) > LEVEL_1_CROSS_SHARD_BYTES_MAX

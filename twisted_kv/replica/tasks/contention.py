@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from math import inf
+from typing import Final
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -24,6 +25,8 @@ from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN, TransactionId
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.footprints import Footprint, FootprintSet, blind_writes
 from twisted_kv.state_machine.quoting import quote
+
+CONTENDED_KEYS_MAX: Final = 1000
 
 
 class Contention:
@@ -53,6 +56,7 @@ class Contention:
         self._give_up = give_up
         self._written, self._blind = FootprintSet(), FootprintSet()
         self._deadlines: Deadlines[Voting] = Deadlines(clock, self._on_deadline)
+        self._contended_until: dict[str, float] = {}
         self.queues = KeyQueues(clock.seconds, settings.active_max)
 
     def stop(self) -> None:
@@ -71,6 +75,21 @@ class Contention:
         self._blind.remove(voting.blind)
         self._written.remove(Footprint(voting.written))
         self._deadlines.drop(voting)
+
+    def remember(self, key: str) -> None:
+        """Note that a transaction has found a key locked."""
+        until = self._contended_until
+        until.pop(key, None)
+        until[key] = self._clock.seconds() + self._settings.contended_seconds
+        if len(until) > CONTENDED_KEYS_MAX:
+            del until[next(iter(until))]
+
+    def was_contended(self, voting: Voting) -> bool:
+        """Return whether one of a transaction's keys was recently found locked."""
+        until = self._contended_until
+        while until and next(iter(until.values())) <= self._clock.seconds():
+            del until[next(iter(until))]
+        return not until.keys().isdisjoint(voting.shards.keys())
 
     async def gains_by_reserving(self, voting: Voting, shards: tuple[int, ...]) -> bool:
         """Return whether to reserve this group's part instead of locking it.

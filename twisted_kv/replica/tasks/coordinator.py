@@ -33,7 +33,7 @@ from twisted_kv.replica.tasks.voting import WAITS_FOR_LOCK, Voting
 from twisted_kv.scheduling.budget import lock_wait_seconds, old_clerk_seconds, poll_seconds
 from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.scheduling.waiting import gather
-from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED
+from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED, REDIRECT
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Outcome, Undecided, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     ABORTED,
@@ -54,7 +54,7 @@ from twisted_kv.state_machine.commit_commands import (
     contention_in,
 )
 from twisted_kv.state_machine.feature_level import CONCLUDE_LEVEL
-from twisted_kv.state_machine.group.extents import piece_keys
+from twisted_kv.state_machine.group.extents import is_long, piece_keys
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.group.votes import decision
 from twisted_kv.state_machine.quoting import quote
@@ -230,7 +230,7 @@ class Coordinator:
     # ── the coordinator shard ──────────────────────────────────────────────────────────────────────
 
     async def _collect_votes(self, id_: TransactionId, row: Begun) -> None:
-        """Lock the parts, and log the decision. Groups are locked in ascending order, which prevents deadlocks."""
+        """Lock the parts, and log the decision."""
         voting = self._votings[id_] = await run_in_slices(self._begin_voting(id_, row), self._clock)
         voting.advance(self._clock.seconds(), self._settings.first_vote_seconds)
         all_shards = sorted({*voting.shards.values()})
@@ -265,7 +265,9 @@ class Coordinator:
         whole, hints = TRANSACTIONS.decode(row.transaction), hints_of(row.transaction)
         shards = yield from self._cross_shard.shards_of(whole)
         voting = Voting(id_, row, whole, hints, shards, self._sender.seconds_for(size), self._clock.seconds())
-        if size <= SMALL_BYTES_MAX and len(whole.when) + len(whole.then) + len(whole.otherwise) <= piece_keys():
+        count = len(whole.when) + len(whole.then) + len(whole.otherwise)
+        voting.may_ask_all = bool(hints.follows_redirect) and not hints.turn and not is_long(count)
+        if size <= SMALL_BYTES_MAX and count <= piece_keys():
             voting.written = [*{step.key: None for step in whole.then + whole.otherwise if step.verb not in READ_VERBS}]
             voting.concludes = self._machine.level >= CONCLUDE_LEVEL
         return voting
@@ -284,7 +286,10 @@ class Coordinator:
         return {gid: tuple(some) for gid, some in groups.items()}
 
     async def _ask(self, voting: Voting, groups: dict[int, tuple[int, ...]]) -> None:
-        """Take the next step with the groups that have not voted, which are given in ascending order."""
+        """Take the next step with the groups that have not voted, which are given in ascending order.
+
+        After a conflict, they are locked one at a time in that order, which prevents deadlocks.
+        """
         now, gids = self._clock.seconds(), [*groups]
         if is_silent := not self._sender.silent.isdisjoint(gids):
             self._long_work.end(voting.id)
@@ -296,6 +301,11 @@ class Coordinator:
         elif voting.locked_key is None and (key := self._contention.queues.longest(voting.written)) is not None:
             await self._on_contention(voting, key, 0)
             return
+        if voting.may_ask_all and not suspected and not is_silent and len(groups.keys() - {self._gid}) > 1:
+            voting.may_ask_all = False
+            if not voting.has_met_lock and not self._contention.was_contended(voting):
+                await self._lock_all(voting, groups)
+                return
         is_slow = voting.is_slow_in_order(len(gids), self._settings.in_order_seconds_max)
         asked = unprobed or (gids if is_slow else gids[:1])
         voting.waits_for = {gid: voting.waits_for.get(gid, _SILENT) for gid in asked}
@@ -334,6 +344,30 @@ class Coordinator:
             seconds_max = max(self._settings.retry_seconds, poll_seconds(voting.deadline - self._clock.seconds()))
             await deferLater(self._clock, min(self._settings.probe_seconds, seconds_max) + voting.extra_seconds / 10)
 
+    async def _lock_all(self, voting: Voting, groups: dict[int, tuple[int, ...]]) -> None:
+        """Ask all groups for their votes in parallel. Any that are still missing afterward can be asked in order.
+
+        A transaction that waits for one group while it has locks in a later one may be in a deadlock. It cannot return
+        those locks, because another leader might still use their votes. So it waits only briefly, and is then aborted.
+        A redirect makes its client retry immediately, and the retry locks in order.
+        """
+        began, seconds, key = self._clock.seconds(), 0.0, next(iter(voting.shards))
+        voting.waits_for = dict.fromkeys(groups, _SILENT)
+        for _ in range(2):
+            asking = [self._request_vote(voting, gid, groups[gid], seconds, False) for gid in groups]
+            for contention in filter(None, map(contention_in, await gather([*map(ensureDeferred, asking)]))):
+                self._contention.remember(key := contention[0])
+            groups = {gid: groups[gid] for gid, reason in voting.waits_for.items() if reason == WAITS_FOR_LOCK}
+            if not groups or not self._is_open(voting.id):
+                return
+            if all(self._sender.gid_of(shard) < min(groups) for shard in voting.votes):
+                if self._gid > min(groups):
+                    self._end_reservation(voting)
+                voting.waits_for = {}
+                return
+            seconds = self._settings.limit_unordered_wait(self._clock.seconds() - began)
+        voting.abort_text = REDIRECT + key
+
     async def _lock(self, voting: Voting, gid: int, shards: tuple[int, ...], is_slow: bool) -> None:
         """Ask one group for its vote, once. A part waits in that group's lock queue only after it has met a lock."""
         began, is_queued = self._clock.seconds(), voting.waits_for[gid] == WAITS_FOR_LOCK
@@ -343,11 +377,25 @@ class Coordinator:
             return
         if is_queued:
             self._contention.watch_deadline(voting)
+        outcome = await self._request_vote(voting, gid, shards, seconds, is_slow)
+        if type(outcome) in (Done, Undecided):
+            return
+        if (contention := contention_in(outcome)) and self._is_open(voting.id):
+            await self._on_contention(voting, *contention)
+        # Back off unless the part can wait in the lock queue. A full queue answers immediately.
+        is_immediate = self._clock.seconds() < began + self._settings.retry_seconds
+        if _reason(outcome) != WAITS_FOR_LOCK or (is_queued and is_immediate):
+            await deferLater(self._clock, self._settings.retry_seconds)
+
+    async def _request_vote(
+        self, voting: Voting, gid: int, shards: tuple[int, ...], seconds: float, is_slow: bool
+    ) -> Outcome:
+        """Lock or reserve one group's part, which may wait for ``seconds``. Record the outcome, and return it."""
+        began = self._clock.seconds()
         left = voting.deadline - began
         wait = LockWait(seconds, max(0.0, began - voting.began), left if 0 < left < inf else 0.0)
         if gid == self._gid and await self._can_reserve(voting, shards):
-            part = voting.parts[shards]
-            outcome = await self._reservations.reserve(voting.id, part, shards, voting.hints.turn, wait)
+            outcome = await self._reservations.reserve(voting.id, voting.parts[shards], shards, voting.hints.turn, wait)
         else:
             outcome = await self._sender.send(gid, voting.step_for(shards), wait)
         voting.waited[gid] = voting.waited.get(gid, 0.0) + self._clock.seconds() - began
@@ -355,25 +403,20 @@ class Coordinator:
             voting.reserved = shards
             voting.waits_for.pop(gid, None)
             voting.advance(self._clock.seconds(), (1 + is_slow) * self._settings.other_votes_seconds)
-            return
-        if type(outcome) is Done:
-            if not is_queued:
+        elif type(outcome) is Done:
+            if not seconds:
                 voting.vote_seconds.append(self._clock.seconds() - began)
             voting.waits_for.pop(gid, None)
             await self._count_vote(voting, outcome.value, is_slow)
-            return
-        if type(outcome) is Undecided:  # the group has locked some more keys (replica/handlers/long_parts)
+        elif type(outcome) is Undecided:  # the group has locked some more keys (replica/handlers/long_parts)
             voting.advance(self._clock.seconds(), self._settings.first_vote_seconds)
-            return
-        reason = voting.waits_for[gid] = _reason(outcome)
-        if (contention := contention_in(outcome)) and self._is_open(voting.id):
-            await self._on_contention(voting, *contention)
-        # Back off unless the part can wait in the lock queue. A full queue answers immediately.
-        if reason != WAITS_FOR_LOCK or (is_queued and self._clock.seconds() < began + self._settings.retry_seconds):
-            await deferLater(self._clock, self._settings.retry_seconds)
+        else:
+            voting.waits_for[gid] = _reason(outcome)
+        return outcome
 
     async def _on_contention(self, voting: Voting, key: str, contenders: int) -> None:
         voting.locked_key, voting.contenders = key, contenders
+        self._contention.remember(key)
         resolution = self._contention.resolve(voting, key, contenders)
         if isinstance(resolution, str):
             await self._abort(voting, resolution)
@@ -533,7 +576,10 @@ class Coordinator:
                 locks[lock].answered_at = max(locks[lock].answered_at, locks[first].answered_at)
 
     async def _resolve(self, lock: AskHome, seen: SeenLock) -> Outcome:
-        """Finish a lock as its coordinator shard directs. It never just expires, because it may be committed."""
+        """Ask for the decision of a lock's transaction and, if there is one, execute it and release the lock.
+
+        A lock never times out, because its transaction may already have committed.
+        """
         outcome = await self._sender.send(self._sender.gid_of(lock.id[0]), lock)
         if type(outcome) is Done:
             seen.answered_at = self._clock.seconds()

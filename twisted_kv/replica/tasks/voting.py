@@ -28,6 +28,7 @@ class Voting:
         blind: those of the ``written`` keys that have no equality condition (see ``blind_writes``).
         concludes: whether the coordinating group reserves its own keys in memory and executes its steps with the
             decision (Conclude), instead of logging a lock.
+        may_ask_all: whether the groups may still be asked in parallel. Only a small transaction's first attempt may.
         reserved, reserved_keys: the shards of that reservation, and the number of keys that it visits.
         advanced_at: when it last made progress.
         deadline: the last moment at which an abort still reaches its client in time.
@@ -56,6 +57,7 @@ class Voting:
     written: Sequence[str] = ()
     blind: Footprint = field(default_factory=Footprint)
     concludes: bool = False
+    may_ask_all: bool = False
     reserved: tuple[int, ...] = ()
     reserved_keys: int = 0
     advanced_at: float = inf
