@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from twisted.internet.defer import CancelledError, ensureDeferred, succeed
 
@@ -744,6 +744,7 @@ FAULTS = [
     rate=st.sampled_from([0.2, 0.5, 0.8]),
     seed=st.integers(0, 1 << 32),
 )
+@example([fake.late, fake.elected, fake.refused, fake.silent, fake.unsettled_done], 0.8, 3690)  # a rounded deadline
 def test_acknowledged_writes_are_executed_once_and_refused_ones_never(kinds, rate, seed):
     """Hazards 40 to 42, with any faults, and also with copies that arrive long after the call was settled."""
     cluster = FakeCluster(gids=(1, 2), shards=3, seed=seed)

@@ -27,6 +27,7 @@ from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, MIB, OUTBOX_BYTES_MAX
 from twisted_kv.errors import Reason, by_name
 from twisted_kv.scheduling.budget import SEND_SECONDS, poll_seconds, request_seconds, seconds_needed
+from twisted_kv.scheduling.tasks import ROUNDING_SECONDS
 from twisted_kv.state_machine.abort_reasons import Abort
 from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import WAIT_REQUESTS, WaitKind, WaitRequest
@@ -304,7 +305,9 @@ class Batcher(ABC):
         while queue:
             call = queue[0]
             left = call.deadline - now
-            if call.settled or left <= SEND_SECONDS or (call.last_failure and call.is_too_late_to_retry(now)):
+            # A request with no measurable time would time out and be resent in the same instant.
+            is_due = left <= SEND_SECONDS + ROUNDING_SECONDS
+            if call.settled or is_due or (call.last_failure and call.is_too_late_to_retry(now)):
                 pass
             elif left < needed and now > call.budget.latest_start(work_seconds) and call.verb != CHANGE_LEASE:
                 call.last_failure = "it has waited behind other calls"
