@@ -249,6 +249,7 @@ class ClientRequests:
         readable = [(prefix, end_of_prefix(prefix)) for prefix in self.group_state.users.readable(query.caller)]
         yield from copy.contents.keys.order.sort()
         page = copy.contents.scan(query.after, min(query.bytes_max, ROWS_CHUNK_BYTES), readable)
+        self.shard_table.count_page([query.shard], len(page.keys))
         yield len(page.keys) * 2 * KEY_WORK + sum(map(len, page.values))
         covered = Footprint((), [(query.after or "", None if page.last else page.keys[-1])])
         is_locked = copy.contents.keys.locks.blocks_read(covered._replace(names=page.keys[-1:]))
@@ -280,11 +281,14 @@ class ClientRequests:
         if copy is None:
             return self._wrong_group(shard)
         transaction, caller = TRANSACTIONS.decode(query.transaction), query.caller
-        if not all(users.may_read(caller, key) for key in keys_told(transaction)):
+        keys = [*keys_told(transaction)]
+        if not all(users.may_read(caller, key) for key in keys):
             self._on_event(AccessDenied(caller, "read", 1))
             return ErrorOutcome("NotAuthorized", missing_right_text(caller, "read this key"))
         if query.is_cross_shard:
+            self.shard_table.count_reads(shards_of(keys, len(configuration.shards)))
             return (yield from self.cross_shard.read(transaction, caller, query.versions))
+        copy.contents.reads += len(keys)
         locks = copy.contents.keys.locks
         if locks.rows and locks.blocks_read(footprint_of(transaction.parts())):
             return LOCKED
@@ -303,6 +307,7 @@ class ClientRequests:
         if not query.revision and copy.contents.keys.locks.blocks_read(Footprint((), [(query.start, query.end)])):
             return LOCKED
         page = yield from read_at(query, copy.contents.keys)
+        self.shard_table.count_page([shard], len(page.entries))
         return page
 
     def watch(self, query: ReadChanges) -> Work[ChangesPage]:

@@ -132,6 +132,7 @@ class _ShardReader:
         self, requested: Iterable[int], copies: ShardTable, shards: int, visible: list[KeyRange] | None
     ) -> None:
         requested, serving = frozenset(requested), copies.serving
+        self._copies = copies
         self._serving = serving
         self._shards = shards
         self._served = served = requested.intersection(serving)
@@ -147,6 +148,7 @@ class _ShardReader:
     def page(self, query: ReadRange | OtherRange, bytes_max: int, length_max: int = 0) -> RangePage:
         """Return the next page of a range, or an ``is_locked`` page if a transaction has locked one of its keys."""
         page = self._read_page(query, bytes_max, length_max)
+        self._copies.count_page([*self._served], self.keys)
         if not self._locks:
             return page
         covered = (query.start, query.end)

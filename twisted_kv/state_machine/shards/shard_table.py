@@ -13,7 +13,8 @@ command uses them. ``LocalShard.contents`` asserts both conditions.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
     from twisted_kv.state_machine.rows import Value
 
 COPY_SPACE: Final = "copy"
+PAGE_KEYS_PER_READ: Final = 10
+"""This many keys in a page of a scan count as much load as one read of a single key."""
 KEYS_FREED_AT_ONCE: Final = 5000
 
 T = TypeVar("T")
@@ -66,6 +69,7 @@ class ShardTable:
         self.forbidden: frozenset[int] = frozenset()
         self.on_history_growth: Callable[[History, int], Work[None] | None] | None = None
         self._first_change = 0
+        self._shared_reads = 0
         self._by_shard: dict[int, list[LocalShard]] = {}
         self._deleted: list[tuple[int, int]] = []
         self._garbage: list[LocalShard] = []
@@ -176,6 +180,22 @@ class ShardTable:
             self._reorder(copy, None)
         if isinstance(state, Absent):
             self._remove(copy)
+
+    def count_reads(self, shards: Iterable[int]) -> None:
+        """Add one read for each of these shards that is served. A shard may be listed several times."""
+        for shard, count in Counter(shards).items():
+            if shard in self.serving:
+                self.serving[shard].unchecked.reads += count
+
+    def count_page(self, served: Sequence[int], keys: int) -> None:
+        """Add a page with this many keys to the reads of the served shards that it covers.
+
+        Such pages are spread evenly over the shards, because moving one shard saves only its share of the work.
+        """
+        if served:
+            self._shared_reads += len(served) > 1
+            shard = served[hash((self._shared_reads,)) % len(served)]  # a plain rotation could match a periodic load
+            self.serving[shard].unchecked.reads += 1 + keys // PAGE_KEYS_PER_READ
 
     def order_of(self, served: Collection[int], shards: int) -> KeyOrder:
         """Return a key order that covers these served shards. It may also contain the keys of other shards.
