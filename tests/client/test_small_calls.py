@@ -14,7 +14,7 @@ from tests.client.sent_requests import requests_of
 from twisted_kv import BadRequest, KeyTooLong, Unavailable, WrongType
 from twisted_kv.client.calls import prefix_deletion
 from twisted_kv.testing import SimulatedCluster
-from twisted_kv.transport.protocol import KV_WRITE
+from twisted_kv.transport.protocol import KV_SCAN, KV_WRITE
 
 EXTREME_KEYS = ["\0", "\U0010ffff", "\U0010ffff" * 1024]
 
@@ -33,7 +33,7 @@ def test_a_prefix_is_deleted_in_all_shards(cluster: SimulatedCluster, monkeypatc
     cluster.run(clerk.put_many(dict.fromkeys([*others, "a/", "a/{tag}", *[f"a/{n}" for n in range(20)]], "")))
     with requests_of(clerk) as verbs:
         assert cluster.run(clerk.delete_prefix("a/")) == 22
-    assert is_old or verbs == [KV_WRITE] * 4, "no name is read"
+    assert is_old or sorted(verbs) == sorted([KV_SCAN, KV_WRITE] * 2), "one read and one write for each group"
     assert cluster.run(clerk.delete_prefix("a/")) == 0
     for refused in ("", None, b"a"):
         with pytest.raises(BadRequest):

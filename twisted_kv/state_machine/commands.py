@@ -327,7 +327,7 @@ KeyRange = tuple[str, str | None]
 """The first key, and the key before which the range ends; None: it has no end."""
 
 
-RangeContent = Literal["items", "keys", "count", "entries", "usage", "sizes"]
+RangeContent = Literal["items", "keys", "count", "entries", "usage", "sizes", "occupied"]
 """What a range read returns: keys and values, keys only, a count, entries, the Usage, or the RangeSizes."""
 
 
@@ -415,7 +415,8 @@ class ReadRange(msgspec.Struct, frozen=True, array_like=True, tag="rr"):
             number. "usage" returns the shards' Usage as the only value; the range then only determines which locks to
             wait for. "sizes" returns the encoded RangeSizes and the approximate number of keys in later pages. It
             reports the ``keys_max`` largest keys, and the prefixes one level below the first ``length_max`` characters.
-            Older servers reject the last two with BadRequest.
+            "occupied" returns the shards that have keys in the range as values, and reports a shard as missing if that
+            is unknown. Older servers reject the last three with BadRequest.
         caller: the user who reads; keys that this user may not read are left out.
         others: ranges to read at the same moment.
         by_follower: whether a follower may answer, too (replica/handlers/follower_reads). Older followers reject it

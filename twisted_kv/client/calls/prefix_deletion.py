@@ -1,8 +1,14 @@
-"""Deletes all keys with a prefix, using one range deletion per shard."""
+"""Deletes all keys with a prefix, using one range deletion per shard.
+
+Each group first reports which of its shards have such keys. That read is linearizable, so the deletion in an empty
+shard takes effect at that moment, without a log entry. All other shards get a deletion, including those about which the
+group reports nothing.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
+from contextlib import suppress
 from itertools import count
 from typing import Any, Final
 
@@ -12,10 +18,12 @@ from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.calls.long_calls import silence_limit
 from twisted_kv.client.calls.router import Router
+from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.scheduling.waiting import wait_for_all
+from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
 from twisted_kv.state_machine.transactions import (
@@ -26,9 +34,12 @@ from twisted_kv.state_machine.transactions import (
     Transaction,
     deletion_in_shard,
 )
+from twisted_kv.transport.protocol import KV_SCAN
 
 DELETION_SECONDS_MAX: Final = 300.0
 """The time limit for deleting one shard's keys, once a leader has received the request."""
+FEW_KEYS: Final = 1000
+"""A group that has at most this many keys with the prefix deletes them in all its shards together."""
 _FIRST_KEY, _LAST_KEY = "\0", "\U0010ffff" * (KEY_BYTES_MAX // 4)
 
 
@@ -51,22 +62,30 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
             raise
         deleted += sum(found) if isinstance(found, tuple) else found
 
-    async def delete_in_group(parts: list[tuple[str, Step]]) -> None:
-        for key, step in parts:  # one at a time, so that the group serves other calls in between
-            await add(delete_ranges(router, key, (step,), timeout))
+    async def delete_in_group(leader: LeaderClient | None, parts: Mapping[str, dict[int, str]]) -> None:
+        for prefix, keys in parts.items():
+            step = deletion_in_shard(prefix or _FIRST_KEY, end_of_prefix(prefix) or _LAST_KEY)
+            deadline = router.deadline_after(timeout)
+            few, unknown = await _find_occupied(router, leader, prefix, [*keys], deadline)
+            seconds: float | None = router.seconds_until(deadline)  # the read and the first deletions share a timeout
+            # Shards that may have many keys go one at a time, so that the group serves other calls in between.
+            for shards in filter(None, [few, *[[shard] for shard in unknown]]):
+                deletions = [add(delete_ranges(router, keys[shard], (step,), seconds)) for shard in shards]
+                await wait_for_all([*map(ensureDeferred, deletions)])
+                seconds = timeout
 
     def delete_key(key: str) -> Deferred[None]:
         return ensureDeferred(add(clerk.delete(key, timeout=timeout)))
 
     shard_count = await router.count_shards(router.deadline_after(timeout))
-    by_group: dict[int, list[tuple[str, Step]]] = {}
+    by_group: dict[LeaderClient | None, dict[str, dict[int, str]]] = {}
     for prefix in map(str.__str__, prefixes):
-        step = deletion_in_shard(prefix or _FIRST_KEY, end_of_prefix(prefix) or _LAST_KEY)
         for key in key_of_each_shard(prefix, shard_count):
-            by_group.setdefault(router.gid_of(key), []).append((key, step))
+            shard = shard_of(key, shard_count)
+            by_group.setdefault(router.leader_of(shard), {}).setdefault(prefix, {})[shard] = key
     try:
         try:
-            await wait_for_all([ensureDeferred(delete_in_group(parts)) for parts in by_group.values()])
+            await wait_for_all([ensureDeferred(delete_in_group(*each)) for each in by_group.items()])
         except BadRequest:  # an older leader deletes only ranges with a tag
             for scan in scans:
                 while scan.request is not None:
@@ -77,6 +96,23 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
         error.definite = error.definite and not (deleted or is_unknown)  # type: ignore[misc]
         raise
     return deleted
+
+
+async def _find_occupied(
+    router: Router, leader: LeaderClient | None, prefix: str, shards: Sequence[int], deadline: float
+) -> tuple[Sequence[int], Sequence[int]]:
+    """Return the shards of a group that have a few keys with this prefix, and those that may have any number.
+
+    The read is only an optimization. It gets half of the time, and an error, as from an older server, is ignored.
+    """
+    if leader is not None and not has_whole_tag(prefix) and router.known_shards > 1:
+        bounds, names = (prefix, end_of_prefix(prefix)), (router.caller, router.cluster)
+        query = SCANS.encode(ReadRange(tuple(shards), *bounds, False, FEW_KEYS, 0, "occupied", *names))
+        with suppress(KVError):
+            page, _ = await leader.call(KV_SCAN, query, (router.clock.seconds() + deadline) / 2, is_write=False)
+            if isinstance(page, RangePage):
+                return page.values, page.missing
+    return (), shards
 
 
 async def delete_ranges(router: Router, key: str, steps: tuple[Step, ...], timeout: float | None) -> tuple[int, ...]:

@@ -404,6 +404,9 @@ class ReferenceModel:
         if isinstance(query, ReadChanges):
             self._check_changes(query, answer, machine, name)
             return
+        if isinstance(query, ReadRange) and query.what == "occupied":
+            self._check_occupied(query, answer, machine, name, is_newest)
+            return
         if isinstance(query, ReadRange):
             missing = tuple(sorted({*query.shards}.difference(machine.serving)))
             self._compare(
@@ -428,6 +431,13 @@ class ReferenceModel:
                 self._compare_steps(query, machine, name)
         elif query.caller:
             self._check_read_permissions(query, answers, machine.users, name)
+
+    def _check_occupied(self, query: ReadRange, answer: Any, machine: Any, name: str, is_newest: bool) -> None:
+        """Check that each shard that is reported as empty is served, and has no key in the range."""
+        for shard in {*query.shards}.difference(answer.values, answer.missing):
+            keys = self._shard(shard).keys.present if is_newest and shard not in self._forgotten else ()
+            has_key = any(query.start <= key and (query.end is None or key < query.end) for key in keys)
+            self._compare(shard in machine.serving and not has_key, query, answer, f"shard {shard} is listed", name)
 
     def _check_changes(self, query: ReadChanges, answer: Any, machine: Any, name: str) -> None:
         self.lost_changes += len(answer.lost)

@@ -44,7 +44,7 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.group.extents import Extent
 from twisted_kv.state_machine.group.group_state import GroupState
-from twisted_kv.state_machine.group.range_reads import read_at, read_range
+from twisted_kv.state_machine.group.range_reads import read_at, read_occupied, read_range
 from twisted_kv.state_machine.group.range_sizes import read_sizes
 from twisted_kv.state_machine.key_ranges import common_prefix, end_of_prefix, range_of
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
@@ -260,6 +260,13 @@ class ClientRequests:
         users, shards = self.group_state.users, len(self.group_state.applied.configuration.shards)
         if query.what == "sizes":
             page = read_sizes(query, self.shard_table, shards, users.readable(query.caller))
+            yield page.count * KEY_WORK
+        elif query.what == "occupied":
+            # A user who may not read could use the answer to guess keys. One who may not write must get an error.
+            prefix = common_prefix(query.start, query.end)
+            if not (users.may_read(query.caller, prefix) and users.may_write(query.caller, prefix)):
+                return RangePage((), (), 0, None, query.shards)
+            page = read_occupied(query, self.shard_table, shards)
             yield page.count * KEY_WORK
         else:
             visible = None if users.has_all_permissions(query.caller) else users.readable(query.caller)

@@ -62,6 +62,18 @@ def read_range(query: ReadRange, copies: ShardTable, shards: int, readable: Iter
     return msgspec.structs.replace(page, others=tuple(others))
 
 
+def read_occupied(query: ReadRange, copies: ShardTable, shards: int) -> RangePage:
+    """Return a page whose values are the requested shards that have keys in the range.
+
+    If there are more than ``keys_max`` keys, or a transaction has locked one, all shards are reported as missing.
+    """
+    reader = _ShardReader(query.shards, copies, shards, None)
+    page = reader.page(msgspec.structs.replace(query, what="keys"), query.bytes_max)
+    if page.rest is not None:
+        return RangePage((), (), 0, None, query.shards)
+    return RangePage((), tuple(sorted({*shards_of(page.keys, shards)})), page.count, None, page.missing)
+
+
 def _read_usage(query: ReadRange, copies: ShardTable) -> RangePage:
     usage, served = Usage(), {*query.shards}.intersection(copies.serving)
     for contents in [copies.serving[shard].contents for shard in sorted(served)]:

@@ -1,0 +1,114 @@
+"""``delete_prefix`` writes only to shards that may have such keys, and misses none of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.client.sent_requests import requests_of
+from twisted_kv import NotAuthorized, Put
+from twisted_kv.client.calls import prefix_deletion
+from twisted_kv.codec import Malformed
+from twisted_kv.replica.handlers import group_handlers
+from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
+from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.testing import SimulatedCluster
+from twisted_kv.transport.protocol import KV_SCAN, KV_WRITE
+
+SHARDS = 16
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def cluster() -> Iterator[SimulatedCluster]:
+    with SimulatedCluster(groups=2, members=1, controllers=1, shards=SHARDS) as cluster:
+        yield cluster
+
+
+def store(cluster: SimulatedCluster, count: int, prefix: str = "a/") -> Any:
+    clerk = cluster.clerk()
+    cluster.run(clerk.put_many({f"{prefix}{number}": "" for number in range(count)} | {"a": "", "a0": ""}))
+    return clerk
+
+
+def key_in(cluster: SimulatedCluster, gid: int) -> str:
+    owners = cluster._open_cluster.newest_configuration().shards
+    return next(key for key in map("a/{}".format, range(100)) if owners[shard_of(key, SHARDS)] == gid)
+
+
+def test_few_keys_take_one_write_per_group_and_no_keys_none(cluster: SimulatedCluster) -> None:
+    clerk = store(cluster, 40)
+    for deleted, writes in [(40, 2), (0, 0)]:
+        with requests_of(clerk) as verbs:
+            assert cluster.run(clerk.delete_prefix("a/")) == deleted
+        assert (verbs.count(KV_SCAN), verbs.count(KV_WRITE)) == (2, writes)
+    assert cluster.run(clerk.count()) == 2
+
+
+def test_many_keys_are_deleted_one_shard_at_a_time(cluster: SimulatedCluster, monkeypatch: Any) -> None:
+    monkeypatch.setattr(prefix_deletion, "FEW_KEYS", 3)
+    clerk = store(cluster, 40)
+    with requests_of(clerk) as verbs:
+        assert cluster.run(clerk.delete_prefix("a/")) == 40
+    assert verbs.count(KV_WRITE) == SHARDS
+
+
+@pytest.mark.pure
+def test_older_servers_delete_in_every_shard(cluster: SimulatedCluster, monkeypatch: Any) -> None:
+    class OlderScans:
+        def decode(self, body: bytes) -> Any:
+            raise Malformed("Invalid enum value 'occupied'")
+
+    clerk = store(cluster, 10)
+    monkeypatch.setattr(group_handlers, "SCANS", OlderScans())
+    with requests_of(clerk) as verbs:
+        assert cluster.run(clerk.delete_prefix("a/")) == 10
+    assert verbs.count(KV_WRITE) == SHARDS
+
+
+def test_permissions_are_those_of_the_deletion(cluster: SimulatedCluster) -> None:
+    cluster.run(cluster.controller_clerk().set_user("web", reads=["read/", "a/1"], writes=["a/"]))
+    cluster.pass_time(5)
+    clerk = store(cluster, 10)
+    clerk.router.caller, clerk.router.may_lack_permissions = "user:web", True
+    query = ReadRange(tuple(range(SHARDS)), "a/", "a0", False, 100, 0, "occupied", "user:web")
+    page = cluster._open_cluster.machine(cluster.leader(100)).query(SCANS.decode(SCANS.encode(query)))
+    assert page == RangePage((), (), 0, None, query.shards), "a user who cannot read learns nothing"
+    clerk = cluster.clerk()
+    clerk.router.caller, clerk.router.may_lack_permissions = "user:web", True
+    assert cluster.run(clerk.delete_prefix("a/")) == 10
+    with pytest.raises(NotAuthorized):
+        cluster.run(clerk.delete_prefix("read/"))
+
+
+def test_keys_of_a_shard_that_has_moved_are_deleted(cluster: SimulatedCluster) -> None:
+    clerk, key = cluster.clerk(), key_in(cluster, 100)
+    for gid, settles in [(101, True), (100, False)]:
+        cluster.run(clerk.put(key, ""))
+        cluster.run(cluster.controller_clerk().move(shard_of(key, SHARDS), gid))
+        if settles:
+            cluster.settle()
+        assert cluster.run(clerk.delete_prefix("a/")) == 1
+
+
+def test_a_key_that_a_committed_transaction_has_yet_to_create_is_deleted(cluster: SimulatedCluster) -> None:
+    clerk, other, inner = cluster.clerk(), cluster.clerk(), cluster._open_cluster
+    keys = [key_in(cluster, gid) for gid in (100, 101)]
+    leaders = [cluster.leader(gid) for gid in (100, 101)]
+    cluster.run(other.count())
+    writing = cluster.start(clerk.transact(then=[Put(key, "") for key in keys]))
+
+    def stored() -> list[int]:
+        return [inner.machine(name).status()["keys"] for name in leaders]
+
+    assert cluster._pass_until(lambda: sum(stored()) == 1, 5)
+    cluster.partition(*[[name] for name in leaders])
+    deleting = cluster.start(other.delete_prefix("a/"))
+    cluster.pass_time(1)
+    assert not deleting.called and stored() == [0, 0]
+    cluster.heal()
+    assert cluster.run(deleting) == 2
+    cluster.run(writing)
+    assert cluster.run(other.count()) == 0
