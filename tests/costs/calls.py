@@ -20,8 +20,8 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import WATCH_POLL_SECONDS
 
 VALUE = "x" * 100
-CLERKS = 8
-"""The number of Clerks in a row that depends on which server a Clerk happens to try first."""
+CLERKS = 4
+"""The number of new Clerks whose costs are averaged, because each picks a controller at random."""
 REDIS_CONNECTIONS, REDIS_ROUNDS = 20, 2
 
 
@@ -47,7 +47,6 @@ class Load(NamedTuple):
         clerks: the number by which the connections are divided.
         rounds: how many of the units run one after another, or 0 if the duration means nothing.
         includes_upkeep: as for ``Usage``.
-        tolerance: the share by which a cost may differ from the table.
         is_long: whether it lets so much time pass that only the long test measures it with many groups.
     """
 
@@ -57,7 +56,6 @@ class Load(NamedTuple):
     clerks: int = 1
     rounds: int = 0
     includes_upkeep: bool = False
-    tolerance: float = 0.2
     is_long: bool = False
 
 
@@ -188,7 +186,7 @@ def new_clerks(name: str, use: Callable[[Clerk], Any]) -> Load:
 
         return use_each
 
-    return Load(name, prepare, CLERKS, CLERKS, tolerance=0.4)
+    return Load(name, prepare, CLERKS, CLERKS)
 
 
 async def put_and_close(clerk: Clerk) -> None:
@@ -262,7 +260,7 @@ def keys_to_read(random: Random) -> list[str]:
 # Leases and watches make the groups log clock entries for a while, so the idle rows come first.
 ROWS: list[Call | Load] = [
     idle("idle minute: cluster", 2),
-    idle("idle minute: Clerk with a lease", 10, hold_lease),
+    idle("idle minute: Clerk with a lease", 15, hold_lease),
     new_clerks("close: new Clerk, put, close", put_and_close),
     new_clerks("count: new Clerk", lambda clerk: clerk.count("many/")),
     new_clerks("configuration: new Clerk", lambda clerk: clerk.configuration()),

@@ -54,10 +54,10 @@ class Cost(NamedTuple):
 Table = dict[tuple[str, int], Cost]
 """Costs by the name of the row and the number of groups."""
 
-CALL_TOLERANCE = 0.1
+CALL_TOLERANCE, LOAD_TOLERANCE = 0.1, 0.2
 CALL_MARGINS = Cost(0.5, 0.5, 0.5, 0.5, 0.5, 40, 40, 0.5, 0.5)
 LOAD_MARGINS = Cost(1, 0.1, 0.1, 0.05, 0.05, 40, 40, 1, 1)
-"""A cost may differ from the table by its row's tolerance, which is a share, plus these margins."""
+"""A cost may differ from the table by a share of it, the tolerance, plus these margins."""
 
 
 def measure(groups: int, rows: Sequence[Call | Load], seed: int = 1) -> Table:
@@ -118,7 +118,7 @@ def differences(expected: Table, measured: Table, sign: int = 1) -> list[str]:
             found += [f"{name}, {groups} groups: not in the table"] * (sign > 0)
             continue
         row = next(each for each in ROWS if each.name == name)
-        share, amounts = (row.tolerance, LOAD_MARGINS) if isinstance(row, Load) else (CALL_TOLERANCE, CALL_MARGINS)
+        share, amounts = (LOAD_TOLERANCE, LOAD_MARGINS) if isinstance(row, Load) else (CALL_TOLERANCE, CALL_MARGINS)
         for column, old, new, amount in zip(Cost._fields, expected[name, groups], cost, amounts, strict=True):
             if sign * (new - old) > share * old + amount:
                 found.append(f"{name}, {groups} groups: {column} {_figure(old)} -> {_figure(new)}")

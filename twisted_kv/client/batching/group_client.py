@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, succeed
@@ -33,12 +34,15 @@ class GroupClient:
 
     Attributes:
         has_lost_shards: whether some of its calls may belong to another group, and must not wait for a new leader.
+        lease_changed_at: when the Clerk last granted, renewed or revoked a lease in this group.
     """
 
     def __init__(self, router: IRouter, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
         self.gid = gid
         self.leader = leader
         self.has_lost_shards = False
+        self.lease_changed_at = -inf
+        self._clock = clock
         self.reads = ReadBatcher(router, gid, leader, clock)
         self.writes = WriteBatcher(router, gid, leader, clock)
         self.large_writes = WriteBatcher(router, gid, leader, clock)
@@ -55,6 +59,8 @@ class GroupClient:
             batcher, estimator = self.reads, self._read_estimator
         elif call.size <= SMALL_WRITE_BYTES_MAX and call.verb != WRITE_BULK:
             batcher, estimator = self.writes, self._write_estimator
+            if call.verb == CHANGE_LEASE:
+                self.lease_changed_at = self._clock.seconds()
         else:
             batcher, estimator = self.large_writes, self._large_estimator
         if call.estimator is not estimator and not call.has_waited:

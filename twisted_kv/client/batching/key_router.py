@@ -32,6 +32,7 @@ from twisted_kv.client.batching.pending_calls import (
     draw_nonce,
     unsettled,
 )
+from twisted_kv.client.batching.standby import StandbyConnections
 from twisted_kv.client.routing.controller_list import ControllerList
 from twisted_kv.client.routing.failed_attempts import (
     NotReached,
@@ -43,7 +44,7 @@ from twisted_kv.client.routing.failed_attempts import (
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import KVError, Unavailable, by_name
-from twisted_kv.interfaces import INetwork, Random, connections_of
+from twisted_kv.interfaces import INetwork, Random
 from twisted_kv.scheduling.backoff import UNSERVED_SHARD
 from twisted_kv.scheduling.budget import poll_seconds
 from twisted_kv.scheduling.tasks import Timer
@@ -57,8 +58,6 @@ from twisted_kv.state_machine.shard_routes import Address, address_of, next_addr
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.transport.protocol import KV_SCAN, ErrorAnswer
 
-STANDBY_SECONDS: Final = 5.0
-"""An active Clerk connects to one more follower in each of its groups at roughly this interval."""
 SOURCE_ANSWER_SECONDS: Final = 4.0
 SOURCE_IN_VAIN_SECONDS: Final = 5.0
 """A source that serves none of the shards is not asked again for this long, unless the configuration changes."""
@@ -125,7 +124,7 @@ class KeyRouter:
         self._nonce = draw_nonce(self.random)
         self._waiting: list[Call] = []
         self._retry_timer = Timer(clock)
-        self._standby_at = -inf
+        self._standby = StandbyConnections(clock, random, network)
         self._vote_failure = ""
         self._newest_num_seen = 0
         self._queried_num = 0
@@ -438,14 +437,7 @@ class KeyRouter:
 
     def on_servers_unchanged(self) -> None:
         self._search.on_servers_unchanged()
-        self._keep_standby_connections()
-
-    def _keep_standby_connections(self) -> None:
-        now = self.clock.seconds()
-        if now >= self._standby_at and now > connections_of(self.network).busy_until():
-            for group in self._groups.values() if self._standby_at != -inf else ():
-                group.leader.monitor.keep_standby()
-            self._standby_at = now + STANDBY_SECONDS * (0.5 + self.random.random())
+        self._standby.keep(self._groups.values())
 
     def on_servers_changed(self) -> None:
         self._search.on_servers_changed()
@@ -579,11 +571,18 @@ class KeyRouter:
             self._retire(group)
 
     def _apply_configuration(self, answer: ConfigurationAnswer) -> None:
-        """Apply a configuration if it is newer, and route the calls queued for groups that it no longer contains."""
+        """Apply a configuration if it is newer, and pass on the hints at the groups' leaders."""
         configuration, current = answer.configuration, self._configuration
         self.cluster = self.cluster or answer.cluster
-        if self.is_closed or (current is not None and configuration.num <= current.num):
-            return
+        if not self.is_closed and (current is None or configuration.num > current.num):
+            self._adopt(configuration)
+        if not self.is_closed and self._configuration is not None and self._configuration.num == configuration.num:
+            for gid, index in answer.leaders:
+                if (group := self._groups.get((gid, configuration.groups.get(gid, ())))) is not None:
+                    group.leader.use_hint(index)
+
+    def _adopt(self, configuration: Configuration) -> None:
+        """Switch to a configuration, and route the calls queued for groups that it no longer contains."""
         Logger(self._log_system).info("Configuration {num}", event="configuration_known", num=configuration.num)
         self._configuration = configuration
         self.value_bytes_max = configuration.value_bytes_max

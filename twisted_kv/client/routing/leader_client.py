@@ -148,7 +148,7 @@ class LeaderClient:
         self._busy_answers = 0
         self._retry_at = 0.0
         self._interruptions = 0
-        self._closed = False
+        self._closed = self._is_used = False
         self.monitor = LeaderMonitor(
             clock, random, network, self._answer_due, self._bytes_in_flight, self._on_route, on_failing, extra_seconds
         )
@@ -212,6 +212,7 @@ class LeaderClient:
             overtime_seconds: how much longer a large request or answer may take while its transfer makes progress.
         """
         route, now, seconds = self.monitor.route, self._clock.seconds(), max(0.0, seconds_max)
+        self._is_used = True
         if route is None:
             return self.wait_for_route(seconds).addCallback(self._resume, verb, body, now + seconds, overtime_seconds)
         endpoint, limit = route.server.endpoint, seconds + overtime_seconds
@@ -313,6 +314,11 @@ class LeaderClient:
         if not self._closed:
             self.endpoints, self._given_count = tuple(endpoints), len(endpoints)
             self.monitor.use(self.endpoints)
+
+    def use_hint(self, index: int) -> None:
+        """Try the endpoint with this index first, unless the client has been used and so has its own evidence."""
+        if not self._is_used and not self._closed and 0 <= index < len(self.endpoints):
+            self.monitor.use(self.endpoints[index:] + self.endpoints[:index])
 
     def interrupt(self, reason: str) -> None:
         """End all attempts, calls and waits for a route, so that their callers can choose another group."""
