@@ -237,6 +237,27 @@ def test_the_command(tmp_path: Path, real_servers: RealServers) -> None:
         assert "no regular backup" in kv("backup", tmp_path / "backup-20260101T000000Z-c0ffee01", status=1).errors
 
 
+@pytest.mark.long
+@pytest.mark.process
+def test_a_queue_is_restored_with_its_partitions(tmp_path: Path, real_servers: RealServers) -> None:
+    endpoint, saved = real_servers.start_node("--shards", 4), tmp_path / "b"
+    with Clerk(endpoint, timeout=60) as clerk:
+        for id in "abcdefgh":
+            clerk.queue("orders", partitions=4).put("saved", id=id)
+        run_kv("-c", endpoint, "--timeout", 60, "backup", saved, status=0)
+        clerk.queue("orders").clear()
+        for id in "ijklmnop":
+            clerk.queue("orders", partitions=16).put("later", id=id)
+        clerk.queue("orders/eu").put("other queue")
+        for mode, ids in (("--overwrite", "abcdefghijklmnop"), ("--replace", "abcdefgh")):
+            run_kv("-c", endpoint, "--timeout", 60, "restore", mode, "--yes", "--queue", "orders", saved, status=0)
+            with Clerk(endpoint, timeout=60) as fresh:
+                assert sorted(job.id for job in fresh.queue("orders").jobs()) == [*ids]
+        for id in "abcdefghq":  # this Clerk still assumes 16 partitions
+            clerk.queue("orders").put("again", id=id)
+        assert (clerk.queue("orders").count(), clerk.queue("orders/eu").count()) == (9, 1)
+
+
 def test_the_search_for_marks_ends_when_a_group_is_unresponsive():
     with SimulatedCluster(groups=2, members=1, controllers=1, shards=2) as cluster:
         cluster.pause(cluster.leader(101))

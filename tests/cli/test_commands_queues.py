@@ -36,6 +36,17 @@ def run(node: str, *arguments: str, feed: bytes = b"") -> tuple[int, bytes, str]
     return ended.returncode, ended.stdout, ended.stderr.decode()
 
 
+@pytest.mark.long
+def test_a_queue_with_partitions_is_listed_once_with_its_older_workers() -> None:
+    with RealStore() as store, Clerk(store.endpoint, timeout=120) as clerk:
+        for _ in range(4):
+            clerk.queue("wide", partitions=4).put("x")
+        clerk.put("queue/{wide}/turn/00000000000000ab", "")
+        _, out, errors = run(store.endpoint, "list")
+        assert out.split()[6:-2] == b"wide 4 0 0 0".split() and "1 of its workers are older" in errors
+        assert run(store.endpoint, "work", "wide", "--wait", "0", "--", "cat")[:2] == (0, b"xxxx")
+
+
 def test_jobs_are_added_done_failed_and_changed(node: str) -> None:
     assert run(node, "add", "q", "-", "--id", "good", feed=b"\xff\0") == (0, b"good\n", "")
     assert run(node, "add", "q", "x\ty", "--id", "bad", "--json") == (0, b'{"id": "bad"}\n', "")

@@ -15,6 +15,7 @@ from twisted.internet.defer import CancelledError
 from twisted_kv import BadRequest, Enqueue, Get, Increment, Is, JobCounts, LeaseLost, Put, StoredJob, WrongType
 from twisted_kv.client.calls.new_jobs import ID_SECONDS
 from twisted_kv.client.coordination import stored_jobs
+from twisted_kv.client.coordination.stored_queue import count_queues
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -216,9 +217,9 @@ def test_queues_are_found_by_their_keys(cluster: SimulatedCluster, clerk: Any) -
     cluster.run(clerk.put_many(dict.fromkeys(["queue/{", "queue/{a}", "queue/{}/x", "queue/{b}x"], "")))
     for name in ("a", "a/b", "a", "c"):
         cluster.run(clerk.queue(name).put("job"))
-    found = cluster.run(stored_jobs.count_queues(clerk, 10))
+    found = cluster.run(count_queues(clerk, 10))
     assert {name: counts.waiting for name, counts in found.items()} == {"a/b": 1, "a": 2, "c": 1}
-    assert len(cluster.run(stored_jobs.count_queues(clerk, 2))) == 2
+    assert len(cluster.run(count_queues(clerk, 2))) == 2
 
 
 def test_a_worker_with_a_limit_finds_a_job_although_the_idle_one_is_dead(cluster: SimulatedCluster, clerk: Any) -> None:

@@ -20,6 +20,7 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import WATCH_POLL_SECONDS
 
 VALUE = "x" * 100
+PARTITIONS = 16
 CLERKS = 4
 """The number of new Clerks whose costs are averaged, because each picks a controller at random."""
 REDIS_CONNECTIONS, REDIS_ROUNDS = 20, 2
@@ -112,6 +113,14 @@ async def add_job(clerk: Clerk) -> Any:
     return clerk.queue("jobs")
 
 
+async def add_partitioned_job(clerk: Clerk) -> Any:
+    """Keep a backlog in every partition, as in a queue whose workers are busy."""
+    queue = clerk.queue("partitioned jobs", partitions=PARTITIONS)
+    if not await queue.count():
+        await together([queue.put(VALUE) for _ in range(16 * PARTITIONS)])
+    return queue
+
+
 async def do_job(queue: Any) -> None:
     await enter(await queue.next())
 
@@ -159,6 +168,8 @@ CALLS = [
     Call("leader", lambda clerk: clerk.leader("election")),
     Call("queue: put", lambda clerk: clerk.queue("waiting").put(VALUE)),
     Call("queue: next, finish", do_job, add_job),
+    Call("partitioned queue: put", lambda clerk: clerk.queue("partitioned", partitions=PARTITIONS).put(VALUE)),
+    Call("partitioned queue: next, finish", do_job, add_partitioned_job),
     Call("queue: counts", lambda clerk: clerk.queue("waiting").counts()),
     Call("lease: grant, put, revoke", put_with_lease),
     Call("lock: acquire, release", lambda clerk: enter(clerk.lock("lock"))),

@@ -21,6 +21,7 @@ from twisted_kv.client.batching.write_batcher import WriteBatcher
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker
+from twisted_kv.state_machine.keys.job_partitions import partition_prefix
 from twisted_kv.state_machine.operations import CHANGE_JOB, TRANSACT
 from twisted_kv.testing import RealStore
 
@@ -33,6 +34,22 @@ def test_each_task_runs_once_with_its_arguments(broker: Broker, start: Any) -> N
     start(), start()
     join(broker)
     assert sorted(done) == [(number, "é") for number in range(50)]
+
+
+def test_tasks_and_their_followers_use_all_partitions(broker: Broker) -> None:
+    wide, done = Broker(broker.clerk, partitions=4), list[int]()
+    first = dramatiq.actor(lambda number: number, actor_name="first", queue_name="wide", broker=wide)
+    second = dramatiq.actor(lambda number: done.append(number), actor_name="second", queue_name="wide", broker=wide)
+    for number in range(20):
+        dramatiq.pipeline([first.message(number), second.message()], broker=wide).run()
+    assert [broker.clerk.count(partition_prefix("wide", each) + "value/") for each in range(4)] == [5] * 4
+    worker = dramatiq.Worker(wide, worker_timeout=100)
+    worker.start()
+    try:
+        wide.join("wide", timeout=1000 * LIMIT_SECONDS)
+        assert sorted(done) == [*range(20)]
+    finally:
+        worker.stop()
 
 
 def test_the_store_keeps_delays_and_ids(broker: Broker) -> None:

@@ -20,7 +20,8 @@ from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
 from twisted_kv.admin.compare_replicas import ReplicaComparison
 from twisted_kv.admin.prefix_usage import measure_usage
 from twisted_kv.admin.restore import restore
-from twisted_kv.client.coordination.stored_jobs import FailedJob, count_queues, steps_to_fail
+from twisted_kv.client.coordination.stored_jobs import FailedJob, steps_to_fail
+from twisted_kv.client.coordination.stored_queue import count_queues
 from twisted_kv.cluster_status.collector import cluster_status
 from twisted_kv.constants import HISTORY_SECONDS_DEFAULT, KIB, MIB, WATCH_POLL_SECONDS
 from twisted_kv.state_machine.configuration import shard_of

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tests.client.test_queue_partitions import hold_as_older_worker
 from twisted_kv import Enqueue
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.web import queue_counts
@@ -42,6 +43,18 @@ def test_only_the_leader_reports_a_queue(cluster: SimulatedCluster) -> None:
     assert isinstance(age, float) and 1000 <= age < 2000 and omitted == ("queues_omitted", (), False)
     assert sum(copy.contents.keys._order is not None for copy in leader.machine.served_copies) == 1
     assert QueueCounts(follower).read() == {}
+
+
+@pytest.mark.slow
+def test_partitions_count_as_one_queue(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queue_counts, "QUEUES_MAX", 1)
+    hold_as_older_worker(cluster)
+    counts, queue = QueueCounts(members(cluster)[0]), cluster.clerk().queue("q", partitions=8)
+    assert [*counts.read()] == ["q"] and not counts.older_workers
+    for _ in range(8):
+        cluster.run(queue.put("job"))
+    assert {name: each.waiting for name, each in counts.read().items()} == {"q": 8} and not counts.has_more
+    assert counts.older_workers == {"q": 1}
 
 
 def test_long_counting_goes_on_in_the_background(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:

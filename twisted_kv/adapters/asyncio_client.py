@@ -216,12 +216,19 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
 
     @copied_from(twisted_kv.Clerk.queue, "JobQueue")
     def queue(
-        self, name: str, *, ttl: Seconds = 10.0, attempts_max: int | None = None, failed_ttl: Seconds | None = None
+        self,
+        name: str,
+        *,
+        ttl: Seconds = 10.0,
+        attempts_max: int | None = None,
+        failed_ttl: Seconds | None = None,
+        partitions: int | None = None,
     ) -> JobQueue:
-        self._validator.queue(name, ttl=ttl, attempts_max=attempts_max, failed_ttl=failed_ttl)
-        return JobQueue(
-            lambda: self._open_client().wrapped.queue(name, ttl=ttl, attempts_max=attempts_max, failed_ttl=failed_ttl)
-        )
+        options: dict[str, Any] = {"ttl": ttl, "attempts_max": attempts_max, "failed_ttl": failed_ttl}
+        if partitions is not None:  # a subclass may override the method with the signature of version 0.4
+            options["partitions"] = partitions
+        self._validator.queue(name, **options)
+        return JobQueue(lambda: self._open_client().wrapped.queue(name, **options))
 
     @copied_from(twisted_kv.Clerk.lease)
     def lease(self, ttl: Seconds) -> NewLease:

@@ -199,6 +199,8 @@ class JobQueue(Iterator[Job]):
     def exchange(self, done: Iterable[Job], count: int) -> tuple[list[Job], dict[Job, KVError]]:
         """Finish the jobs in ``done`` and claim up to ``count`` waiting jobs, usually in one request.
 
+        In a partitioned queue, only some partitions are tried.
+
         Returns the new jobs, and an error for each job that could not be finished. If the servers do not respond or
         reject the request, no new jobs are returned, and ``next`` raises the underlying error. If finishing a job takes
         longer than the Clerk's timeout, for example because a group that is down holds a lock, its error is
@@ -208,9 +210,11 @@ class JobQueue(Iterator[Job]):
 
         def begin(client: Any) -> Deferred[Any]:
             finishes = [partial(job._in_own_process, partial(job.wrapped.leave_block, None, None)) for job in old]
+            calls: list[Deferred[Any]]
             calls = [_within_timeout(client.router, maybeDeferred(finish, client)) for finish in finishes]
             queue = self._make(client)
-            return DeferredList(calls + [self._take(0, found, client, queue) for _ in takes], consumeErrors=True)
+            calls += [self._keep(job_queue.take_nearby(queue), found, client) for _ in takes]
+            return DeferredList(calls, consumeErrors=True)
 
         try:
             ended = [result if succeeded else result.value for succeeded, result in self._background._call(begin)]
@@ -223,10 +227,11 @@ class JobQueue(Iterator[Job]):
         errors = {job: error for job, error in zip(old, ended, strict=False) if error is not None}
         return [job for job in ended if isinstance(job, Job)], errors
 
-    def _take(
-        self, wait: Seconds | None, found: list[job_queue.Job], client: Any, queue: job_queue.JobQueue | None = None
-    ) -> Deferred[Job | None]:
-        taken: Deferred[Any] = (queue or self._make(client)).next(wait=wait).addCallback(keep_in, found)
+    def _take(self, wait: Seconds | None, found: list[job_queue.Job], client: Any) -> Deferred[Job | None]:
+        return self._keep(self._make(client).next(wait=wait), found, client)
+
+    def _keep(self, taking: Deferred[Any], found: list[job_queue.Job], client: Any) -> Deferred[Job | None]:
+        taken: Deferred[Any] = taking.addCallback(keep_in, found)
         return taken.addCallback(lambda job: None if job is None else self._wrap(client, job))
 
     def _wrap(self, client: Any, wrapped: job_queue.Job) -> Job:

@@ -32,6 +32,7 @@ from twisted_kv.admin.redis_collections import Report, check_collections, refuse
 from twisted_kv.admin.restore_comparison import JOB_KEY, KeySelection, ScannedKeys
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk, query_group, record_restored_cluster, reserve_revisions
+from twisted_kv.client.coordination.stored_queue import StoredQueue
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_REGISTER
 from twisted_kv.errors import BadRequest, CommandRefused, KVError, NotAuthorized, Reason, Unavailable, reason_of
@@ -41,6 +42,8 @@ from twisted_kv.state_machine.commands import LOGGED_CHARACTERS_MAX, LOGGED_PREF
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
+from twisted_kv.state_machine.keys.job_partitions import LAYOUT_KEY, split_partition_name
+from twisted_kv.state_machine.keys.jobs import queue_of
 from twisted_kv.state_machine.keys.key_value_hash import hash_item
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.quoting import quote
@@ -169,6 +172,8 @@ async def restore(
     )
     await writer.run(run_read)
     unused_pages = await check_collections(clerk, collections.former_pages(), timeout, report)
+    for name in jobs.partitioned_queues:  # the backup and the cluster may have had different partition counts
+        await StoredQueue(clerk, name).repair_layout()
     done.others -= 0 if mode == "replace" else unused_pages
     await log("finished", done.written, done.deleted)
     return done
@@ -453,9 +458,13 @@ class ChangedJobs:
 
     Args:
         there: the keys of the cluster.
+
+    Attributes:
+        partitioned_queues: the queues that have partitions in the backup.
     """
 
     def __init__(self, there: Collection[str]) -> None:
+        self.partitioned_queues: set[str] = set()
         self._there = there
         matches = [found for key in there if (found := JOB_KEY.match(key)) and found[2] in _STATES]
         # For each job in the cluster, the number of its keys that only the backup has.
@@ -464,6 +473,8 @@ class ChangedJobs:
 
     def note(self, key: str) -> None:
         """Record a key of the backup."""
+        if key.endswith(f"}}/{LAYOUT_KEY}") and (name := queue_of(key)[0]):
+            self.partitioned_queues.add(split_partition_name(name)[0])
         if key not in self._there and (found := JOB_KEY.match(key)) and (job := (found[1], found[3])) in self._missing:
             self._missing[job] += 1
             if found[2] in _STATES:

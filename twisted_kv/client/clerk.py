@@ -432,7 +432,13 @@ class Clerk(KeyCalls):
         return Once(self, self._watch_requests, name, within, value, ttl, wait, timeout)
 
     def queue(
-        self, name: str, *, ttl: Seconds = 10.0, attempts_max: int | None = None, failed_ttl: Seconds | None = None
+        self,
+        name: str,
+        *,
+        ttl: Seconds = 10.0,
+        attempts_max: int | None = None,
+        failed_ttl: Seconds | None = None,
+        partitions: int | None = None,
     ) -> JobQueue:
         """Return a job queue that any number of workers can share.
 
@@ -446,8 +452,10 @@ class Clerk(KeyCalls):
                 failed. By default, they retry it indefinitely.
             failed_ttl: the number of seconds for which the store keeps a job that such a worker marks as failed. By
                 default, there is no limit.
+            partitions: the minimum number of partitions, up to 128. Partitions spread a queue over several groups, but
+                jobs are no longer delivered in order. The first call on the queue stores the number for all clients.
         """
-        return JobQueue(self, self._watch_requests, name, ttl, attempts_max, failed_ttl)
+        return JobQueue(self, self._watch_requests, name, ttl, attempts_max, failed_ttl, partitions)
 
     def live_dict(self, prefix: str = "") -> LiveDict:
         """Return an automatically updated dictionary of the keys that start with ``prefix``.

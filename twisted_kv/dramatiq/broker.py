@@ -15,6 +15,7 @@ from dramatiq.middleware import SkipMessage
 
 from twisted_kv.blocking import BadRequest, Clerk, GroupFull, JobQueue, KVError, StoredJob
 from twisted_kv.client.calls.optimistic import TransactionWrites
+from twisted_kv.client.calls.queue_layouts import check_partitions
 from twisted_kv.dramatiq import nested_actors
 from twisted_kv.dramatiq.consumer import JobConsumer
 from twisted_kv.dramatiq.delivery import JobDelivery, announce, is_temporary, log
@@ -42,6 +43,7 @@ class Broker(dramatiq.Broker):
             job: at least 2, or None for no limit. The last delivery waits for the other tasks of its process to end
             and runs alone for up to a minute, so that a message does not fail because another one kills the worker.
         failed_ttl: the number of seconds for which a failed job is kept, or None for no limit.
+        partitions: the minimum number of partitions of each queue, as for ``Clerk.queue``.
         middleware: the middleware to use, as for any Dramatiq broker.
 
     Attributes:
@@ -60,6 +62,7 @@ class Broker(dramatiq.Broker):
         ttl: float | timedelta = 60.0,
         deliveries_max: int | None = 5,
         failed_ttl: float | timedelta | None = None,
+        partitions: int | None = None,
         middleware: list[dramatiq.Middleware] | None = None,
     ) -> None:
         if not isinstance(clerk, Clerk | None):
@@ -68,6 +71,7 @@ class Broker(dramatiq.Broker):
             raise TypeError("the broker takes a Clerk or a url, but not both")
         if deliveries_max is not None and (type(deliveries_max) is not int or deliveries_max < 2):
             raise BadRequest("deliveries_max must be a whole number of at least 2, or None for no limit")
+        self._partitions = check_partitions("", partitions)
         super().__init__(middleware)
         self.clerk = clerk or Clerk(url)
         self._owns_clerk = clerk is None
@@ -91,6 +95,7 @@ class Broker(dramatiq.Broker):
             self.emit_before("declare_queue", queue_name)
             # A subclass of the Clerk may override the method with the signature of version 0.3.
             newer: dict[str, Any] = {} if self._failed_ttl is None else {"failed_ttl": self._failed_ttl}
+            newer |= {} if self._partitions == 1 else {"partitions": self._partitions}
             self.queues[queue_name] = self.clerk.queue(queue_name, ttl=self._ttl, **newer)
             self.emit_after("declare_queue", queue_name)
 
@@ -106,7 +111,7 @@ class Broker(dramatiq.Broker):
         stored = to_store(message, delay)
         if current is not None and current.stored.is_committed and current.is_same(message):
             stored = stored._replace(is_committed=True)  # a middleware postpones it
-        sent = outgoing(message, delay, stored)
+        sent = outgoing(self, message, delay, stored)
         self.clerk.transact(then=[sent.job])
         announce(self, sent)
         return message
@@ -121,7 +126,7 @@ class Broker(dramatiq.Broker):
         """
         message = with_eta(message, delay)
         self.emit_before("enqueue", message, delay)
-        sent = outgoing(message, delay, to_store(message, delay))
+        sent = outgoing(self, message, delay, to_store(message, delay))
         tx.add_step(sent.job, partial(announce, self, sent))
 
     def finish_in(self, tx: TransactionWrites) -> None:

@@ -159,9 +159,9 @@ class JobDelivery(dramatiq.MessageProxy):
             stored = to_store(message, delay)
             if self.is_same(message) and not (self._retry or self.failed):
                 stored = stored.at(self.job.attempt, is_last=False)
-                self._retry = outgoing(message, delay, stored, self.claim.value_bytes_max)
+                self._retry = outgoing(self.broker, message, delay, stored, self.claim.value_bytes_max)
             else:
-                self._followers.append(outgoing(message, delay, stored))
+                self._followers.append(outgoing(self.broker, message, delay, stored))
         except Exception as error:
             self.fail_follow_up(error)
             raise

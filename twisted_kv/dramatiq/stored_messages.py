@@ -141,11 +141,18 @@ def to_store(message: dramatiq.Message[Any], delay: int | timedelta | None) -> S
 
 
 def outgoing(
-    message: dramatiq.Message[Any], delay: int | timedelta | None, stored: StoredMessage, bytes_max: float = inf
+    broker: dramatiq.Broker,
+    message: dramatiq.Message[Any],
+    delay: int | timedelta | None,
+    stored: StoredMessage,
+    bytes_max: float = inf,
 ) -> Outgoing:
     """Return an Outgoing: the message, and the transaction step that adds its stored form to its queue."""
-    id = message.options.get(ID_OPTION)
-    job = TrackedEnqueue(message.queue_name, stored.encode(bytes_max), max(0.0, _seconds(delay)), id, receipt=Receipt())
+    id, value = message.options.get(ID_OPTION), stored.encode(bytes_max)
+    partitions = getattr(broker, "_partitions", 1)
+    job = TrackedEnqueue(
+        message.queue_name, value, max(0.0, _seconds(delay)), id, receipt=Receipt(), partitions=partitions
+    )
     return Outgoing(message, delay, job)
 
 

@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.calls.transactions import queue_prefix
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.client.coordination.stored_jobs import count_queues
+from twisted_kv.client.coordination.stored_queue import count_queues
 from twisted_kv.constants import MIB
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, NotAuthorized

@@ -11,12 +11,22 @@ from typing import Final
 
 from twisted_kv.replica.member import Member
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.keys.job_names import COUNTED_KINDS, JobCounts, counts_from, range_by_time
+from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.keys.job_names import COUNTED_KINDS, JobCounts, counts_from, range_by_time, sum_of_counts
+from twisted_kv.state_machine.keys.job_partitions import (
+    LAYOUT_KEY,
+    parse_layout,
+    partition_prefix,
+    range_of_older_workers,
+    split_partition_name,
+)
 from twisted_kv.state_machine.keys.jobs import queue_of, range_of_kind
+from twisted_kv.state_machine.keys.key_order import KeyOrder
+from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.slices import SLICE_WORK, STEP_WORK, Work
 
 QUEUES_MAX: Final = 100
-"""The maximum number of queues reported per group. Each queue has five series."""
+"""The maximum number of queues reported per group. Each queue has five or six series."""
 
 
 class QueueCounts:
@@ -24,23 +34,27 @@ class QueueCounts:
 
     Attributes:
         has_more: whether the last result leaves out some queues.
+        older_workers: for each partitioned queue whose partition 0 is in this group, the number of idle workers that do
+            not support partitions.
     """
 
     def __init__(self, member: Member) -> None:
         self.has_more = False
+        self.older_workers: dict[str, int] = {}
         self._member = member
-        self._found: dict[str, tuple[dict[str, int], str]] = {}
+        self._found: dict[str, list[tuple[dict[str, int], str]]] = {}
         self._counting: Work[None] | None = None
 
     def read(self) -> dict[str, JobCounts]:
-        """Return the job counts by queue name. The result is empty unless this member leads a group."""
+        """Return the counts of this group's partitions by queue name, or nothing unless this member is the leader."""
         machine, replica = self._member.machine, self._member.replica
         if not isinstance(machine, GroupMachine) or replica is None or not replica.is_leader:
-            self._found, self.has_more = {}, False
+            self._found, self.older_workers, self.has_more = {}, {}, False
         elif self._counting is None:
             self._counting = self._count(machine)
             replica.between_jobs().addCallback(self._continue)
-        return {name: counts_from(keys, first, time.time()) for name, (keys, first) in self._found.items()}
+        now = time.time()
+        return {name: sum_of_counts([counts_from(*part, now) for part in parts]) for name, parts in self._found.items()}
 
     def _continue(self, is_possible: bool) -> None:
         """Do one slice of the counting."""
@@ -53,20 +67,37 @@ class QueueCounts:
         self._counting = None
 
     def _count(self, machine: GroupMachine) -> Work[None]:
-        found: dict[str, tuple[dict[str, int], str]] = {}
-        for copy in sorted(machine.served_copies, key=lambda copy: copy.shard):
-            keys, start = copy.contents.keys, "queue/{"
+        found: dict[str, list[tuple[dict[str, int], str]]] = {}
+        older_workers: dict[str, int] = {}
+        copies = {copy.shard: copy for copy in machine.served_copies}
+        shards = len(machine.configuration.shards)
+        for shard in sorted(copies):
+            keys, start = copies[shard].contents.keys, "queue/{"
             while keys.may_have_queues and len(found) <= QUEUES_MAX:
-                order = keys.order
-                yield from order.sort()
-                if order is not keys.order:  # it became outdated during a pause
-                    continue
-                if (key := next(order.range(start, "queue/|"), None)) is None:
+                if (key := next((yield from _sorted_keys(keys)).range(start, "queue/|"), None)) is None:
                     break
                 name, start = queue_of(key)
-                if name:
-                    prefix = f"queue/{{{name}}}/"
-                    counted = {kind: order.count(*range_of_kind(prefix, kind)) for kind in COUNTED_KINDS}
-                    found[name] = counted, next(order.range(*range_by_time(prefix)), "")
-                yield 4 * STEP_WORK
+                queue, first = split_partition_name(name)
+                if name and queue not in found:
+                    size = parse_layout(keys.get(partition_prefix(queue, first) + LAYOUT_KEY)).size
+                    parts = found[queue] = []
+                    for partition in sorted({first, *range(size)}):
+                        prefix = partition_prefix(queue, partition)
+                        if (copy := copies.get(shard_of(prefix, shards))) is not None:
+                            order = yield from _sorted_keys(copy.contents.keys)
+                            counted = {kind: order.count(*range_of_kind(prefix, kind)) for kind in COUNTED_KINDS}
+                            parts.append((counted, next(order.range(*range_by_time(prefix)), "")))
+                            if size > 1 and not partition:
+                                older_workers[queue] = order.count(*range_of_older_workers(prefix))
+                        yield 3 * STEP_WORK
+                yield STEP_WORK
         self._found, self.has_more = dict([*found.items()][:QUEUES_MAX]), len(found) > QUEUES_MAX
+        self.older_workers = {queue: count for queue, count in older_workers.items() if queue in self._found}
+
+
+def _sorted_keys(keys: KeyTable) -> Work[KeyOrder]:
+    while True:
+        order = keys.order
+        yield from order.sort()
+        if order is keys.order:  # otherwise, it became outdated during a pause
+            return order

@@ -62,6 +62,7 @@ from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.errors import CommandRefused, GroupFull, NotAuthorized
 from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.keys.job_partitions import other_partitions_prefix
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.users import User
 
@@ -423,7 +424,9 @@ def restore_command(
         saved_users = archive.read_users() if users else None
         if saved_users == []:
             write_error("this backup has no users: its cluster had none, or a version before 0.3 has taken it")
-        request = _Restore(archive, chosen[0] if chosen else "empty", names, prefixes, saved_users, yes, options)
+        request = _Restore(
+            archive, chosen[0] if chosen else "empty", names, prefixes, queues, saved_users, yes, options
+        )
         return run_with_clients(options, request.check if check else request.write)
 
 
@@ -433,7 +436,7 @@ class _Restore:
 
     Attributes:
         names: the name used in messages for each prefix, including queue prefixes.
-        prefixes: the values of ``--prefix``.
+        prefixes, queues: the values of ``--prefix`` and ``--queue``.
         users: the users to restore, or None if they were not requested.
     """
 
@@ -441,6 +444,7 @@ class _Restore:
     mode: RestoreMode
     names: dict[str, str]
     prefixes: tuple[str, ...]
+    queues: tuple[str, ...]
     users: list[User] | None
     is_confirmed: bool
     options: ConnectionOptions
@@ -448,7 +452,7 @@ class _Restore:
 
     def __post_init__(self) -> None:
         self._manifest, self._timeout = self.archive.manifest, self.options.timeout_seconds
-        self._selection = KeySelection(self.names)
+        self._selection = KeySelection([*self.names, *map(other_partitions_prefix, self.queues)])
         self._total = self._manifest.keys if self._selection.is_all else None
         self._scope = "" if self._selection.is_all else f" with {' or '.join(self.names.values())}"
         self._origin = f"the backup of {self._manifest.begun}, which has {self._manifest.keys} keys"

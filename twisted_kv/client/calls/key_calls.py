@@ -14,7 +14,8 @@ from twisted_kv.client.batching.pending_calls import ENTRY, READ, check_scan, pl
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease, Lease, NewLease, Seconds
 from twisted_kv.client.calls.new_counters import transact_with_counters
-from twisted_kv.client.calls.new_jobs import NewJobs, id_keys
+from twisted_kv.client.calls.new_jobs import NewJobs, prepare_jobs
+from twisted_kv.client.calls.queue_layouts import KnownQueues
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import (
     AnyStep,
@@ -26,7 +27,6 @@ from twisted_kv.client.calls.transactions import (
     Is,
     Put,
     Transacted,
-    queue_prefix,
 )
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.entry import Entry
@@ -58,6 +58,10 @@ class KeyCalls(ABC):
     def router(self) -> Router:
         """The Router, for use by servers and commands. Subclasses may use this name for something else."""
         return self._router
+
+    @cached_property
+    def _queues(self) -> KnownQueues:
+        return KnownQueues(self._router)
 
     @abstractmethod
     def close(self) -> Deferred[None]:
@@ -303,13 +307,7 @@ class KeyCalls(ABC):
         return done.addCallback(_check_conflict, change.key, revision)
 
     async def _prepare_jobs(self, steps: Iterable[AnyStep | Enqueue], deadline: float) -> NewJobs:
-        """Prepare to add the jobs in these steps, and return a NewJobs object that names them.
-
-        Due jobs in the same queues are requeued first, so that the new jobs do not overtake them.
-        """
-        prefixes = {queue_prefix("queue", step.queue): None for step in steps if isinstance(step, Enqueue)}
-        await self._router.due_jobs.before_adding(prefixes, deadline)
-        return NewJobs(self._router.unix_time(), self._router.random)
+        return await prepare_jobs(self._router, self._queues, steps, deadline)
 
     async def _transact_with_counters(
         self,
@@ -330,24 +328,50 @@ class KeyCalls(ABC):
         otherwise: Sequence[AnyStep | Enqueue],
         timeout: float | None,
     ) -> Transacted:
-        """Execute a transaction that adds jobs. If some job IDs are already in use, retry it without those jobs."""
+        """Execute a transaction that adds jobs. Retry it if the cached partition count of a queue was outdated."""
         deadline = self._router.deadline_after(timeout)
-        left = partial(self._router.seconds_until, deadline)
-        jobs = await self._prepare_jobs([*then, *otherwise], deadline)
-        used: set[str] = set()
         while True:
-            first, second = jobs.expand(then, used), jobs.expand(otherwise, used) if otherwise else []
+            jobs = await self._prepare_jobs([*then, *otherwise], deadline)
+            with jobs.explaining_denial():
+                if (done := await self._add_jobs(jobs, when, then, otherwise, deadline)) is not None:
+                    return done
+
+    async def _add_jobs(
+        self,
+        jobs: NewJobs,
+        when: Sequence[Is],
+        then: Sequence[AnyStep | Enqueue],
+        otherwise: Sequence[AnyStep | Enqueue],
+        deadline: float,
+    ) -> Transacted | None:
+        """Execute a transaction without the jobs whose IDs are in use. Return None if a layout was outdated."""
+        left = partial(self._router.seconds_until, deadline)
+        checks, reads = jobs.layout_conditions(), [*map(Get, jobs.layouts)]
+        if checks and not all(isinstance(step, Get) for step in otherwise):
+            # A failed check would execute the writes of ``otherwise``, so the layouts can only be checked beforehand.
+            values = await for_each_key(jobs.layouts, lambda key: self._router.begin(READ, key, None, None, left()))
+            if await jobs.correct_layouts(values, deadline):
+                return None
+            checks, reads = [], []
+        while True:
+            first, second = jobs.expand(then), jobs.expand(otherwise) if otherwise else []
             if not (when or any(first) or any(second)):
                 return Transacted(True, (None,) * len(then), 0)
             try:
-                done = await self._router.transact(when, [*chain(*first)], [*chain(*second)], left())
+                done = await self._router.transact(
+                    [*when, *checks], [*chain(*first)], [*chain(*second), *reads], left()
+                )
                 break
             except WrongType:
-                keys = [key for key in id_keys([*then, *otherwise]) if key not in used]
+                keys = [key for key in jobs.id_keys if key not in jobs.used_ids]
                 found = await for_each_key(keys, lambda key: self.entry(key, timeout=left()))
                 if not any(found.values()):
                     raise
-                used.update(key for key, entry in found.items() if entry)
+                jobs.used_ids.update(key for key, entry in found.items() if entry)
+        if reads and not done.succeeded:
+            values = {entry.key: entry.value for entry in done.results[-len(reads) :] if entry}
+            if await jobs.correct_layouts(values, deadline):
+                return None
         results = iter(done.results)
         # The first step of a job is a put, whose result is None.
         firsts = [[*islice(results, len(part)), None][0] for part in (first if done.succeeded else second)]

@@ -19,7 +19,6 @@ from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease, Seconds
 from twisted_kv.client.calls.new_counters import counter_keys, expand_counters
-from twisted_kv.client.calls.new_jobs import id_keys
 from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Increment, Put
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, Unavailable, WrongType
@@ -203,10 +202,12 @@ class TransactionWrites:
             for step in steps:
                 attempt.add(step)
         if any(isinstance(step, Enqueue) for step in attempt.steps):
-            keys = id_keys(attempt.steps)
-            used = await attempts.read(attempt, keys) if keys else ()
-            jobs = await attempts._clerk._prepare_jobs(attempt.steps, attempts._budget.deadline)
-            attempt.steps = [*chain(*jobs.expand(attempt.steps, used))]
+            deadline = attempts._budget.deadline
+            jobs = await attempts._clerk._prepare_jobs(attempt.steps, deadline)
+            with jobs.explaining_denial():
+                found = await attempts.read(attempt, keys) if (keys := [*jobs.id_keys, *jobs.layouts]) else {}
+            attempt.is_invalid |= await jobs.correct_layouts(found, deadline)
+            attempt.steps = [*chain(*jobs.expand(attempt.steps, found))]
         if self._fences and not attempt.steps:  # without writes, there may be no commit to check the fences
             await attempts.read(attempt, [fence.key for fence in self._fences])
         for key, token, _ in self._fences:

@@ -39,6 +39,7 @@ class JobClaim:
         failed_ttl: the number of seconds for which the job is kept if it fails, or None for no limit.
 
     Attributes:
+        prefix: the key prefix of the job's partition.
         value_key: the key of the job's value, which is unique across all queues.
         is_released: whether the worker has reported its result or returned the job, after which it can no longer change
             the job.
@@ -50,7 +51,7 @@ class JobClaim:
         self.is_released = False
         self.value_key, self._waiting, self._running, self._worker = job_keys(prefix, taken.name)
         self._clerk = clerk
-        self._prefix = prefix
+        self.prefix = prefix
         self._failed_ttl = failed_ttl
         self._value_revision_max = taken.token
         # A transaction that replaces the value does not report its revision. If its outcome is unknown, the changed
@@ -78,7 +79,7 @@ class JobClaim:
         """
         steps: list[Put | Delete] = [] if value is None else [Put(self.value_key, value)]
         if delay:
-            delayed = f"{self._prefix}delayed/{self.name}"
+            delayed = f"{self.prefix}delayed/{self.name}"
             # Recreate the worker key, which invalidates this worker's token.
             steps += [Delete(self._worker), Put(self._worker, "", ttl=delay), Put(delayed, "", ttl=delay)]
         return steps
@@ -88,7 +89,7 @@ class JobClaim:
         router = self._clerk._router
         traceback = error.traceback if router.value_bytes_max >= FAILED_JOB_BYTES_MAX else None
         facts = FailedJob(self.attempt, error.text, router.unix_time(), router.process_name() or None, traceback)
-        return steps_to_fail(self._prefix, self.name, value, facts, self._failed_ttl)
+        return steps_to_fail(self.prefix, self.name, value, facts, self._failed_ttl)
 
     def steps_to_return(self) -> list[Put | Delete]:
         """Return the steps that undo this attempt, so that it does not count."""

@@ -2,7 +2,7 @@
 
 A worker takes a job with one request, and finishes it with another. Idle workers compete for a lock, the *idle lock*.
 Only its holder watches for new jobs, while the other idle workers wait for the lock. The cost of a job therefore does
-not grow with the number of idle workers.
+not grow with the number of idle workers. partition_worker takes the jobs of a queue that has several partitions.
 """
 
 from __future__ import annotations
@@ -20,22 +20,26 @@ from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensur
 from twisted_kv.client.batching.pending_calls import TAKE_SECONDS_MAX
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, Lease, Seconds, in_seconds, to_ms
-from twisted_kv.client.calls.new_jobs import checked_delay, id_keys
+from twisted_kv.client.calls.new_jobs import Receipt, TrackedEnqueue, checked_delay
 from twisted_kv.client.calls.optimistic import JobFence
-from twisted_kv.client.calls.transactions import Enqueue, Is, queue_prefix
+from twisted_kv.client.calls.queue_layouts import REFRESH_SECONDS, KnownQueue, check_partitions
+from twisted_kv.client.calls.transactions import Enqueue, Get, Is, queue_prefix
+from twisted_kv.client.coordination.idle_workers import IdleWorker
 from twisted_kv.client.coordination.job_claim import LOST, JobClaim, Steps
 from twisted_kv.client.coordination.job_loops import job_iterator
-from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, REPEAT_SECONDS, Lock
+from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, REPEAT_SECONDS, Lock, first_of
 from twisted_kv.client.coordination.older_queue import OlderQueue
+from twisted_kv.client.coordination.partition_search import PartitionSearch
+from twisted_kv.client.coordination.partition_worker import PartitionWorker
 from twisted_kv.client.coordination.stored_jobs import (
     FailedJob,
     JobError,
     JobState,
     StoredJob,
-    StoredJobs,
     describe_error,
     steps_to_fail,
 )
+from twisted_kv.client.coordination.stored_queue import StoredQueue
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import checked_wait
 from twisted_kv.client.routing.failed_attempts import closed_error
@@ -52,6 +56,7 @@ from twisted_kv.errors import (
     by_name,
 )
 from twisted_kv.state_machine.keys.job_names import JobCounts, id_of
+from twisted_kv.state_machine.keys.job_partitions import LAYOUT_KEY, NEWER_WORKER_MARK
 from twisted_kv.state_machine.keys.jobs import FinishedJob, FinishJob, NoJob, TakeJob, TakenJob
 from twisted_kv.state_machine.operations import PUT, validate_write
 
@@ -59,6 +64,8 @@ DELAY_SECONDS_MAX: Final = 60.0
 """The maximum retry delay. A job is delayed by a second after its first error, and the delay then doubles."""
 IDLE_LOCK_TTL_MAX: Final = 10.0
 """The longest that a dead idle worker can delay the others, regardless of the jobs' time to live."""
+LAYOUT_AGE_MAX: Final = 1.0
+"""A worker that finds no job in an unpartitioned queue reads the layout, unless it has done so within this time."""
 ANSWER_SECONDS: Final = 0.01
 """The wait for a take outlasts its request's timeout by this much, because the request's error is more specific."""
 
@@ -153,7 +160,7 @@ class Job:
 
     def key_of(self, kind: str) -> str:
         """Return this job's key of the given kind, such as "value"."""
-        return self._queue._key(kind, self.claim.name)
+        return f"{self.claim.prefix}{kind}/{self.claim.name}"
 
     def leave_block(
         self, kind: type[BaseException] | None, error: BaseException | str | JobError | None
@@ -226,6 +233,9 @@ class _IdleLock(Lock):
 
     _leave_seconds = 0.0  # the worker's next request needs the whole timeout
 
+    def _key_of(self, lease: Lease) -> str:
+        return f"{self._prefix}{NEWER_WORKER_MARK}{lease.number:016x}"
+
 
 class JobQueue:
     """A job queue. Add jobs with ``await queue.put("…")``; any number of workers can run ``async for job in queue``.
@@ -235,6 +245,7 @@ class JobQueue:
         attempts_max: the number of attempts after which a job is marked as failed instead of retried, or None for no
             limit.
         failed_ttl: the number of seconds for which a failed job is kept, or None for no limit.
+        partitions: the minimum number of partitions, or None to use the queue as it is.
 
     Each job runs at least once. It may run again if a worker dies after doing the work but before the job is removed.
     """
@@ -247,6 +258,7 @@ class JobQueue:
         ttl: Seconds,
         attempts_max: int | None,
         failed_ttl: Seconds | None = None,
+        partitions: int | None = None,
     ) -> None:
         if attempts_max is not None and (type(attempts_max) is not int or attempts_max < 1):
             raise BadRequest("attempts_max must be a whole number of at least 1, or None for no limit")
@@ -256,6 +268,7 @@ class JobQueue:
         self._clock = clerk._router.clock
         self._name = name
         self._prefix = queue_prefix("queue", name)
+        self._partitions = check_partitions(name, partitions)
         self._ttl = in_seconds(ttl)
         self._attempts_max = attempts_max or inf
         self._failed_ttl = in_seconds(failed_ttl)
@@ -274,11 +287,12 @@ class JobQueue:
                 first one was due. An ID longer than 256 characters is used only for deduplication, and the job gets a
                 generated ID.
         """
-        return ensureDeferred(self._put(Enqueue(self._name, value, delay, id), timeout))
+        job = TrackedEnqueue(self._name, value, delay, id, receipt=Receipt(), partitions=self._partitions)
+        return ensureDeferred(self._put(job, timeout))
 
     def count(self) -> Deferred[int]:
         """Fire with the total number of waiting, running and delayed jobs."""
-        return self._clerk.count(self._key("value", ""))
+        return ensureDeferred(self._stored(None).count())
 
     def counts(self, *, timeout: float | None = None) -> Deferred[JobCounts]:
         """Fire with the number of jobs in each state and the age of the oldest job."""
@@ -289,8 +303,8 @@ class JobQueue:
     ) -> Deferred[list[StoredJob]]:
         """Fire with a list of all jobs, or only those in one ``state``: "waiting", "running", "delayed" or "failed".
 
-        Failed jobs are sorted by ID, and the others roughly by the time they were first due. The list is not a
-        consistent snapshot, so it may omit jobs that change state during the call.
+        Failed jobs are sorted by ID, and the others roughly by the time they were first due, within each
+        partition. The list is not a consistent snapshot, so it may omit jobs that change state during the call.
 
         Args:
             limit: the maximum number of jobs to return.
@@ -314,7 +328,7 @@ class JobQueue:
         return ensureDeferred(self._stored(timeout).retry_all())
 
     def clear(self, *, timeout: float | None = None) -> Deferred[int]:
-        """Atomically remove all jobs and free their IDs. Fires with the number of jobs removed.
+        """Remove all jobs and free their IDs, atomically in each partition. Fires with the number of jobs removed.
 
         A running job is not interrupted, but its worker gets LeaseLost when it tries to finish the job.
         """
@@ -351,34 +365,49 @@ class JobQueue:
     def _seconds_until(self, ends_at: float) -> float:
         return max(0.0, ends_at - self._clock.seconds())
 
-    def _older_queue(self) -> OlderQueue:
-        return OlderQueue(self._clerk, self._prefix, self._router.random.getrandbits)
+    def _older_queue(self, prefix: str) -> OlderQueue:
+        return OlderQueue(self._clerk, prefix, self._router.random.getrandbits)
 
-    def _stored(self, timeout: float | None) -> StoredJobs:
-        return StoredJobs(self._clerk, self._prefix, timeout)
+    def _stored(self, timeout: float | None) -> StoredQueue:
+        return StoredQueue(self._clerk, self._name, timeout, self._partitions)
 
     async def _put(self, job: Enqueue, timeout: float | None) -> str:
         if (refused := validate_write(PUT, self._prefix, job.value, VALUE_BYTES_CEILING)) is not None:
             raise by_name(refused.error, refused.text)
         deadline = self._router.deadline_after(timeout)
-        name, steps = (await self._clerk._prepare_jobs([job], deadline)).add(job)
-        is_new = [Is(key, exists=False) for key in id_keys([job])]
-        is_added = await self._clerk.transact(is_new, steps, timeout=self._router.seconds_until(deadline))
-        return id_of(name) if is_added or job.id is None else job.id
+        while True:
+            jobs = await self._clerk._prepare_jobs([job], deadline)
+            name, steps = jobs.add(job)
+            if not jobs.used_ids:
+                when = [*[Is(key, exists=False) for key in jobs.id_keys], *jobs.layout_conditions()]
+                with jobs.explaining_denial():
+                    done = await self._clerk.transact(
+                        when, steps, [*map(Get, jobs.layouts)], timeout=self._router.seconds_until(deadline)
+                    )
+                if done:
+                    return id_of(name)
+                if await jobs.correct_layouts({each.key: each.value for each in done.results if each}, deadline):
+                    continue
+            return job.id or id_of(name)
 
-    async def _next(self, given: Seconds | None) -> Job | None:
+    async def _next(self, given: Seconds | None, confirms: bool = True) -> Job | None:
+        """Like ``next``. Without ``confirms``, the result can be None although some partitions have jobs."""
         wait = checked_wait(given)
         ends_at = inf if wait is None else self._clock.seconds() + wait
         while True:
+            queue = self._clerk._queues.get(self._name)
             try:
-                if isinstance(found := await self._take(), Job):
-                    return found
-                if not self._seconds_until(ends_at):
-                    return None
-                idle_lock = self._make_idle_lock(ends_at)
-                await idle_lock.acquire()
-                # Do not await the release, because canceling that wait would waste one of the job's attempts.
-                return await ensureDeferred(self._wait_for_job(idle_lock, ends_at)).addBoth(_release, idle_lock)
+                queue.before_take()
+                if self._partitions > 1:
+                    await queue.prepare(self._partitions, self._router.deadline_after(None))
+                layout = queue.layout
+                if layout.size == 1:
+                    job = await self._next_unpartitioned(queue, ends_at)
+                else:
+                    job = await self._next_partitioned(queue, ends_at, confirms)
+                if job is not None or queue.layout is layout:
+                    return job
+                continue
             except LockHeld:
                 continue  # the worker that has the idle lock may be dead
             except Closed:
@@ -390,29 +419,64 @@ class JobQueue:
                     raise self._no_answer() from error
             await self._router.pause(min(GUARD_AFTER_SECONDS, self._seconds_until(ends_at)))
 
+    async def _next_partitioned(self, queue: KnownQueue, ends_at: float, confirms: bool) -> Job | None:
+        """Return the next job, or None if the wait has ended or the layout has changed."""
+        search = queue.search = queue.search or PartitionSearch(queue, self._watch_requests)
+        make_idle = partial(IdleWorker, self._clerk, self._watch_requests, search, min(self._ttl, IDLE_LOCK_TTL_MAX))
+        with queue.explaining_denial():
+            return await PartitionWorker[Job](self._router, search, self._take, make_idle, ends_at).next(confirms)
+
+    async def _next_unpartitioned(self, queue: KnownQueue, ends_at: float) -> Job | None:
+        """Return the next job, or None if the wait has ended or the layout has changed."""
+        layout = queue.layout
+        if isinstance(found := await self._take(self._prefix), Job):
+            return found
+        await queue.refresh(LAYOUT_AGE_MAX)
+        if queue.layout is not layout or not self._seconds_until(ends_at):
+            return None
+        jobs: list[Job | None] = []
+        waiting = ensureDeferred(self._wait_as_idle(queue, ends_at)).addCallback(jobs.append)
+        await first_of([waiting, queue.changed.wait(), ensureDeferred(self._poll_layout(queue))])
+        return jobs[0] if jobs else None
+
+    async def _wait_as_idle(self, queue: KnownQueue, ends_at: float) -> Job | None:
+        idle_lock = self._make_idle_lock(ends_at)
+        await idle_lock.acquire()
+        # Do not await the release, because canceling that wait would waste one of the job's attempts.
+        return await ensureDeferred(self._wait_for_job(queue, idle_lock, ends_at)).addBoth(_release, idle_lock)
+
+    async def _poll_layout(self, queue: KnownQueue) -> None:
+        """Keep reading the layout, because the holder of the idle lock may be an older worker that ignores it."""
+        while True:
+            await self._router.pause(REFRESH_SECONDS)
+            queue.refresh_if_older(REFRESH_SECONDS / 2)
+            if self._partitions > 1:
+                await queue.prepare(self._partitions, self._router.deadline_after(None))
+
     def _no_answer(self) -> Unavailable:
         return Unavailable(f"no answer to the request for a job of {self._name!r}: try again")
 
-    async def _wait_for_job(self, idle_lock: Lock, ends_at: float) -> Job | None:
-        while isinstance(found := await self._take(), NoJob):
+    async def _wait_for_job(self, queue: KnownQueue, idle_lock: Lock, ends_at: float) -> Job | None:
+        while isinstance(found := await self._take(self._prefix), NoJob):
+            queue.refresh_if_older(LAYOUT_AGE_MAX)
             if not (seconds := self._seconds_until(ends_at)):
                 return None
             if found.is_locked:  # poll, because an aborted transaction changes no key
                 await self._router.pause(REPEAT_SECONDS)
                 continue
-            changed = ensureDeferred(self._wait_for_change(idle_lock, found.revision))
+            changed = ensureDeferred(self._wait_for_change(queue, idle_lock, found.revision))
             with suppress(TimeoutError):
                 await (changed if seconds == inf else changed.addTimeout(seconds, self._clock))
         return found
 
-    async def _take(self) -> Job | NoJob:
-        """Take the oldest waiting job, or return NoJob if there is none.
+    async def _take(self, prefix: str) -> Job | NoJob:
+        """Take the oldest waiting job of a partition, or return NoJob if there is none.
 
         If the caller stops waiting, the request continues, and any job that it gets is returned to the end of the
         queue. To avoid that where possible, this method first takes over any such request that is still pending.
         Otherwise, every wait that was canceled during an outage would move a job to the end of the queue.
         """
-        router, kind = self._router, (self._prefix, self._ttl, self._attempts_max)
+        router, kind = self._router, (prefix, self._ttl, self._attempts_max)
         while True:
             if not router.known_shards:
                 await router.count_shards(router.deadline_after(None))
@@ -424,13 +488,13 @@ class JobQueue:
                             return job
                 if not router.takes_calls:
                     raise closed_error()
-                found = await router.shield(ensureDeferred(self._take_any()), _return_unused, deadline, kind)
+                found = await router.shield(ensureDeferred(self._take_any(prefix)), _return_unused, deadline, kind)
             except TimeoutError:
                 raise self._no_answer() from None
             if found is not None:
                 return found
 
-    async def _take_any(self) -> Job | NoJob | None:
+    async def _take_any(self, prefix: str) -> Job | NoJob | None:
         """Take a job under a new lease, or return NoJob if none is waiting.
 
         Return None if the caller must try again. That happens if another worker was faster, or if the job has no value
@@ -439,8 +503,8 @@ class JobQueue:
         lease = await self._clerk.lease(self._ttl)
         try:
             deadline = self._clock.seconds() + TAKE_SECONDS_MAX
-            taken = await lease.begin_by(self._prefix, partial(self._request_job, lease), deadline)
-            taken = taken or await self._older_queue().take(lease)
+            taken = await lease.begin_by(prefix, partial(self._request_job, prefix, lease), deadline)
+            taken = taken or await self._older_queue(prefix).take(lease)
         except BaseException:
             lease.end()
             raise
@@ -448,20 +512,20 @@ class JobQueue:
             lease.end()
             return taken
         value = taken.data if taken.text is None else taken.text
-        job = Job(self, JobClaim(self._clerk, self._prefix, taken, lease, self._failed_ttl), value)
+        job = Job(self, JobClaim(self._clerk, prefix, taken, lease, self._failed_ttl), value)
         if value is None:  # this queue's keys are being deleted or restored
             await job.give_back(delay=DELAY_SECONDS_MAX)
         elif job.attempt > self._attempts_max:
             error = "the worker has not finished the job: it died, was cut off, or dropped the job"
             facts = FailedJob(job.attempt - 1, error, self._router.unix_time())
-            await job._end_with(steps_to_fail(self._prefix, taken.name, value, facts, self._failed_ttl), timeout=None)
+            await job._end_with(steps_to_fail(prefix, taken.name, value, facts, self._failed_ttl), timeout=None)
         else:
             return job
         return None
 
-    async def _request_job(self, lease: Lease) -> TakenJob | NoJob | None:
+    async def _request_job(self, prefix: str, lease: Lease) -> TakenJob | NoJob | None:
         try:
-            taken = await self._router.change_job(self._prefix, TakeJob(lease.number, to_ms(self._ttl)))
+            taken = await self._router.change_job(prefix, TakeJob(lease.number, to_ms(self._ttl)))
         except KVError as error:
             if error.definite:
                 lease.forget()
@@ -471,12 +535,14 @@ class JobQueue:
             lease.forget()
         return taken
 
-    async def _wait_for_change(self, idle_lock: Lock, revision: int) -> None:
+    async def _wait_for_change(self, queue: KnownQueue, idle_lock: Lock, revision: int) -> None:
         """Wait until one of the queue's keys changes, as when a job is added or a worker stops."""
         own = self._key("turn", "")
         watch = await idle_lock._watch(self._prefix, revision)
         try:
             async for change in watch:
+                if change.key == self._prefix + LAYOUT_KEY:
+                    queue.refresh_if_older(0)
                 if not change.key.startswith(own):
                     return
         finally:
@@ -495,11 +561,11 @@ class JobQueue:
         while True:
             may_be_removed, job._may_be_removed = job._may_be_removed, True
             try:
-                finished = await self._router.change_job(self._prefix, change)
+                finished = await self._router.change_job(job.claim.prefix, change)
                 if isinstance(finished, FinishedJob):
                     job.lease.forget()
                 else:
-                    finished = await self._older_queue().finish(change)
+                    finished = await self._older_queue(job.claim.prefix).finish(change)
                 if finished.state == "lost" and not job.claim.is_released:
                     finished = await self._finish_late(job.claim, may_be_removed)
             except Closed:
@@ -524,6 +590,11 @@ class JobQueue:
         if await claim.execute(claim.steps_to_finish()):
             return FinishedJob("removed")
         return FinishedJob("absent" if may_be_removed and await self._clerk.entry(claim.value_key) is None else "lost")
+
+
+def take_nearby(queue: JobQueue) -> Deferred[Job | None]:
+    """Like ``queue.next(wait=0)``, but try only some partitions, so that a group that is down causes no long delay."""
+    return ensureDeferred(queue._next(0, confirms=False))
 
 
 def _release(result: Any, idle_lock: Lock) -> Any:

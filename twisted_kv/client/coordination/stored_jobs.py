@@ -1,10 +1,9 @@
-"""Counts, lists, cancels and retries the jobs of a queue, with ordinary reads and transactions."""
+"""Counts, lists, cancels and retries the jobs of one partition of a queue, with ordinary reads and transactions."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from traceback import format_exception, format_exception_only
 from typing import Any, Final, Literal, NamedTuple
 
@@ -13,12 +12,11 @@ from msgspec.structs import astuple
 from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
-from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.calls.new_jobs import ID_SECONDS, id_key
 from twisted_kv.client.calls.prefix_deletion import delete_ranges
 from twisted_kv.client.calls.transactions import Delete, Is, Put
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, NotAuthorized, by_name
+from twisted_kv.errors import by_name
 from twisted_kv.state_machine.keys.job_names import (
     COUNTED_KINDS,
     ID_CHARACTERS_MAX,
@@ -29,7 +27,7 @@ from twisted_kv.state_machine.keys.job_names import (
     range_by_time,
     time_part,
 )
-from twisted_kv.state_machine.keys.jobs import job_keys, queue_of, range_of_kind
+from twisted_kv.state_machine.keys.jobs import job_keys, range_of_kind
 from twisted_kv.state_machine.operations import DELETE, check_key, to_number
 from twisted_kv.state_machine.transactions import READ_STEP, TRANSACT, Condition, Step, Transaction
 
@@ -49,7 +47,7 @@ _KINDS_OF_STATES: Final[dict[str, Sequence[str]]] = {
 }
 """Maps each state to the kinds of keys that can list its jobs."""
 JOB_STATES: Final = tuple(_KINDS_OF_STATES)
-_GENERATED_ID: Final = re.compile("t[0-9a-f]{23}|[0-9a-f]{16}")
+GENERATED_ID: Final = re.compile("t[0-9a-f]{23}|[0-9a-f]{16}")
 
 
 class StoredJob(msgspec.Struct, frozen=True):
@@ -147,58 +145,44 @@ def steps_to_fail(prefix: str, name: str, value: Any, facts: FailedJob, ttl: flo
     ]
 
 
-async def count_queues(clerk: KeyCalls, count_max: float, timeout: float | None = None) -> dict[str, JobCounts]:
-    """Return the job counts of up to ``count_max`` readable queues, by name. Each queue takes two requests."""
-    found: dict[str, JobCounts] = {}
-    start = ""
-    while len(found) < count_max:
-        keys = [key async for key in clerk.keys("queue/{", start=start, limit=1, timeout=timeout)]
-        if not keys:
-            break
-        name, start = queue_of(keys[0])
-        if name:
-            with suppress(NotAuthorized):  # the user may read only some of its keys
-                found[name] = await StoredJobs(clerk, f"queue/{{{name}}}/", timeout).counts()
-    return found
-
-
 class StoredJobs:
-    """The jobs of the queue with a given prefix. ``timeout`` applies to each request."""
+    """The jobs of the partition with a given prefix. ``timeout`` applies to each request.
 
-    def __init__(self, clerk: KeyCalls, prefix: str, timeout: float | None = None) -> None:
+    IDs are looked up among those that were added while the queue had ``size`` partitions.
+    """
+
+    def __init__(self, clerk: KeyCalls, prefix: str, timeout: float | None = None, size: int = 1) -> None:
         self._clerk = clerk
         self._prefix = prefix
         self._timeout = timeout
+        self._size = size
 
     async def counts(self) -> JobCounts:
         """Return the number of jobs in each state."""
-        counting = [_first_keys(*range_of_kind(self._prefix, kind), 0) for kind in COUNTED_KINDS]
-        (_, oldest), *counted = await self._read([_first_keys(*range_by_time(self._prefix), 1), *counting])
-        keys = {kind: count for kind, (count, _) in zip(COUNTED_KINDS, counted, strict=True)}
-        return counts_from(keys, Entry(*oldest[0]).key if oldest else "", self._clerk._router.unix_time())
+        return (await self.counts_and_entries(()))[0]
 
-    async def jobs(self, state: str | None, limit: int | None) -> list[StoredJob]:
-        """Return up to ``limit`` jobs in the given state. If ``state`` is None, list the states one after another."""
-        if state is not None and state not in JOB_STATES:
-            raise BadRequest(f"{state!r} is not a state of jobs: use {', '.join(JOB_STATES)}")
-        KeyScan("keys", "", None, None, False, limit)  # checks the limit
-        counts = await self.counts()
-        found: dict[str, StoredJob] = {}
-        for each in JOB_STATES if state is None else (state,):
-            # Stopping at the count avoids scanning all delayed jobs, whose keys are among the running ones.
-            wanted = len(found) + getattr(counts, each)
-            for kind in _KINDS_OF_STATES[each]:
-                await self._collect(each, kind, found, wanted if limit is None else min(wanted, limit))
-        return [*found.values()]
+    async def counts_and_entries(self, others: Sequence[str]) -> tuple[JobCounts, Sequence[Any]]:
+        """Like ``counts``, but read some other keys of the partition in the same request."""
+        counting = [_first_keys(*range_of_kind(self._prefix, kind), 0) for kind in COUNTED_KINDS]
+        steps = [_first_keys(*range_by_time(self._prefix), 1), *counting, *[Step(READ_STEP, key) for key in others]]
+        (_, oldest), *rest = await self._read(steps)
+        keys = {kind: count for kind, (count, _) in zip(COUNTED_KINDS, rest, strict=False)}
+        first = Entry(*oldest[0]).key if oldest else ""
+        return counts_from(keys, first, self._clerk._router.unix_time()), rest[len(counting) :]
+
+    async def collect(self, state: str, found: dict[str, StoredJob], count: int) -> None:
+        """Add jobs in the given state to ``found``, by name, until it contains ``count`` jobs."""
+        for kind in _KINDS_OF_STATES[state]:
+            await self._collect(state, kind, found, count)
 
     async def cancel(self, id: str) -> bool:
         """Remove a job unless it is running. Return whether it was removed."""
         known, failed = await self._look_up(id)
-        names = dict.fromkeys([known and known.value, failed, id if _GENERATED_ID.fullmatch(id) else None])
+        names = dict.fromkeys([known and known.value, failed, id if GENERATED_ID.fullmatch(id) else None])
         for name in filter(None, names):
             if (is_removed := await self._remove(name, known)) is not None:
                 return is_removed
-        if not _GENERATED_ID.fullmatch(id):
+        if not GENERATED_ID.fullmatch(id):
             # The ID key has expired if the job has been due for a day. Usually there are no such jobs.
             start, _ = range_by_time(self._prefix)
             end = f"{self._prefix}value/{time_part(self._clerk._router.unix_time() - ID_SECONDS + CLOCK_ERROR_SECONDS)}"
@@ -238,7 +222,8 @@ class StoredJobs:
     async def clear(self) -> int:
         """Remove all jobs and IDs, but not the keys of idle workers. Return the number of jobs removed."""
         kinds = ("value", "failed-value", "id", *COUNTED_KINDS)
-        steps = tuple(Step(DELETE, start, end=end) for start, end in (range_of_kind(self._prefix, k) for k in kinds))
+        ranges = [*[range_of_kind(self._prefix, kind) for kind in kinds], (f"{self._prefix}id-", f"{self._prefix}id.")]
+        steps = tuple(Step(DELETE, start, end=end) for start, end in ranges)
         return sum((await delete_ranges(self._clerk._router, self._prefix, steps, self._timeout))[:2])
 
     async def _look_up(self, id: str) -> tuple[Entry | None, str | None]:
@@ -246,7 +231,7 @@ class StoredJobs:
 
         Each is None if it does not exist.
         """
-        key = id_key(self._prefix, id)
+        key = id_key(self._prefix, id, self._size)
         if (refused := check_key(key)) is not None:
             raise by_name(refused.error, refused.text)
         if len(id) > ID_CHARACTERS_MAX:

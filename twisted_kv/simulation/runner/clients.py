@@ -52,7 +52,7 @@ from twisted_kv.simulation.workloads.keys import (
     TransactionClient,
     with_reads,
 )
-from twisted_kv.simulation.workloads.queues import JobRecords, QueueClient
+from twisted_kv.simulation.workloads.queues import PARTITIONED_SHARE, JobRecords, QueueClient
 from twisted_kv.simulation.workloads.users import UserWorkload
 from twisted_kv.simulation.world.world import World, between, chance, one_of
 from twisted_kv.state_machine.configuration import shard_of
@@ -207,9 +207,11 @@ class RunClients:
         # Two more clients than holders, so that one waiter can leave the queue before the other.
         for number in range(holders_max + 2):
             yield LockClient(self._context(f"holder-{number}"), "shared", resource)
+        is_partitioned = chance(self._world.random_for("partitions"), PARTITIONED_SHARE)
         records = JobRecords(
             partial(ProtectedResource, self._world.clock, 1, ahead * max(TTL_SECONDS)),
-            lambda: shard_of(SHARED_TAG, SHARDS) in model.rolled_back,
+            lambda: bool(model.rolled_back) if is_partitioned else shard_of(SHARED_TAG, SHARDS) in model.rolled_back,
+            is_partitioned,
         )
         for number in range(2):
             yield QueueClient(self._context(f"worker-{number}"), SHARED_TAG, LEASED_TAGS[1], records)

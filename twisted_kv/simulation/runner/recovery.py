@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from twisted.internet.defer import ensureDeferred
+from twisted.python.failure import Failure
 
 from twisted_kv.constants import CONFIGURATION_POLL_SECONDS, ELECTION_TICKS, MIB, TICK_SECONDS
 from twisted_kv.errors import KVError
@@ -46,6 +47,7 @@ from twisted_kv.simulation.workloads.cross_shard import PREFIX as CROSS_SHARD_PR
 from twisted_kv.simulation.workloads.fenced_writes import PREFIX as FENCED_PREFIX
 from twisted_kv.simulation.workloads.keys import BULK_PREFIX
 from twisted_kv.simulation.workloads.queues import PREFIX as QUEUE_PREFIX
+from twisted_kv.simulation.workloads.queues import QueueClient
 from twisted_kv.simulation.world.world import World, one_of, shuffled
 from twisted_kv.transport.protocol import PEER_STEP
 
@@ -167,6 +169,8 @@ class RecoveryPhase:
         self.wait_for_calls(actors)
         self.join_all_groups()
         self._wait_until_settled(healed, "after the faults")
+        if any(isinstance(actor, QueueClient) for actor in actors):
+            self._delete_job_ids()
         self._wait_until(lambda: not self._expiring_groups(healed), KEYS_EXPIRE, "keys have not expired")
         self._wait_for_changes(watchers)
         self._read_all_keys()
@@ -258,6 +262,19 @@ class RecoveryPhase:
         """Return the groups that serve keys which expire."""
         machines = {gid: self._cluster.machine(names[0]) for gid, names in healed.items() if gid != CONTROLLERS}
         return [gid for gid, machine in machines.items() if machine.next_deadline() is not None]
+
+    def _delete_job_ids(self) -> None:
+        """Delete the ID keys of jobs, which would expire only after a day."""
+
+        async def delete() -> None:
+            keys = [key async for key in self._auditor.keys(QUEUE_PREFIX, timeout=RECOVERY_SECONDS) if "}/id" in key]
+            await self._auditor.delete_many([key for key in keys if "}/idle/" not in key], timeout=RECOVERY_SECONDS)
+
+        failures: list[Failure] = []
+        deleting = ensureDeferred(delete()).addErrback(failures.append)
+        self._wait_until(lambda: deleting.called, CALLS_RETURN, "the IDs of jobs have not been deleted")
+        for failure in failures:
+            self._add_violation(READABLE, f"the IDs of jobs cannot be deleted: {failure.getErrorMessage()}")
 
     def _read_all_keys(self) -> None:
         """Read every key that was ever used, and record it in the history."""

@@ -14,7 +14,7 @@ follows, and optionally the id that the program chose. Before version 0.3, a nam
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 from urllib.parse import unquote
 
@@ -90,3 +90,9 @@ def counts_from(keys: Mapping[str, int], first_key: str, now: float) -> JobCount
     due = due_time(first_key.rpartition("/")[2])
     age = 0.0 if due is None else round(max(0.0, now - due), 3)
     return JobCounts(waiting, keys["worker"] - delayed, delayed, keys["failed"], age)
+
+
+def sum_of_counts(parts: Sequence[JobCounts]) -> JobCounts:
+    """Return the counts of a queue, given the counts of its partitions."""
+    waiting, running, delayed, failed, ages = zip(*map(msgspec.structs.astuple, parts), strict=True)
+    return JobCounts(sum(waiting), sum(running), sum(delayed), sum(failed), max(ages))

@@ -1,0 +1,244 @@
+"""Takes one job from a partitioned queue, following the surveys of partition_search.
+
+No request is awaited for long. A slow take stays pending while the worker tries other partitions, and the first job to
+arrive ends the call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from math import inf
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred
+from twisted.python.failure import Failure
+
+from twisted_kv.client.calls.router import Router
+from twisted_kv.client.coordination.idle_workers import IdleWorker
+from twisted_kv.client.coordination.locks import REPEAT_SECONDS, first_of
+from twisted_kv.client.coordination.partition_search import PATIENCE_SECONDS, PartitionSearch, Section
+from twisted_kv.errors import Closed, LeaseLost, OutcomeUnknown, Overloaded, Unavailable
+from twisted_kv.scheduling.tasks import Occurrence
+from twisted_kv.state_machine.keys.jobs import NoJob
+
+LOOKS_MAX: Final = 3
+"""A worker becomes idle after this many sections had no job. The watcher (idle_workers) covers the others."""
+IDLE_CHECK_SECONDS: Final = 2.0
+"""An idle worker reads the layout at this interval, which also shows whether the idle lock's group is down."""
+
+
+class Returnable(Protocol):
+    """A job."""
+
+    def return_unused(self) -> Deferred[None]: ...
+
+
+J = TypeVar("J", bound=Returnable)
+
+
+def is_temporary(error: BaseException | None) -> bool:
+    """Return whether a worker keeps waiting for a job after this error."""
+    is_outage = isinstance(error, LeaseLost | OutcomeUnknown | Overloaded | Unavailable)
+    return is_outage and not isinstance(error, Closed)
+
+
+class PartitionWorker(Generic[J]):
+    """One call of ``JobQueue.next``.
+
+    Args:
+        take: takes a job from the partition with a given prefix. Canceling it returns the job to the queue.
+        make_idle: returns the object with which this worker waits for jobs.
+        ends_at: when to stop waiting for a job.
+    """
+
+    def __init__(
+        self,
+        router: Router,
+        search: PartitionSearch,
+        take: Callable[[str], Coroutine[Any, Any, J | NoJob]],
+        make_idle: Callable[[], IdleWorker],
+        ends_at: float,
+    ) -> None:
+        self._router = router
+        self._clock = router.clock
+        self._search = search
+        self._queue = search.queue
+        self._take_from = take
+        self._make_idle = make_idle
+        self._ends_at = ends_at
+        self._deadline = max(ends_at, self._clock.seconds()) + router.default_timeout()
+        self._job: J | None = None
+        self._error: BaseException | None = None
+        self._takes: dict[int, Deferred[Any]] = {}
+        self._take_ended = Occurrence()
+        self._must_pause = False
+        self._restart_confirmation()
+
+    async def next(self, confirms: bool) -> J | None:
+        """Return a job. Return None if the layout has changed, or if no partition has a job at the end of the wait.
+
+        Without ``confirms``, a wait ends with None even if only some partitions are known to be empty.
+        """
+        try:
+            await self._seek(confirms)
+        except GeneratorExit:
+            raise  # the coroutine is being garbage-collected, so its Clerk is gone
+        except BaseException:
+            self._cancel_takes()
+            if self._job is not None:
+                self._job.return_unused()
+            raise
+        self._cancel_takes()
+        job, self._job = self._job, None  # a job that the program drops must not stay referenced
+        if job is None and self._error is not None:
+            raise self._error
+        return job
+
+    @property
+    def _is_over(self) -> bool:
+        return self._job is not None or self._error is not None or self._queue.search is not self._search
+
+    async def _seek(self, confirms: bool) -> None:
+        search = self._search
+        while not self._is_over:
+            if self._clock.seconds() >= self._deadline:
+                raise Unavailable(f"some partitions of the queue {self._queue.name!r} do not answer: try again")
+            if self._must_pause:
+                self._must_pause = False
+                await self._wait(REPEAT_SECONDS, self._pause(REPEAT_SECONDS))
+            elif search.has_credits:
+                await self._take(search.use_credit())
+            elif self._clock.seconds() >= self._ends_at and not self._unconfirmed:
+                return
+            elif await self._look_nearby() or self._is_over:
+                continue
+            elif self._clock.seconds() < self._ends_at:
+                await self._wait_for_jobs()
+            elif not confirms:
+                return
+            else:
+                await self._confirm()
+
+    def _restart_confirmation(self) -> None:
+        # A partition is confirmed to be empty by a take, or by a survey that is newer than this number.
+        self._unconfirmed = set(range(self._search.layout.size))
+        self._earlier_surveys = self._search.survey_count
+
+    async def _confirm(self) -> None:
+        """Survey the partitions that are not known to be empty. If some do not answer, keep checking the others."""
+        sections = self._search.sections()
+        if await self._look([each for each in sections if not self._unconfirmed.isdisjoint(each)]) or self._is_over:
+            return
+        if any(partition in self._takes or self._queue.is_down(partition) for partition in self._unconfirmed):
+            await self._wait(PATIENCE_SECONDS, self._pause(PATIENCE_SECONDS))
+            self._restart_confirmation()
+
+    async def _look_nearby(self) -> bool:
+        """Survey the next sections in turn, and then the section of the last job. Return whether jobs were found."""
+        search, sections = self._search, self._search.sections()
+        for _ in range(min(LOOKS_MAX, len(sections))):
+            if await self._look([search.next_section(sections)]):
+                return True
+        is_complete = len(sections) <= LOOKS_MAX
+        return not is_complete and await self._look([each for each in sections if search.last_hit in each])
+
+    async def _look(self, sections: Iterable[Section]) -> bool:
+        """Survey some sections concurrently. Return whether jobs were found."""
+        search = self._search
+        surveys = {each: search.survey(each) for each in sections if not self._is_over and self._is_usable(each)}
+        while not (self._is_over or search.has_credits):
+            now = self._clock.seconds()
+            if not (
+                due := [each.overdue_at for each in surveys.values() if not each.has_ended and each.overdue_at > now]
+            ):
+                break
+            await self._wait(max(due) - now, search.survey_ended.wait())
+        for section, survey in surveys.items():
+            if survey.jobs is not None:
+                if survey.number > self._earlier_surveys:
+                    self._unconfirmed.difference_update(each for each, count in survey.jobs.items() if not count)
+            elif survey.error is not None and not is_temporary(survey.error):
+                raise survey.error
+            elif not search.has_credits:  # a transaction may have locked some keys, which does not delay a take
+                await self._try(search.shuffled(section))
+        return search.has_credits or any(each.has_jobs for each in surveys.values())
+
+    def _is_usable(self, partitions: Sequence[int]) -> bool:
+        """Return whether some partitions of one group are likely to answer."""
+        return self._takes.keys().isdisjoint(partitions) and not self._queue.is_down(partitions[0])
+
+    async def _try(self, partitions: Sequence[int]) -> None:
+        """Try to take a job from some partitions of one group, one after another."""
+        for partition in partitions:
+            if not self._is_over and self._is_usable(partitions):
+                await self._take(partition)
+
+    async def _take(self, partition: int) -> None:
+        if self._is_usable([partition]):
+            taking = self._takes[partition] = ensureDeferred(self._take_from(self._queue.prefix(partition)))
+            taking.addBoth(self._on_taken, partition)
+            if partition in self._takes:
+                await self._wait(self._search.patience(partition), self._take_ended.wait())
+        if self._job is None:
+            self._search.drop_credits()
+
+    def _on_taken(self, found: J | NoJob | Failure, partition: int) -> None:
+        del self._takes[partition]
+        if isinstance(found, Failure):
+            if found.check(CancelledError):
+                return
+            self._must_pause = True
+            self._error = self._error if is_temporary(found.value) else found.value
+        elif isinstance(found, NoJob):
+            if found.is_locked:  # poll, because an aborted transaction changes no key
+                self._must_pause = True
+            else:
+                self._unconfirmed.discard(partition)
+        elif self._job is None:
+            self._job, self._search.last_hit = found, partition
+        else:
+            found.return_unused()
+        self._take_ended.happen()
+
+    def _cancel_takes(self) -> None:
+        for taking in [*self._takes.values()]:
+            taking.cancel()
+
+    async def _wait_for_jobs(self) -> None:
+        idle = self._make_idle()
+        try:
+            await self._wait(
+                self._ends_at - self._clock.seconds(),
+                ensureDeferred(idle.wait()),
+                ensureDeferred(self._wait_for_outage()),
+                self._queue.changed.wait(),
+            )
+        except Exception as error:
+            if not is_temporary(error):
+                raise
+            self._must_pause = True
+        self._restart_confirmation()
+        await self._try(idle.partitions)
+
+    async def _wait_for_outage(self) -> None:
+        """Return if a group is down or has recovered, or if partitions have moved, so that the wait starts over.
+
+        This also lets another worker become the watcher, in case only this one cannot reach the group.
+        """
+        sections = self._search.sections()
+        while True:
+            was_down = any(self._queue.is_down(section[0]) for section in sections)
+            await self._router.pause(IDLE_CHECK_SECONDS)
+            self._queue.refresh_if_older(IDLE_CHECK_SECONDS)
+            if was_down or self._search.sections() != sections:
+                return
+
+    def _pause(self, seconds: float) -> Deferred[None]:
+        return ensureDeferred(self._router.pause(seconds))
+
+    async def _wait(self, seconds: float, *waits: Deferred[Any]) -> None:
+        """Wait for the first of some Deferreds, for at most ``seconds``. The end of a take also ends the wait."""
+        first = first_of([*waits, self._take_ended.wait()])
+        with suppress(TimeoutError):
+            await (first if seconds == inf else first.addTimeout(max(0.0, seconds), self._clock))

@@ -1,0 +1,162 @@
+"""Counts, lists, cancels and retries the jobs in all partitions of a queue. stored_jobs does so for one partition."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from twisted.internet.defer import ensureDeferred
+
+from twisted_kv.client.calls.key_calls import KeyCalls
+from twisted_kv.client.calls.key_scans import KeyScan
+from twisted_kv.client.calls.new_jobs import checked_id
+from twisted_kv.client.calls.queue_layouts import counting
+from twisted_kv.client.coordination.stored_jobs import GENERATED_ID, JOB_STATES, StoredJob, StoredJobs
+from twisted_kv.errors import BadRequest, KVError, NotAuthorized
+from twisted_kv.scheduling.waiting import gather, wait_for_all
+from twisted_kv.state_machine.key_ranges import end_of_prefix
+from twisted_kv.state_machine.keys.job_names import JobCounts, sum_of_counts
+from twisted_kv.state_machine.keys.job_partitions import (
+    PARTITIONS_MAX,
+    QueueLayout,
+    other_partitions_prefix,
+    partition_of_id,
+    range_of_older_workers,
+    split_partition_name,
+)
+from twisted_kv.state_machine.keys.jobs import queue_of, range_of_kind
+from twisted_kv.state_machine.transactions import Transaction
+
+T = TypeVar("T")
+
+
+async def count_queues(clerk: KeyCalls, count_max: float, timeout: float | None = None) -> dict[str, JobCounts]:
+    """Return the job counts of up to ``count_max`` readable queues, by name."""
+    found: dict[str, JobCounts] = {}
+    start = ""
+    while len(found) < count_max:
+        keys = [key async for key in clerk.keys("queue/{", start=start, limit=1, timeout=timeout)]
+        if not keys:
+            break
+        name, start = queue_of(keys[0])
+        if name:
+            with suppress(NotAuthorized):  # the user may read only some of its keys
+                queue, partition = split_partition_name(name)
+                if partition and (await clerk._queues.get(queue).read(timeout)).size > 1:
+                    start = end_of_prefix(other_partitions_prefix(queue)) or start  # counted with partition 0
+                else:
+                    found[name] = await StoredQueue(clerk, name, timeout).counts()
+    return found
+
+
+class StoredQueue:
+    """The jobs of a queue. Each call reads the current layout first.
+
+    Args:
+        timeout: applies to each request.
+        partitions: the partition count that the program has asked for.
+    """
+
+    def __init__(self, clerk: KeyCalls, name: str, timeout: float | None = None, partitions: int = 1) -> None:
+        self._clerk = clerk
+        self._queue = clerk._queues.get(name)
+        self._timeout = timeout
+        self._wanted = partitions
+
+    async def count(self) -> int:
+        """Return the number of jobs that have not failed. It is 0 only if all partitions were empty together."""
+        prefixes = [*map(self._queue.prefix, range((await self._layout()).size))]
+        with self._queue.explaining_denial():
+            total = sum(await gather([self._clerk.count(f"{prefix}value/") for prefix in prefixes]))
+            if total or len(prefixes) == 1:
+                return total
+            # A job may have added its successor to a partition that was already counted.
+            read = Transaction((), tuple([counting(range_of_kind(prefix, "value")) for prefix in prefixes]))
+            return sum(count for count, _ in (await self._clerk._router.read_steps(prefixes[0], read)).results)
+
+    async def counts(self) -> JobCounts:
+        """Return the number of jobs in each state."""
+        return sum_of_counts(await self._counts_by_partition())
+
+    async def _counts_by_partition(self) -> list[JobCounts]:
+        if self._wanted == self._queue.layout.size == 1:  # an unpartitioned queue needs only one request
+            with suppress(NotAuthorized):  # the user may be allowed to read only the jobs
+                counts, (layout,) = await self._partition(0).counts_and_entries([self._queue.layout_key(0)])
+                if layout is None:
+                    return [counts]
+        return await self._in_all(await self._layout(), StoredJobs.counts)
+
+    async def count_older_workers(self) -> int:
+        """Return the number of idle workers that see only partition 0, if the last call has found other partitions."""
+        if self._queue.layout.size == 1:
+            return 0
+        start, end = range_of_older_workers(self._queue.prefix(0))
+        return await self._clerk.count(start, end=end, timeout=self._timeout)
+
+    async def jobs(self, state: str | None, limit: int | None) -> list[StoredJob]:
+        """Return up to ``limit`` jobs in the given state. If ``state`` is None, list the states one after another."""
+        if state is not None and state not in JOB_STATES:
+            raise BadRequest(f"{state!r} is not a state of jobs: use {', '.join(JOB_STATES)}")
+        KeyScan("keys", "", None, None, False, limit)  # checks the limit
+        counts = await self._counts_by_partition()
+        found: dict[str, StoredJob] = {}
+        for each in JOB_STATES if state is None else (state,):
+            for partition, counted in enumerate(counts):
+                # Stopping at the count avoids scanning all delayed jobs, whose keys are among the running ones.
+                wanted = len(found) + getattr(counted, each)
+                await self._partition(partition).collect(each, found, wanted if limit is None else min(wanted, limit))
+        return [*found.values()]
+
+    async def cancel(self, id: str) -> bool:
+        """Remove a job unless it is running. Return whether it was removed."""
+        return await self._change(id, StoredJobs.cancel)
+
+    async def retry(self, id: str) -> bool:
+        """Requeue a failed job. Return whether it existed."""
+        return await self._change(id, StoredJobs.retry)
+
+    async def retry_all(self) -> int:
+        """Requeue each failed job once. Return the number requeued."""
+        return await self._change_all(StoredJobs.retry_all)
+
+    async def clear(self) -> int:
+        """Remove all jobs and IDs, atomically in each partition. Return the number of jobs removed."""
+        return await self._change_all(StoredJobs.clear)
+
+    async def repair_layout(self) -> None:
+        """Give all partitions the highest partition count that any of them has."""
+        await self._queue.repair()
+
+    async def _layout(self) -> QueueLayout:
+        if self._wanted > 1:
+            await self._queue.prepare(self._wanted, self._clerk._router.deadline_after(self._timeout))
+        return await self._queue.read(self._timeout)
+
+    def _partition(self, partition: int, size: int = 1) -> StoredJobs:
+        return StoredJobs(self._clerk, self._queue.prefix(partition), self._timeout, size)
+
+    async def _in_all(self, layout: QueueLayout, call: Callable[[StoredJobs], Coroutine[Any, Any, T]]) -> list[T]:
+        with self._queue.explaining_denial():
+            return await wait_for_all([ensureDeferred(call(self._partition(each))) for each in range(layout.size)])
+
+    async def _change_all(self, change: Callable[[StoredJobs], Coroutine[Any, Any, int]]) -> int:
+        layout = await self._layout()
+        try:
+            return sum(await self._in_all(layout, change))
+        except KVError as error:
+            # The other partitions may have been changed.
+            error.definite = error.definite and layout.size == 1  # type: ignore[misc]
+            raise
+
+    async def _change(self, id: str, change: Callable[[StoredJobs, str], Coroutine[Any, Any, bool]]) -> bool:
+        """Try a change in each partition that can have the job, beginning with the most likely one."""
+        id, layout = checked_id(id), await self._layout()
+        places = [(partition_of_id(id, size), size) for size in reversed(layout.sizes)]
+        if GENERATED_ID.fullmatch(id) and 0 < (partition := int(id[-2:], 16) % PARTITIONS_MAX) < layout.size:
+            places.insert(0, (partition, layout.size))
+        with self._queue.explaining_denial():
+            for place in places:
+                if await change(self._partition(*place), id):
+                    return True
+        return False
