@@ -168,7 +168,7 @@ CALLS = [
     Call("leader", lambda clerk: clerk.leader("election")),
     Call("queue: put", lambda clerk: clerk.queue("waiting").put(VALUE)),
     Call("queue: next, finish", do_job, add_job),
-    Call("partitioned queue: put", lambda clerk: clerk.queue("partitioned", partitions=PARTITIONS).put(VALUE)),
+    Call("partitioned queue: put", lambda queue: queue.put(VALUE), add_partitioned_job),
     Call("partitioned queue: next, finish", do_job, add_partitioned_job),
     Call("queue: counts", lambda clerk: clerk.queue("waiting").counts()),
     Call("lease: grant, put, revoke", put_with_lease),
