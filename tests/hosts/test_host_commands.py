@@ -251,3 +251,11 @@ def test_no_change_of_members_needs_a_host_in_maintenance(voters, replicas, dead
     )
     assert sent == ["show", change["action"]][: 1 if is_refused else 2]
     assert ["without kv0, which is in maintenance" in each.value.text for each in failures] == [True] * is_refused
+
+
+@pytest.mark.parametrize("value", ["0", "-1", "1.5", "", "all", "9" * 20])
+@pytest.mark.parametrize("command", ["host init --groups", "host set --groups", "plan groups --"])
+def test_an_invalid_number_of_groups_is_refused(command, value):
+    result = CliRunner().invoke(cli, [*command.split(), value])
+    assert result.exit_code == ExitStatus.UNPARSED
+    assert "is out of range" in result.output or "is not auto, max or a whole number" in result.output

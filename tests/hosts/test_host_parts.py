@@ -9,6 +9,7 @@ import pytest
 from cryptography import x509
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import UNSET
 from msgspec.structs import replace
 from twisted.internet import endpoints as twisted_endpoints
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
@@ -197,7 +198,11 @@ def test_a_host_learns_from_its_own_controller_where_the_leader_has_moved():
 
     record = HostRecord("", Assignment("c", FIRST, {0: {1: "tls:old:7001", 2: "tls:former:7001"}}))
     servers = SimpleNamespace(
-        run=lambda *_: None, state=lambda _: ProcessState(True), free_bytes=lambda: (0, 0), time_sync=Deferred
+        run=lambda *_: None,
+        state=lambda _: ProcessState(True),
+        free_bytes=lambda: (0, 0),
+        usage=lambda: None,
+        time_sync=Deferred,
     )
     supervisor = Supervisor(record, lambda _: None, servers, None, clock)
     ensureDeferred(supervisor.run(SimpleNamespace(call=answer_who), call_leader, lambda: succeed(None)))
@@ -221,3 +226,25 @@ def test_a_cluster_that_is_taken_over_keeps_its_number_of_shards(tmp_path, monke
     [failure] = start_of(tmp_path)
     assert failure.check(StartRefused) and "whose --shards cannot be changed" in failure.value.text
     assert HostDirectory(tmp_path).load() is None
+
+
+@pytest.mark.usefixtures("free_ports")
+@pytest.mark.parametrize(
+    ("given", "options", "adopts", "groups"),
+    [
+        ({}, {}, False, "auto"),
+        ({}, {"servers": 2}, False, UNSET),
+        ({}, {}, True, UNSET),
+        ({"groups": "auto"}, {"servers": 2}, True, "auto"),
+        ({"groups": 3}, {}, False, 3),
+    ],
+)
+def test_auto_is_the_default_only_for_a_new_cluster_without_servers(
+    tmp_path, monkeypatch, given, options, adopts, groups
+):
+    controller, saved = FoundReplica(tmp_path / "controller", 0, 1, "raft", "0123456789ab"), []
+    monkeypatch.setattr(HostDirectory, "find_replicas", lambda *_: [controller] * adopts)
+    monkeypatch.setattr(host_start.HostStart, "save", lambda _, record: saved.append(record))
+    HostDirectory(tmp_path).request_init(InitRequest(PlacementSettings(**given), "label"))
+    start_of(tmp_path, **options)
+    assert [record.founding.groups for record in saved] == [groups]

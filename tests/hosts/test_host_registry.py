@@ -32,7 +32,7 @@ from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Done, RaiseLevel
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster
-from twisted_kv.state_machine.feature_level import DROPPED_HOSTS_LEVEL, LEADERS_LEVEL
+from twisted_kv.state_machine.feature_level import DROPPED_HOSTS_LEVEL, GROUPS_LEVEL, LEADERS_LEVEL
 from twisted_kv.state_machine.hosts import (
     DROPPED_KEPT_SECONDS,
     HostAddress,
@@ -40,6 +40,7 @@ from twisted_kv.state_machine.hosts import (
     HostsChange,
     HostsHeader,
     HostTable,
+    PlacementSettings,
     ServerRow,
 )
 from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, HOST_REPORT, HOSTS_REQUESTS, Busy, HostsRequest
@@ -295,3 +296,36 @@ def test_a_failing_server_is_not_replaced_if_no_server_is_to_be():
     assert leader.observer.layout().failing == {(1, 2)}
     leader.ask("set", replace_seconds=-1)
     assert not leader.observer.layout().failing
+
+
+def test_groups_are_set_only_when_all_controllers_can_store_them():
+    leader = Leader(HostRow("a", hash_of("secret"), ADDRESS))
+    leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(GROUPS_LEVEL - 1, "0.4.0")))
+    for action in ("set", "list"):
+        with pytest.raises(BadRequest, match="--groups needs feature level 5"):
+            leader.ask(action, groups="auto")
+    assert leader.ask("set", replicas=2).groups.setting is None
+    assert not any("groups" in text or "slots" in text for _, _, text in leader.machine.hosts.rows())
+    assert not leader._assignment(leader.machine.hosts.hosts["a"]).pools_memory
+
+    leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(GROUPS_LEVEL, "0.5.0")))
+    for groups in (0, 5):
+        with pytest.raises(BadRequest, match="must be 1 to 4, the number of shards"):
+            leader.ask("set", groups=groups)
+    preview = leader.ask("list", groups=4)
+    assert preview.groups_plan.after == 1 and preview.groups.setting is None
+    overview = leader.ask("set", groups=4)
+    assert (overview.settings.groups, overview.history[-1].text) == (4, "set groups to 4")
+    assert leader._assignment(leader.machine.hosts.hosts["a"]).pools_memory
+
+
+def test_a_cluster_with_groups_is_founded_only_when_its_controllers_can_store_them():
+    leader = Leader()
+    leader._reject_level = lambda: succeed(leader._try_again())
+    founding = PlacementSettings(groups="auto")
+    report = HOST_REPORTS.encode(SupervisorReport("a", "secret", ADDRESS, "", 15, 0, (), founding=founding))
+    leader.handlers[HOST_REPORT](report)
+    assert not leader.machine.hosts.hosts
+    leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(GROUPS_LEVEL, "0.5.0")))
+    leader.handlers[HOST_REPORT](report)
+    assert leader.machine.hosts.header.settings == founding

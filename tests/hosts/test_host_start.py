@@ -123,7 +123,11 @@ def test_a_host_that_cannot_store_its_row_keeps_running_the_last_one():
 
     state = ProcessState(is_starting=True)
     servers = SimpleNamespace(
-        run=lambda row, _: running.add(row.name), state=lambda _: state, free_bytes=lambda: (0, 0), time_sync=Deferred
+        run=lambda row, _: running.add(row.name),
+        state=lambda _: state,
+        free_bytes=lambda: (0, 0),
+        usage=lambda: None,
+        time_sync=Deferred,
     )
     supervisor = Supervisor(replace(RECORD, options={"web": "tcp:9100"}), save, servers, None, clock)
     results = results_of(supervisor.run(None, lambda *_: succeed(answer), lambda: succeed(None)))

@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 
 from twisted_kv.constants import MIB
 from twisted_kv.errors import StartRefused
-from twisted_kv.hosts.memory_shares import claim_of, divide
+from twisted_kv.hosts.memory_shares import claim_of, divide, pooled_claim
 from twisted_kv.memory.process_memory import (
+    FILLING_SHARE,
     LIMIT_BYTES_MIN,
     ProcessMemory,
     capacity_of,
@@ -154,3 +155,28 @@ def test_shares_stay_within_the_host_and_take_no_room_from_data(total_gib, claim
         shares = divide(total, claimed, before)
         assert total - len(shares) <= sum(shares.values()) <= total
         assert all(shares[each] >= min(claimed[each], before[each]) for each in before)
+
+
+def test_pooled_memory_keeps_a_large_member_from_filling_up_when_members_are_added():
+    total, need = 8 * GIB, 2 * GIB
+    claims = {"old": limit_for(need)} | dict.fromkeys("abc", 0)
+    assert capacity_of(divide(total, claims, {"old": total})["old"]) <= need + MIB
+    shares = divide(total, claims, {"old": total}, is_pooled=True)
+    assert need / capacity_of(shares["old"]) < FILLING_SHARE and total - 4 <= sum(shares.values()) <= total
+
+
+def test_a_member_keeps_a_limit_for_the_memory_that_it_has_not_released():
+    claims = dict.fromkeys("abcdefg", limit_for(128 * MIB)) | {"old": pooled_claim(limit_for(128 * MIB), GIB)}
+    limit = divide(5 * GIB, claims, {"old": 5 * GIB}, is_pooled=True)["old"]
+    assert limit - limit // 8 > 1.2 * GIB
+
+
+@pytest.mark.parametrize("members", [1, 2, 15])
+def test_one_member_can_fill_the_pooled_memory_but_not_exceed_the_host(members):
+    total, need, shares = 8 * GIB, 0, {}
+    for _ in range(50):
+        claim = claim_of({"memory_limit": shares.get(0, 0), "memory_need": need})
+        shares = divide(total, dict.fromkeys(range(members), 0) | {0: claim}, shares, is_pooled=True)
+        assert sum(shares.values()) <= total
+        need = capacity_of(shares[0])
+    assert shares[0] > 0.99 * (total - (members - 1) * LIMIT_BYTES_MIN)

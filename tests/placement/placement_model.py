@@ -14,8 +14,10 @@ from twisted_kv.placement.layout import (
     IDLE_ACTIONS,
     MEMBER_ACTIONS,
     Action,
+    Demand,
     HostState,
     HostTimings,
+    HostUsage,
     Layout,
     ObservedGroup,
     PlacementStep,
@@ -49,6 +51,7 @@ class ModelCluster:
         copies: the most voters that all groups have had, or the lowest number of replicas since then.
         sizes, room: gid → bytes, and name of a host → its free bytes.
         capacities, needs: gid → the data that its memory can hold, and shard → the size of its data.
+        memory, demand: the memory that each host's members share, and the measured load.
     """
 
     def __init__(self, shards=32, zone="", places=1, **settings):
@@ -64,6 +67,7 @@ class ModelCluster:
         self.sizes, self.room = {}, {}
         self.capacities, self.needs = {}, {}
         self.loads, self.pinned = (), frozenset()
+        self.memory, self.demand = ROOM, Demand()
         self.taken = Counter()
         self.copies = 0
         self.seconds_in_rules = 0.0
@@ -191,6 +195,7 @@ class ModelCluster:
                 3600.0 * (row.id in self.maintained),
                 row.id in self.failed_to_lead,
                 self.programs.get(row.id),
+                None if row.id in self.silent else HostUsage(self.memory),
             )
             for row in self.rows.values()
         ]
@@ -200,7 +205,8 @@ class ModelCluster:
         }
         groups = {gid: state for gid in gids if (state := self.observe(gid))}
         known = self.machine.ever_joined, self.failed, self.loads, self.pinned, self.broken_links
-        return Layout(self.machine.hosts.header, hosts, groups, self.configuration, *known, failing=self.failing)
+        header = self.machine.hosts.header
+        return Layout(header, hosts, groups, self.configuration, *known, failing=self.failing, demand=self.demand)
 
     # ── steps ──────────────────────────────────────────────────────────────────────────────────────
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 from twisted.internet.task import Clock
 
 from tests.web.fake_server import FakeNetwork, Replica, group_view, server_of
-from twisted_kv.hosts.processes import CHECK_SECONDS, CLAIM_PREFIX, PROBLEM_PREFIX
+from twisted_kv.hosts.processes import CHECK_SECONDS, CLAIM_PREFIX, CORES_PREFIX, PROBLEM_PREFIX
 from twisted_kv.server.hosted import HostNotifier
 from twisted_kv.web.monitor import ServerMonitor
 
@@ -18,7 +18,8 @@ def test_each_report_computes_the_status_once(tmp_path):
     monitor.start(server_of(FakeNetwork(clock), view)[0])
     HostNotifier(reports, monitor, clock).report_ready(lambda: str(status()))
     clock.advance(CHECK_SECONDS)
-    claims, problems, messages = (reports.getvalue().splitlines()[start::3] for start in range(3))
+    claims, cores, problems, messages = (reports.getvalue().splitlines()[start::4] for start in range(4))
     assert messages == ["READY=1", "WATCHDOG=1"] and status.call_count == 2
     assert problems == [f"{PROBLEM_PREFIX}it does not vote yet"] * 2
     assert all(claim.startswith(CLAIM_PREFIX) for claim in claims)
+    assert float(cores[1].removeprefix(CORES_PREFIX)) >= 0

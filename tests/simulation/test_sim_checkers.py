@@ -28,7 +28,7 @@ from twisted_kv.consensus.raft import replication
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import Entry, HardState, Restored, TransferLeadership
 from twisted_kv.errors import Unavailable
-from twisted_kv.placement import rules
+from twisted_kv.placement import occupancy, rules
 from twisted_kv.replica import assembly
 from twisted_kv.replica.contention_settings import ContentionSettings, CoordinatorSettings
 from twisted_kv.replica.handlers import long_work
@@ -542,7 +542,7 @@ def lose_calls(monkeypatch):
 
 def leave_hosts_unused(monkeypatch):
     monkeypatch.setattr(rules._Improvement, "_spread_servers", lambda self: None)
-    monkeypatch.setattr(rules, "_groups_allowed", lambda hosts, copies: 1)
+    monkeypatch.setattr(occupancy, "_groups_allowed", lambda hosts, copies, slots: 1)
     return next(report.violations for seed in range(1, 21) if (report := run_hosts(seed, HOSTS_PLAN)).violations)
 
 

@@ -49,8 +49,9 @@ class RealHosts(RealServers):
         return self.spawn_command(name, self._on_host(name, server_command(*arguments)))
 
     def start(self, number, *options, servers=1):
-        """Start a host for the first time, or with an empty disk."""
-        self.restart(number, "--address", self.address(number), "--servers", servers, *options)
+        """Start a host for the first time, or with an empty disk. With ``servers=None`` it counts its cores."""
+        slots = () if servers is None else ("--servers", servers)
+        self.restart(number, "--address", self.address(number), *slots, *options)
 
     def restart(self, number, *options):
         self.spawn(number, "kv-host", "--data", self.data(number), *options)

@@ -24,7 +24,7 @@ from tests.web.fake_server import (
     server_of,
 )
 from twisted_kv import JobCounts
-from twisted_kv.cluster_status.report import BackupStatus
+from twisted_kv.cluster_status.report import BackupStatus, GroupsStatus
 from twisted_kv.consensus.types import Role
 from twisted_kv.hosts.messages import HostSummary, Overview, StepSummary
 from twisted_kv.placement.layout import Action
@@ -187,6 +187,7 @@ def of_hosts() -> dict[tuple[str, tuple[str, ...]], Any]:
     hosts += (HostSummary("d", "", "", "", 1, "active", 0, 0, 0, (), maintenance_seconds=9.0, far_ms=120.0),)
     steps = tuple([StepSummary(action, "") for action in (Action.BLOCKED, Action.NOTE, Action.WAIT, Action.ADD)])
     further = {"broken_links": (("a", "d"),), "backups": BackupStatus("/a", 60, 1, "/a/1", 42.0, False, "")}
+    further["groups"] = GroupsStatus("auto", 1, 2, 15, 2, "", "no idle cores")
     overview = Overview("", PlacementSettings(), hosts, steps, -3, None, (), **further)
     host = HostView("a", tuple, str, lambda: {"controller-1": "", "group-1-1": "it is stopping"}, unused, unused)
     server = ServerView((), Port(), unused, ReactorLag(), host=host, placement=lambda: overview)
@@ -208,6 +209,9 @@ def test_hosts_and_placement() -> None:
         ("twisted_kv_placement_steps", ()): 2,
         ("twisted_kv_placement_blocked", ()): 1,
         ("twisted_kv_placement_warnings", ()): 0,
+        ("twisted_kv_groups_wanted", ()): 2,
+        ("twisted_kv_groups_allowed", ()): 15,
+        ("twisted_kv_growth_held_back", ()): 1,
         ("twisted_kv_backup_age_seconds", ()): 42,
         ("twisted_kv_backup_interval_seconds", ()): 60,
     }

@@ -255,6 +255,15 @@ class IntegerRange(NumberRange):
     _parse = int
 
 
+class GroupsParameter(IntegerRange):
+    """The value of ``--groups``."""
+
+    _noun = "auto, max or a whole number"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return value if value in ("auto", "max") else super().convert(value, param, ctx)
+
+
 class CommonOption(click.Option):
     """An option that all commands share. Only ``twisted-kv --help`` explains it; shells complete it everywhere."""
 

@@ -11,6 +11,7 @@ from datetime import timedelta
 from math import ceil
 from typing import Any, Final
 
+from twisted_kv.cluster_status.group_count import group_count_lines
 from twisted_kv.cluster_status.hosts import host_cells
 from twisted_kv.cluster_status.migration_progress import arriving_shards, format_progress
 from twisted_kv.cluster_status.number_ranges import counted, format_ranges
@@ -124,13 +125,14 @@ def write_status(report: ClusterReport, as_json: bool) -> None:
 
 
 def lines_below_table(report: ClusterReport) -> list[str]:
-    """Return what ``status`` and ``top`` print below their tables: redundancy, versions, backups, moves, problems."""
+    """Return what ``status`` and ``top`` print below their tables: facts about the cluster, moves, and problems."""
     moves = [
         f"shard {shard.shard} moves from group {shard.source} to {gid}: {format_progress(shard)}"
         for gid, members in report.groups.items()
         for shard in arriving_shards(members)
     ]
-    return [*survived_lines(report), *version_lines(report), *backup_lines(report), *moves, *warning_lines(report)]
+    facts = [*survived_lines(report), *version_lines(report), *group_count_lines(report), *backup_lines(report)]
+    return [*facts, *moves, *warning_lines(report)]
 
 
 def _member_cells(member: MemberStatus) -> list[str]:

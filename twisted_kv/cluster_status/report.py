@@ -127,6 +127,18 @@ class BackupStatus(Struct):
     error: str  # the error of the current leader's last attempt
 
 
+class GroupsStatus(Struct):
+    """The number of groups in a cluster of hosts (hosts/group_count)."""
+
+    setting: str | int | None  # the value of --groups; None if it was never set, which acts like "max"
+    count: int
+    wanted: int  # the number to which it is changing
+    allowed: int  # the most that the replica slots and the shards allow
+    slots: int  # the number of slots that each host uses, if it has that many
+    grew_because: str  # the reason for the last automatic growth
+    held_back: str  # why it does not grow although a group is busy or large
+
+
 class PlacementStatus(Struct):
     """The findings of the leading controller in a cluster of hosts (hosts/overview)."""
 
@@ -138,6 +150,7 @@ class PlacementStatus(Struct):
     limited_by_links: dict[int, int] = {}  # gid → how many voters may fail, if broken links lower that number
     backups: BackupStatus | None = None
     versions: dict[str, str] = {}  # name of a host → its version; "" if that is not known
+    groups: GroupsStatus | None = None
 
 
 class MemberStatus(ServerFields):

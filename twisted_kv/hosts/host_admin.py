@@ -17,12 +17,14 @@ from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status.collector import StatusCollector
 from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import BadRequest, CommandRefused, KVError, Overloaded, Unavailable
+from twisted_kv.hosts.group_count import GroupsPlan
 from twisted_kv.hosts.load_meter import LoadMeter
 from twisted_kv.hosts.messages import (
+    NO_HOSTS,
     HostSummary,
     Overview,
     ServerSummary,
-    check_leaders_level,
+    check_request_level,
     from_answer,
     hash_of,
     is_named,
@@ -34,6 +36,7 @@ from twisted_kv.placement.layout import ObservedGroup, group_text
 from twisted_kv.placement.survival import find_needed_hosts
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller.config_changes import moved_shards, placing_nums
+from twisted_kv.state_machine.hosts import GroupsSetting
 from twisted_kv.state_machine.members import CONTROLLERS, MembersReport
 from twisted_kv.transport.protocol import (
     ADM_HOSTS,
@@ -169,6 +172,12 @@ class HostAdmin:
         """Change the settings that are not None. Their names are fields of HostsRequest."""
         return await self._request_at_level("set", **settings)
 
+    async def plan_groups(self, groups: GroupsSetting) -> GroupsPlan:
+        """Return what a change of ``--groups`` would do."""
+        if (plan := (await self._request_at_level("list", groups=groups)).groups_plan) is None:
+            raise BadRequest(NO_HOSTS)
+        return plan
+
     async def maintain(self, host: str, seconds: float) -> HostSummary:
         """Start a host's maintenance as soon as it may stop, and wait until it leads no group. 0 seconds ends it.
 
@@ -227,7 +236,7 @@ class HostAdmin:
     async def _request_at_level(self, action: Any, **fields: Any) -> Overview:
         """Send a request after checking the feature level, since an older controller ignores unknown fields."""
         if (overview := await self.overview()).hosts:
-            check_leaders_level(HostsRequest(action, **fields), overview.level)
+            check_request_level(HostsRequest(action, **fields), overview.level)
         return await self._request(action, **fields)
 
     async def _request(self, action: Any, **fields: Any) -> Overview:

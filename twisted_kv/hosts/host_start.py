@@ -233,7 +233,9 @@ class HostStart:
                 f"{self._directory.path} contains servers of a cluster, whose --{min(request.options)} cannot be "
                 "changed: start the host again, and run host init without that option"
             )
-        record = replace(record, founding=request.settings)
+        # Adopted servers belong to an existing cluster, and --servers asks for a certain number of members.
+        is_auto = not (request.settings.groups or self._found) and self._settings.servers is None
+        record = replace(record, founding=replace(request.settings, groups="auto") if is_auto else request.settings)
         if (certificates := self.certificates_of(record)) is not None:
             certificates.found(record.row, request.label, Path(request.authority) if request.authority else None)
         self.save(record)

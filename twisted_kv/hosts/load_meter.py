@@ -1,15 +1,19 @@
-"""Computes each shard's load from the counters that group leaders report."""
+"""Computes each shard's load from the counters that group leaders report, and finds the leaders that stay busy."""
 
 from __future__ import annotations
 
 import math
 from collections import deque
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, TypeVar
 
 from twisted_kv.placement.balance import ShardLoad, find_imbalance
+from twisted_kv.placement.growth import BUSY_CORES
+from twisted_kv.placement.layout import Demand, HostUsage
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.transport.protocol import GroupLoad
+
+K = TypeVar("K")
 
 SMOOTHING_SHARE: Final = 1 / 8
 """Request rates are averaged over this fraction of the period that an imbalance must last."""
@@ -18,6 +22,12 @@ LASTING_SHARE: Final = 3 / 4
 
 Earlier in the period, the moving averages are still rising.
 """
+COOLING_FACTOR: Final = 3
+"""Each second in which a leader is not busy cancels this many busy seconds, so that repeated bursts do not add up."""
+BUSY_PERIODS_MAX: Final = 1.25
+"""The most busy time that a leader accumulates. The excess keeps a short lull from ending its busy state."""
+SAMPLE_SECONDS_MAX: Final = 6.0
+"""The longest time that one sample stands for, since nothing is known about a gap between samples."""
 
 
 class LoadMeter:
@@ -98,3 +108,66 @@ class LastingLoad:
         # imbalance.
         is_steady = 2 * sum(rates) >= sum([load.requests_per_second for load in present])
         return [ShardLoad(load.size_bytes, rate * is_steady) for load, rate in zip(present, rates, strict=True)]
+
+
+class DemandMeter:
+    """Finds the group leaders that stay busy, from the CPU use that hosts report.
+
+    The measurement starts again whenever groups join or leave, so each growth needs a full period of new evidence.
+    """
+
+    def __init__(self) -> None:
+        self._meter = LoadMeter()
+        self.restart()
+
+    def restart(self) -> None:
+        """Discard the CPU measurements."""
+        self._sampled_at = math.inf
+        self._busy_seconds: dict[int, float] = {}
+        self._demand = Demand()
+
+    def add(
+        self,
+        now: float,
+        reports: Mapping[int, GroupLoad],
+        usages: Mapping[str, HostUsage],
+        owners: Configuration,
+        seconds: float,
+        is_copying: bool,
+    ) -> None:
+        """Add one sample, unless data is being moved or copied, which itself keeps leaders busy.
+
+        Args:
+            reports, usages: the groups' reports by gid, and the hosts' reports by ID.
+            seconds: how long a leader must be busy to count.
+            is_copying: whether a new member is receiving its group's data.
+        """
+        if self._busy_seconds.keys() != owners.groups.keys():
+            self.restart()
+            self._busy_seconds = dict.fromkeys(owners.groups, 0.0)
+        elapsed, self._sampled_at = min(max(0.0, now - self._sampled_at), SAMPLE_SECONDS_MAX), now
+        self._meter.add(now, reports, owners, seconds * SMOOTHING_SHARE)
+        joined = {gid: reports[gid] for gid in owners.groups if gid in reports}
+        if is_copying or any(each.is_moving or each.configuration != owners.num for each in joined.values()):
+            return
+        servers = {(gid, node): cores for usage in usages.values() for gid, node, cores in usage.server_cores}
+        leaders = {gid: servers.get((gid, joined[gid].node), 0.0) if gid in joined else 0.0 for gid in owners.groups}
+        weight = 1 - math.exp(-elapsed / (seconds * SMOOTHING_SHARE))
+        leaders = _smooth(self._demand.leader_cores, leaders, weight)
+        for gid, cores in leaders.items():
+            change = elapsed if cores >= BUSY_CORES else -COOLING_FACTOR * elapsed
+            self._busy_seconds[gid] = min(max(0.0, self._busy_seconds[gid] + change), BUSY_PERIODS_MAX * seconds)
+        self._demand = Demand(
+            frozenset([gid for gid, busy in self._busy_seconds.items() if busy >= seconds]),
+            leaders,
+            _smooth(self._demand.idle_cores, {id: usage.idle_cores for id, usage in usages.items()}, weight),
+            [load.requests_per_second for load in self._meter.loads(len(owners.shards))],
+        )
+
+    def demand(self, owners: Configuration) -> Demand:
+        """Return the measurements, or none if they were taken with other groups than the current ones."""
+        return self._demand if self._busy_seconds.keys() == owners.groups.keys() else Demand()
+
+
+def _smooth(averages: Mapping[K, float], sample: Mapping[K, float], weight: float) -> dict[K, float]:
+    return {key: weight * value + (1 - weight) * averages.get(key, value) for key, value in sample.items()}

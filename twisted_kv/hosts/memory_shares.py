@@ -2,6 +2,9 @@
 
 The members get equal shares, so that one group cannot take another's memory. However, a new server does not take memory
 that existing ones need for their data, and a server whose data exceeds its share gets what the others do not need.
+
+Once ``--groups`` is set, the memory is *pooled*: each member also gets headroom above its claim, before the rest is
+shared equally. Otherwise adding members would reduce a large member to its claim, which makes its group full.
 """
 
 from __future__ import annotations
@@ -10,7 +13,15 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from twisted_kv.constants import MIB
-from twisted_kv.memory.process_memory import LIMIT_BYTES_MIN, can_hold, capacity_of, limit_for
+from twisted_kv.memory.process_memory import (
+    HEADROOM_SHARE,
+    LIMIT_BYTES_MIN,
+    MARGIN_BYTES_MAX,
+    MARGIN_DIVISOR,
+    can_hold,
+    capacity_of,
+    limit_for,
+)
 
 PROCESS_BYTES: Final = 72 * MIB
 """The memory reserved for the host process, and again for a controller."""
@@ -36,7 +47,17 @@ def claim_of(status: Mapping[str, Any]) -> int:
     return int(min(limit, limit_for(need)) if can_hold(capacity_of(limit), need) else limit_for(need))
 
 
-def divide(total_bytes: int, claims: Mapping[str, int], before: Mapping[str, int]) -> dict[str, int]:
+def pooled_claim(claim_bytes: int, resident_bytes: int) -> int:
+    """Return a member's claim on pooled memory, which also covers what its process really uses, plus the margin.
+
+    A member keeps some of the memory of shards that have left. Below that size, its limit would make its group full.
+    """
+    return max(claim_bytes, resident_bytes + min(resident_bytes // (MARGIN_DIVISOR - 1), MARGIN_BYTES_MAX))
+
+
+def divide(
+    total_bytes: int, claims: Mapping[str, int], before: Mapping[str, int], is_pooled: bool = False
+) -> dict[str, int]:
     """Return each server's memory limit by name, given their claims and their previous limits.
 
     >>> shares = divide(900 * MIB, {"old": 500 * MIB, "small": 0, "new": 0}, {"old": 600 * MIB, "small": 300 * MIB})
@@ -47,6 +68,9 @@ def divide(total_bytes: int, claims: Mapping[str, int], before: Mapping[str, int
     for name, claim in claims.items():
         if 0 < claim - least[name] <= total_bytes - sum(least.values()):
             least[name] = claim
+    if is_pooled and least:
+        headroom = min(HEADROOM_SHARE, max(0.0, total_bytes / sum(least.values()) - 1))
+        least = {name: size + int(headroom * size) for name, size in least.items()}
     shares: dict[str, int] = {}
     for name in sorted(least, key=lambda name: -least[name]):
         shares[name] = max(least[name], (total_bytes - sum(shares.values())) // (len(least) - len(shares)))

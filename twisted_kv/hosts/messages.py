@@ -10,12 +10,13 @@ import msgspec
 from msgspec import Struct
 
 from twisted_kv.admin.backup_targets import ObjectTarget, parse_target
-from twisted_kv.cluster_status.report import BackupStatus
+from twisted_kv.cluster_status.report import BackupStatus, GroupsStatus
 from twisted_kv.codec import Codec
 from twisted_kv.errors import BadRequest, CommandRefused, by_name
-from twisted_kv.placement.layout import Action, HostProgram, HostTimings
+from twisted_kv.hosts.group_count import GroupsPlan
+from twisted_kv.placement.layout import Action, HostProgram, HostTimings, HostUsage
 from twisted_kv.state_machine.commands import Done, ErrorOutcome
-from twisted_kv.state_machine.feature_level import LEADERS_LEVEL
+from twisted_kv.state_machine.feature_level import GROUPS_LEVEL, LEADERS_LEVEL
 from twisted_kv.state_machine.hosts import BackupSettings, HostAddress, HostEvent, HostRow, PlacementSettings, ServerID
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import HostsRequest
@@ -35,6 +36,7 @@ MAINTENANCE_SECONDS_MAX: Final = 7 * 86400
 BACKUP_SECONDS_MIN: Final = 10
 BACKUPS_KEPT_MAX: Final = 1000
 TARGET_CHARACTERS_MAX: Final = 1000
+NO_HOSTS: Final = "this cluster has no hosts: its servers were not started by twistd kv-host"
 ZONES_MIN: Final = 3
 """With only two zones, one has at least half of the voters."""
 
@@ -87,11 +89,13 @@ class TimedReport(SupervisorReport, frozen=True, array_like=True):
     Attributes:
         program: the host's version and feature level.
         failing: its servers that start but keep crashing.
+        usage: its memory and CPU use.
     """
 
     timings: HostTimings | None = None
     program: HostProgram | None = None
     failing: tuple[ServerID, ...] = ()
+    usage: HostUsage | None = None
 
     def find_program(self) -> HostProgram | None:
         """Return the host's version and feature level, or None if another host forwarded the report.
@@ -114,6 +118,7 @@ class Assignment(Struct, frozen=True):
         revoked: the owners of revoked certificates, or None from an older controller.
         neighbours: the endpoints of the hosts to which it measures round trips, by ID.
         identities: the current identity of each group of which it must delete a server, by gid.
+        pools_memory: whether its members' memory shares follow their data (hosts/memory_shares).
     """
 
     cluster: str
@@ -123,6 +128,7 @@ class Assignment(Struct, frozen=True):
     revoked: tuple[str, ...] | None = None
     neighbours: dict[str, str] = {}
     identities: dict[int, str] = {}
+    pools_memory: bool = False
 
 
 class ReportAnswer(Struct, frozen=True):
@@ -233,6 +239,8 @@ class Overview(Struct, frozen=True):
         limited_by_links: how many voters may fail in each group for which broken links lower that number, by gid.
         level: the feature level of the controllers; 0 from an older version.
         backups: the status of scheduled backups, or None if there are none.
+        groups: the number of groups and the reason for it, or None from an older controller.
+        groups_plan: the preview that the request asked for, or None.
     """
 
     cluster: str
@@ -247,6 +255,8 @@ class Overview(Struct, frozen=True):
     limited_by_links: dict[int, int] = {}
     level: int = 0
     backups: BackupStatus | None = None
+    groups: GroupsStatus | None = None
+    groups_plan: GroupsPlan | None = None
 
     @property
     def is_at_rest(self) -> bool:
@@ -283,6 +293,12 @@ def check_settings(settings: PlacementSettings) -> PlacementSettings:
     return settings
 
 
+def check_groups(groups: object, shards: int) -> None:
+    """Raise BadRequest if the value of ``--groups`` is a number that a cluster with this many shards cannot reach."""
+    if isinstance(groups, int) and not 1 <= groups <= shards:
+        raise BadRequest(f"--groups {groups} is out of range: it must be 1 to {shards}, the number of shards")
+
+
 def check_backups(settings: BackupSettings) -> BackupSettings:
     """Validate backup settings and return them with the target normalized. Raises BadRequest if they are invalid."""
     try:
@@ -302,8 +318,13 @@ def check_backups(settings: BackupSettings) -> BackupSettings:
     return msgspec.structs.replace(settings, target=target.location)
 
 
-def check_leaders_level(request: HostsRequest, level: int) -> None:
-    """Raise BadRequest if a request needs LEADERS_LEVEL, and the controllers have a lower one."""
+def check_request_level(request: HostsRequest, level: int) -> None:
+    """Raise BadRequest if a request needs a higher feature level than the controllers have."""
+    if level < GROUPS_LEVEL and request.groups is not None:
+        raise BadRequest(
+            f"--groups needs feature level {GROUPS_LEVEL}, which the cluster reaches when all its controllers run "
+            "version 0.5 or later; nothing was changed"
+        )
     is_maintenance = request.action == "maintain"
     is_about_leaders = request.leader_zone is not None or request.no_leaders or request.allow_leaders
     if level < LEADERS_LEVEL and (is_maintenance or is_about_leaders or request.backup_fields):

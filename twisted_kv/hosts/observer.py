@@ -13,8 +13,9 @@ from typing import Any, Final
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
+from twisted_kv.constants import BALANCE_SECONDS_DEFAULT
 from twisted_kv.errors import KVError
-from twisted_kv.hosts.load_meter import LastingLoad
+from twisted_kv.hosts.load_meter import DemandMeter, LastingLoad
 from twisted_kv.hosts.messages import SILENT_SECONDS, TimedReport
 from twisted_kv.hosts.timing_probes import UNREACHED_SECONDS
 from twisted_kv.interfaces import LeaderCall
@@ -27,7 +28,7 @@ from twisted_kv.state_machine.controller.config_changes import moved_shards
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import QueryConfiguration
 from twisted_kv.state_machine.hosts import HostRow, ServerID
-from twisted_kv.state_machine.members import CONTROLLERS, parse_report
+from twisted_kv.state_machine.members import CONTROLLERS, ServerProgress, parse_report
 from twisted_kv.transport.protocol import (
     ADM_LOAD,
     ADM_MEMBERS,
@@ -89,6 +90,7 @@ class ClusterObserver:
         self._groups: dict[int, ObservedGroup] = {}
         self._silent_since: dict[ServerID, float] = {}
         self._load = LastingLoad()
+        self._demand = DemandMeter()
 
     @property
     def cluster(self) -> str:
@@ -140,6 +142,7 @@ class ClusterObserver:
         self._counting_since = self._clock.seconds()
         self._silent_since.clear()
         self._load.restart()
+        self._demand.restart()
 
     def _is_overdue(self, silent_since: float, seconds_min: float = 0) -> bool:
         seconds = self._machine.hosts.header.settings.replace_seconds
@@ -157,7 +160,7 @@ class ClusterObserver:
             )
         listening = frozenset([(each.gid, each.node) for each in report.servers if each.is_listening])
         leading = report.timings, maintenance, self.handovers.is_pausing(now, row.id), self._programs[row.id]
-        return HostState(row, True, False, report.memory_bytes, report.disk_bytes, listening, *leading)
+        return HostState(row, True, False, report.memory_bytes, report.disk_bytes, listening, *leading, report.usage)
 
     def _find_broken_links(self, hosts: Sequence[HostState]) -> frozenset[frozenset[str]]:
         """Return the pairs of hosts whose link is broken.
@@ -195,6 +198,21 @@ class ClusterObserver:
         self.handovers.check(self._clock.seconds(), self._groups)
         loads, settings = {gid: load for gid, (_, load) in found.items()}, self._machine.hosts.header.settings
         self._load.add(self._clock.seconds(), loads, self._machine.history[-1], settings.balance_seconds)
+        if settings.groups == "auto":
+            self._measure_demand(loads, settings.balance_seconds)
+        else:
+            self._demand.restart()
+
+    def _measure_demand(self, loads: Mapping[int, GroupLoad], balance_seconds: int) -> None:
+        hosts = map(self._host_state, self._machine.hosts.hosts.values())
+        usages = {host.row.id: host.usage for host in hosts if host.usage}
+        seconds = balance_seconds if balance_seconds > 0 else BALANCE_SECONDS_DEFAULT
+        is_copying = any(each.answers and not each.has_caught_up for each in self._learners())
+        self._demand.add(self._clock.seconds(), loads, usages, self._machine.history[-1], seconds, is_copying)
+
+    def _learners(self) -> list[ServerProgress]:
+        reports = [state.members for state in self._groups.values()]
+        return [each for members in reports for each in members.progress if each.node not in members.incarnations]
 
     async def _ask_group(self, gid: int, endpoints: Sequence[str]) -> tuple[ObservedGroup, GroupLoad] | None:
         cluster, claimed_by = self.cluster, self._machine.query(QueryConfiguration(-1, gid)).claimed_by
@@ -265,6 +283,7 @@ class ClusterObserver:
             self._find_broken_links(hosts),
             self.handovers.pending(self._groups),
             frozenset([id for host in watched for id in self.reports[host.row.id].failing]),
+            self._demand.demand(newest),
         )
 
 

@@ -92,7 +92,14 @@ def judge(overview: Overview) -> PlacementStatus:
     versions = {host.name: host.version for host in overview.hosts if host.state != "removed"}
     known = versions if any(versions.values()) else {}
     return PlacementStatus(
-        overview.hosts_survived, overview.survives_zone, problems, slow, *links, overview.backups, known
+        overview.hosts_survived,
+        overview.survives_zone,
+        problems,
+        slow,
+        *links,
+        overview.backups,
+        known,
+        overview.groups,
     )
 
 

@@ -29,10 +29,11 @@ from twisted.python.failure import Failure
 
 from twisted_kv.errors import MOVE_AWAY_ADVICE, START_AGAIN_ADVICE
 from twisted_kv.hosts.host_directory import HostDirectory
-from twisted_kv.hosts.machine import SyncTimer
-from twisted_kv.hosts.memory_shares import divide, memory_for_groups
+from twisted_kv.hosts.machine import IdleCores, ProcessCores, SyncTimer
+from twisted_kv.hosts.memory_shares import divide, memory_for_groups, pooled_claim
 from twisted_kv.hosts.supervisor import ProcessState, ServerAddresses
 from twisted_kv.memory.process_memory import DATA_SHARE, LIMIT_BYTES_MIN, ProcessMemory
+from twisted_kv.placement.layout import HostUsage
 from twisted_kv.scheduling.tasks import Occurrence, Timer
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.hosts import HostRow, ServerRow
@@ -46,6 +47,8 @@ DIFFERS_LINE: Final = "DIFFERS=1"
 """Reports that the server is exiting because its data differs from its group's."""
 CLAIM_PREFIX: Final = "CLAIM="
 """The prefix of the line in which a child reports the memory limit that its data needs."""
+CORES_PREFIX: Final = "CORES="
+"""The prefix of the line in which a child reports the share of a core that it has used since its last report."""
 UNREADY_CHECKS: Final = 5
 CHECK_SECONDS: Final = 1.0
 HANG_CHECKS: Final = 60
@@ -87,12 +90,15 @@ class ChildProcesses:
         self._has_listeners = has_listeners
         self._has_controller = False
         self._shares: dict[str, int] = {}
+        self._resident: dict[str, int] = {}
         self._directory = directory
         self._options_of = options_of
         self._reactor = reactor
         self._children: dict[str, _ServerProcess] = {}
         self._stopping: set[_ServerProcess] = set()
         self._sync_timer = SyncTimer(directory.path, reactor)
+        self._own_meter, self._idle_meter = ProcessCores(reactor.seconds), IdleCores()
+        self._idle_cores = 0.0
         self._checks = LoopingCall(self._check)
         self._checks.clock = reactor
         self._checks.start(CHECK_SECONDS, now=False)
@@ -126,21 +132,32 @@ class ChildProcesses:
         return gather([child.metrics() for child in self._children.values() if child.state.is_listening])
 
     def free_bytes(self) -> tuple[int, int]:
-        limit, free = self._memory.shared_limit(), self._memory.limit_and_free()[1]
+        free = self._memory.limit_and_free()[1]
         claimed = sum([max(LIMIT_BYTES_MIN, claim) for claim in self._claims(self._shares).values()])
-        unclaimed = memory_for_groups(limit, self._has_controller, self._has_listeners) - claimed
+        unclaimed = self._members_bytes() - claimed
         return max(0, min(free, int(DATA_SHARE * unclaimed))), shutil.disk_usage(self._directory.path).free
+
+    def usage(self) -> HostUsage:
+        members = [child for child in self._children.values() if child.server.gid and child.state.is_listening]
+        return HostUsage(
+            self._members_bytes(), self._idle_cores, tuple([(*child.server.id, child.cores) for child in members])
+        )
 
     def time_sync(self) -> Deferred[float]:
         return self._sync_timer.measure() if self._checks.running else Deferred()
 
-    def memory_share(self, server: ServerRow, row: HostRow) -> int:
+    def memory_share(self, server: ServerRow, row: HostRow, is_pooled: bool) -> int:
         """Return the memory limit for a group member in the current row."""
         names = [each.name for each in row.needed_servers if each.gid]
         self._has_controller = len(names) < len(row.needed_servers)
-        total = memory_for_groups(self._memory.shared_limit(), self._has_controller, self._has_listeners)
-        self._shares = divide(total, self._claims(names), self._shares)
+        claims = self._claims(names)
+        if is_pooled:
+            claims = {name: pooled_claim(claim, self._resident.get(name, 0)) for name, claim in claims.items()}
+        self._shares = divide(self._members_bytes(), claims, self._shares, is_pooled)
         return self._shares[server.name]
+
+    def _members_bytes(self) -> int:
+        return memory_for_groups(self._memory.shared_limit(), self._has_controller, self._has_listeners)
 
     def _claims(self, names: Iterable[str]) -> dict[str, int]:
         return {name: self._children[name].claim_bytes if name in self._children else 0 for name in names}
@@ -164,6 +181,9 @@ class ChildProcesses:
         paused = self._directory.paused()
         for name, child in self._children.items():
             child.check(name in paused)
+        self._resident = {name: self._memory.private_bytes(str(child.pid)) for name, child in self._children.items()}
+        own_cores = self._own_meter.measure() + sum([child.cores for child in self._children.values()])
+        self._idle_cores = self._idle_meter.measure(own_cores)
 
 
 class _ServerProcess(ProcessProtocol):
@@ -176,10 +196,11 @@ class _ServerProcess(ProcessProtocol):
     log = Logger()
 
     def __init__(self, server: ServerRow, reactor: Any, on_differed: Callable[[ServerRow], None]) -> None:
-        self._server = server
+        self.server = server
         self._reactor = reactor
         self.state = ProcessState()
         self.claim_bytes = 0
+        self.cores = 0.0
         self._on_differed = on_differed
         self._failures = 0
         self._failed_at = 0.0
@@ -204,6 +225,11 @@ class _ServerProcess(ProcessProtocol):
         if self._is_ending:
             return "it is stopping"
         return "it does not answer" if self._silent_checks >= UNREADY_CHECKS else self._reported_problem
+
+    @property
+    def pid(self) -> int | None:
+        """The ID of the process, or None if it is not running."""
+        return getattr(self._process, "pid", None)
 
     @property
     def is_failing(self) -> bool:
@@ -249,7 +275,7 @@ class _ServerProcess(ProcessProtocol):
         self.state = ProcessState(is_starting=True, error=self.state.error)
         self._started_at, self._silent_checks, self._is_ending = self._reactor.seconds(), 0, False
         self._unread, self._last_words, self._differs = {}, "", False
-        command = "kv-group" if self._server.gid else "kv-controller"
+        command = "kv-group" if self.server.gid else "kv-controller"
         arguments = [sys.executable, "-P", "-m", "twisted_kv.server.hosted", command, self._options["data"]]
         environment = {name: value for name, value in os.environ.items() if name not in _OF_SYSTEMD}
         pipes = {0: "w", 1: "r", 2: "r", REPORT_FD: "r", METRICS_FD: "r"}
@@ -279,6 +305,8 @@ class _ServerProcess(ProcessProtocol):
                 self._differs = True
             elif line.startswith(CLAIM_PREFIX):
                 self.claim_bytes = int(line.removeprefix(CLAIM_PREFIX))
+            elif line.startswith(CORES_PREFIX):
+                self.cores = float(line.removeprefix(CORES_PREFIX))
             else:  # as for systemd (server_process/sd_notify)
                 self._silent_checks = 0
                 if line == "READY=1":
@@ -286,7 +314,7 @@ class _ServerProcess(ProcessProtocol):
 
     def _pass_on(self, fields: dict[str, Any]) -> None:
         """Log a child's event, given in the format of ``--log-format json``, under the server's name."""
-        name, level = self._server.name, LogLevel.levelWithName(fields["level"].replace("warning", "warn"))
+        name, level = self.server.name, LogLevel.levelWithName(fields["level"].replace("warning", "warn"))
         text = "\n".join(filter(None, [self._with_own_advice(fields["message"]), fields.get("traceback")]))
         origin = {"log_namespace": fields["system"], "log_system": f"{name}#{level.name}", "log_time": time.time()}
         globalLogPublisher(
@@ -303,13 +331,13 @@ class _ServerProcess(ProcessProtocol):
             # corrupt.
             self._failures, self._failed_at = self._recent_failures() + 1 + self._differs, self._reactor.seconds()
             if self._differs:
-                self._on_differed(self._server)
+                self._on_differed(self.server)
         why = self._with_own_advice(self._last_words)
         self._on_ended(why or (f"signal {signum}" if signum else reason.getErrorMessage()))
 
     def _with_own_advice(self, text: str) -> str:
         """Replace a server's advice for repairing its directory by hand with advice that suits a host."""
-        advice = f". If this lasts, the cluster replaces it; to do so now: twisted-kv host replace {self._server.name}"
+        advice = f". If this lasts, the cluster replaces it; to do so now: twisted-kv host replace {self.server.name}"
         return _MANUAL_ADVICE.sub(advice, text)
 
     def _recent_failures(self) -> int:
@@ -318,7 +346,7 @@ class _ServerProcess(ProcessProtocol):
         return self._failures if self._reactor.seconds() - self._failed_at < kept_seconds else 0
 
     def _on_ended(self, why: str) -> None:
-        now, self._process = self._reactor.seconds(), None
+        now, self._process, self.cores = self._reactor.seconds(), None, 0.0
         if self._is_ending:
             self.state, self._restart_at = ProcessState(), now
         else:
@@ -331,7 +359,7 @@ class _ServerProcess(ProcessProtocol):
             self.log.warn(
                 "{server} has ended, and is started again in {seconds:g} s: {error}",
                 event="server_ended",
-                server=self._server.name,
+                server=self.server.name,
                 seconds=self._restart_seconds,
                 error=self.state.error,
             )

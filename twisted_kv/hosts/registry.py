@@ -19,9 +19,11 @@ from twisted_kv.codec import Codec
 from twisted_kv.constants import CONFIGURATION_POLL_SECONDS
 from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.hosts.backup_schedule import BackupSchedule
+from twisted_kv.hosts.group_count import plan_groups, summarize_groups
 from twisted_kv.hosts.messages import (
     HOST_REPORTS,
     MAINTENANCE_SECONDS_MAX,
+    NO_HOSTS,
     SILENT_SECONDS,
     Assignment,
     Overview,
@@ -32,7 +34,8 @@ from twisted_kv.hosts.messages import (
     TokenSummary,
     as_answer,
     check_backups,
-    check_leaders_level,
+    check_groups,
+    check_request_level,
     check_settings,
     hash_of,
     is_named,
@@ -56,7 +59,7 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.feature_level import DROPPED_HOSTS_LEVEL, HOSTS_LEVEL
+from twisted_kv.state_machine.feature_level import DROPPED_HOSTS_LEVEL, GROUPS_LEVEL, HOSTS_LEVEL
 from twisted_kv.state_machine.hosts import BackupSettings, HostEvent, HostRow, HostsChange, HostsHeader
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ADM_HOSTS, HOST_REPORT, HOSTS_REQUESTS, Busy, HostsRequest
@@ -162,6 +165,8 @@ class HostRegistry(Handlers):
         table = self._machine.hosts
         row = table.hosts.get(report.id)
         self._authenticate(report, row)
+        if report.founding and report.founding.groups and not table.hosts and self._machine.level < GROUPS_LEVEL:
+            return await self._reject_level()
         predecessor = self._find_predecessor(report, row)
         if predecessor is not None and not self._is_silent(predecessor, report):
             return self._try_again(1.0)
@@ -284,7 +289,7 @@ class HostRegistry(Handlers):
         peers = {gid: self._peers[1].get(gid, {}) for gid in sorted(gids)}
         identities = {server.gid: self._identity_of(server.gid) for server in row.servers if server.stage == "deletes"}
         known = self._gateways(), table.revoked, self._neighbours(row), identities
-        return Assignment(self._observer.cluster, row, peers, *known)
+        return Assignment(self._observer.cluster, row, peers, *known, bool(table.header.settings.groups))
 
     def _identity_of(self, gid: int) -> str:
         """Return the current identity of a group; "" if it is unknown."""
@@ -308,19 +313,21 @@ class HostRegistry(Handlers):
     # ── administrators ─────────────────────────────────────────────────────────────────────────────
 
     async def _on_request(self, request: HostsRequest) -> Any:
-        if request.action != "list":
-            if not self._machine.hosts.hosts:
-                raise BadRequest("this cluster has no hosts: its servers were not started by twistd kv-host")
-            check_leaders_level(request, self._machine.level)
-            if request.maintenance_seconds:
-                async with self.deciding:
-                    await self._observer.observe()  # another host may have stopped since the last round
-                    refusal = await self._make_change(request)
-            else:
+        if request.action == "list" and request.groups is None:
+            return as_answer(self.overview())
+        if not self._machine.hosts.hosts:
+            raise BadRequest(NO_HOSTS)
+        check_request_level(request, self._machine.level)
+        check_groups(request.groups, len(self._machine.history[-1].shards))
+        if request.action == "list" and request.groups is not None:
+            return as_answer(replace(self.overview(), groups_plan=plan_groups(self._observer.layout(), request.groups)))
+        if request.maintenance_seconds:
+            async with self.deciding:
+                await self._observer.observe()  # another host may have stopped since the last round
                 refusal = await self._make_change(request)
-            if refusal:
-                return refusal
-        return as_answer(self.overview())
+        else:
+            refusal = await self._make_change(request)
+        return refusal or as_answer(self.overview())
 
     async def _make_change(self, request: HostsRequest) -> Any:
         change, text = self._change_on_request(request)
@@ -379,6 +386,8 @@ class HostRegistry(Handlers):
         changed = tuple([row for row in rows.values() if row != table.hosts[row.id]])
         given |= {f"no_leaders of {row.address.name}": bool(row.no_leaders) for row in changed}
         header = self._with_backups(replace(table.header, settings=settings), request.backup_fields)
+        if request.groups is not None:
+            header, given = header.with_groups(request.groups), given | {"groups": request.groups}
         given |= {f"{name} of backups": value for name, value in request.backup_fields.items()}
         text = "set " + ", ".join([f"{name} to {'none' if value == '' else value}" for name, value in given.items()])
         return (None if header == table.header and not changed else HostsChange(header, changed)), text
@@ -458,4 +467,5 @@ class HostRegistry(Handlers):
             limited_by_links(occupancy),
             self._machine.level,
             self._backups.status(table.header),
+            summarize_groups(occupancy) if hosts else None,
         )

@@ -35,7 +35,7 @@ from twisted_kv.hosts.messages import (
 )
 from twisted_kv.hosts.timing_probes import TimingProbes
 from twisted_kv.interfaces import INetwork, LeaderCall, LostAnswer, NotSent
-from twisted_kv.placement.layout import HostProgram, HostTimings
+from twisted_kv.placement.layout import HostProgram, HostTimings, HostUsage
 from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.hosts import HostRow, PlacementSettings, ServerID, ServerRow
@@ -113,6 +113,9 @@ class IServers(Protocol):
 
     def free_bytes(self) -> tuple[int, int]:
         """Return the free memory and disk space."""
+
+    def usage(self) -> HostUsage:
+        """Return the memory for members, and the recent CPU use."""
 
     def time_sync(self) -> Deferred[float]:
         """Sync a small write to the disk, and return how many seconds that took. Fails with OSError."""
@@ -276,7 +279,8 @@ class Supervisor:
         users = -1 if isinstance(self.users, OutdatedUsers) else self.users.version
         report = replace(self._make_report(), users=users, waits=not self._is_busy(), revoked_count=len(self.revoked))
         failing = tuple([id for id, server in self._running.items() if self._servers.state(server).is_failing])
-        body = HOST_REPORTS.encode(TimedReport(**asdict(report), timings=timings, program=PROGRAM, failing=failing))
+        timed = TimedReport(**asdict(report), timings=timings, program=PROGRAM, failing=failing)
+        body = HOST_REPORTS.encode(replace(timed, usage=self._servers.usage()))
         try:
             answer = await call_leader(self.controllers, HOST_REPORT, body, REPORT_SECONDS)
         except KVError as error:

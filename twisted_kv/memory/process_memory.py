@@ -32,6 +32,8 @@ DATA_SHARE: Final = 0.7
 """The fraction of the limit for the base and the data. The rest is for the log, history, requests and checkpoints."""
 FILLING_SHARE: Final = 0.8
 """A group counts as filling up at this fraction of its capacity. Status then warns, and hosts move shards away."""
+HEADROOM_SHARE: Final = 1 / FILLING_SHARE - 1
+"""With this much more memory than its data needs, a member does not count as filling up."""
 LOG_DIVISOR: Final = 32
 HISTORY_DIVISOR: Final = 16
 """By default, the log and the history each get at most the memory limit divided by their divisor."""

@@ -32,7 +32,7 @@ def effect_of(step: PlacementStep, layout: Layout) -> tuple[HostsChange, Configu
     set_stage("runs", lambda server: server.stage == "founds" and server.gid in layout.groups)
     match step.action:
         case Action.FOUND:
-            header = replace(header, last_gid=step.gid)
+            header = replace(header, last_gid=step.gid, used_slots=step.used_slots or header.used_slots)
             rows[step.host] = rows[step.host].with_server(step.gid, step.node, header.settings.consensus, founds=True)
         case Action.ASSIGN:
             others = occupancy.servers[step.gid]

@@ -12,7 +12,7 @@ from twisted_kv.constants import MIB
 from twisted_kv.memory.group_room import GroupRoom
 from twisted_kv.placement.balance import ShardLoad
 from twisted_kv.state_machine.configuration import Configuration
-from twisted_kv.state_machine.hosts import HostRow, HostsHeader, ServerID
+from twisted_kv.state_machine.hosts import HostRow, HostsHeader, ServerID, UsedSlots
 from twisted_kv.state_machine.members import PAIR, MembersReport
 
 SERVER_BYTES: Final = 100 * MIB
@@ -53,6 +53,36 @@ class HostProgram(NamedTuple):
     level: int
 
 
+class HostUsage(NamedTuple):
+    """A host's resources, and how much of them it uses.
+
+    Attributes:
+        members_bytes: the memory that its group members share.
+        idle_cores: the number of cores that are idle and that it may use.
+        server_cores: the (gid, node, share of a core) that each member uses.
+    """
+
+    members_bytes: int
+    idle_cores: float = 0.0
+    server_cores: tuple[tuple[int, int, float], ...] = ()
+
+
+class Demand(NamedTuple):
+    """Moving averages of the CPU use and the requests, as measured by hosts/load_meter.
+
+    Attributes:
+        busy: the gids of the groups whose leaders have stayed busy.
+        leader_cores: the share of a core that each group's leader uses, by gid.
+        idle_cores: the idle cores of each host, by ID.
+        requests: the requests per second of each shard.
+    """
+
+    busy: Set[int] = frozenset()
+    leader_cores: Mapping[int, float] = {}
+    idle_cores: Mapping[str, float] = {}
+    requests: Sequence[float] = ()
+
+
 class HostState(NamedTuple):
     """A host, with what it has reported.
 
@@ -65,6 +95,7 @@ class HostState(NamedTuple):
         maintenance_seconds: the remaining time of its announced maintenance.
         has_failed_to_lead: whether a leadership transfer to it failed recently.
         program: its version and feature level, or None if it has not reported them to this controller.
+        usage: its resources, or None if it is unresponsive or runs an older version.
     """
 
     row: HostRow
@@ -77,6 +108,7 @@ class HostState(NamedTuple):
     maintenance_seconds: float = 0.0
     has_failed_to_lead: bool = False
     program: HostProgram | None = None
+    usage: HostUsage | None = None
 
     @property
     def name(self) -> str:
@@ -152,6 +184,7 @@ class Layout:
         broken_links: the ID pairs of running hosts of which one cannot reach the other.
         handing_over: the gids of the groups that were told to change their leader, and have not done so yet.
         failing: the servers that start but keep crashing.
+        demand: the load that decides whether the cluster grows.
     """
 
     header: HostsHeader
@@ -165,6 +198,7 @@ class Layout:
     broken_links: Set[frozenset[str]] = field(default_factory=frozenset)
     handing_over: Set[int] = field(default_factory=frozenset)
     failing: Set[ServerID] = field(default_factory=frozenset)
+    demand: Demand = field(default_factory=Demand)
 
     def is_cut(self, one: HostState, other: HostState) -> bool:
         """Return whether the link between two hosts is broken."""
@@ -213,6 +247,7 @@ class PlacementStep(NamedTuple):
         endpoints: the server's endpoint for ADD, or all of the group's endpoints for READDRESS.
         numbers: the gids for JOIN, the two shards for EXCHANGE. If EXCHANGE has only one shard, that shard moves to the
             group ``gid``.
+        used_slots: for FOUND, the new number of slots in use, if the group is the first of a growth.
     """
 
     action: Action
@@ -222,6 +257,7 @@ class PlacementStep(NamedTuple):
     host: str = ""
     endpoints: tuple[str, ...] = ()
     numbers: tuple[int, ...] = ()
+    used_slots: UsedSlots | None = None
 
 
 def group_text(gid: int) -> str:

@@ -1,18 +1,23 @@
-"""Queries on a layout for the placement rules: where each server is, and where a new one should go."""
+"""Queries on a layout for the placement rules: where servers are, where a new one goes, and how many groups fit."""
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cached_property
 from math import inf
 from typing import Final, NamedTuple
+
+from msgspec import UNSET
 
 from twisted_kv.placement.layout import SERVER_BYTES, HostState, Layout
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
 
 CONTROLLERS_MIN: Final = 3
+UNUSED_GID: Final = -1
+"""Stands for a group that has no servers yet."""
 
 
 class Placed(NamedTuple):
@@ -46,6 +51,25 @@ def strain(count: int, places: int) -> float:
     with a lower strain lowers the sum, so rebalancing terminates.
     """
     return (2 * count - 1) / places if places else inf
+
+
+def _groups_allowed(hosts: Collection[HostState], copies: int, slots: int) -> int:
+    """Return how many groups fit into ``slots`` per host, with each one's voters spread over hosts and zones."""
+    zones: dict[tuple[str, str], list[int]] = {}
+    for host in hosts:
+        zones.setdefault(zone_of(host), []).append(min(slots, host.row.places))
+    per_zone = 1
+    while per_zone < copies and sum(min(per_zone, len(places)) for places in zones.values()) < copies:
+        per_zone += 1
+
+    def fit(groups: int) -> bool:
+        usable = [min(groups * per_zone, sum(min(groups, each) for each in places)) for places in zones.values()]
+        return sum(usable) >= groups * copies
+
+    groups = sum(map(sum, zones.values())) // copies
+    while not fit(groups):
+        groups -= 1
+    return groups
 
 
 class Occupancy:
@@ -119,6 +143,81 @@ class Occupancy:
             for gid in newest.groups
         )
 
+    # ── the number of groups ───────────────────────────────────────────────────────────────────────
+
+    @cached_property
+    def hosts(self) -> list[HostState]:
+        """The hosts whose replica slots count. An unresponsive host counts until its servers are replaced."""
+        return [host for host in self.active if host.row.places and not host.is_lost]
+
+    @property
+    def copies(self) -> int:
+        """The number of voters that a new group gets."""
+        return self.voters_wanted(UNUSED_GID)
+
+    @cached_property
+    def joined(self) -> list[int]:
+        """The groups in the configuration that the rules manage, in ascending order."""
+        return [gid for gid in self.gids if gid in self.layout.configuration.groups and not self.is_manual(gid)]
+
+    @cached_property
+    def new(self) -> list[int]:
+        """The groups that the rules manage and that have not joined yet, in ascending order."""
+        unjoined = [gid for gid in self.gids if gid != CONTROLLERS and gid not in self.layout.ever_joined]
+        return [gid for gid in unjoined if not self.is_manual(gid)]
+
+    def groups_with(self, slots: int) -> int:
+        """Return how many groups the rules can manage if each host uses at most this many slots."""
+        configuration, replicas = self.layout.configuration, self.layout.header.settings.replicas
+        manual = len(configuration.groups) - len(self.joined)
+        # A new group must not have fewer copies than the groups from which it takes its shards.
+        if self._is_partly_hosted or (manual and self.copies < replicas) or not self.hosts:
+            return len(self.joined) + len(self.new)
+        allowed = max(1, _groups_allowed(self.hosts, self.copies, slots))
+        return min(allowed, max(0, len(configuration.shards) - manual))
+
+    def slots_for(self, groups: int) -> int:
+        """Return the fewest slots per host that hold this many groups, or all slots if none do."""
+        return 1 + bisect_left(range(1, self._places_max), groups, key=self.groups_with)
+
+    @cached_property
+    def groups_max(self) -> int:
+        """The number of groups that the rules can manage with all slots."""
+        return self.groups_with(self._places_max)
+
+    @cached_property
+    def groups_wanted(self) -> int:
+        """The number of groups that the rules should manage."""
+        header, current = self.layout.header, len(self.joined) + len(self.new)
+        if header.settings.groups == "auto":
+            # Keeping the joined groups lets spare slots make up for a lost host.
+            wanted = max(len(self.joined), self.groups_with(header.used_slots.count if header.used_slots else 1))
+        elif isinstance(header.settings.groups, int):
+            manual = len(self.layout.configuration.groups) - len(self.joined)
+            wanted = current if self._is_partly_hosted else max(0, header.settings.groups - manual)
+        else:
+            wanted = self.groups_max
+        return min(wanted, self.groups_max)
+
+    @cached_property
+    def slots(self) -> int:
+        """The number of slots that each host should use, if it has that many."""
+        if self.layout.header.settings.groups in (UNSET, "max"):
+            return self._places_max
+        return self.slots_for(self.groups_wanted)
+
+    def slots_of(self, host: HostState) -> int:
+        """Return the number of slots that a host should use."""
+        return min(host.row.places, self.slots)
+
+    @cached_property
+    def _places_max(self) -> int:
+        return max([1, *[host.row.places for host in self.layout.hosts if host.row.state != "removed"]])
+
+    @cached_property
+    def _is_partly_hosted(self) -> bool:
+        return any(gid != CONTROLLERS and self.is_manual(gid) for gid in self.gids)
+
     # ── servers ────────────────────────────────────────────────────────────────────────────────────
 
     def is_down(self, placed: Placed) -> bool:
@@ -164,7 +263,7 @@ class Occupancy:
 
     def strain_of(self, gid: int, host: HostState, added: int = 0) -> float:
         """Return a host's strain with ``added`` more servers. A controller needs no slot, so its strain is 0."""
-        return 0.0 if gid == CONTROLLERS else strain(self.counts[host.row.id] + added, host.row.places)
+        return 0.0 if gid == CONTROLLERS else strain(self.counts[host.row.id] + added, self.slots_of(host))
 
     @cached_property
     def receiving(self) -> set[str]:
@@ -231,7 +330,7 @@ class Occupancy:
     @cached_property
     def _by_strain(self) -> list[HostState]:
         def order(host: HostState) -> tuple[bool, bool, float, str]:
-            strained = strain(self.counts[host.row.id] + 1, host.row.places)
+            strained = strain(self.counts[host.row.id] + 1, self.slots_of(host))
             return host.maintenance_seconds > 0, host.row.id in self.receiving, strained, host.name
 
         return sorted([host for host in self.active if host.answers], key=order)

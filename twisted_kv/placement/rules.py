@@ -18,12 +18,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
-from typing import Final
 
 import msgspec
 
 from twisted_kv.memory.group_room import find_overflow
 from twisted_kv.placement.balance import find_imbalance
+from twisted_kv.placement.growth import find_growth
 from twisted_kv.placement.layout import (
     IDLE_ACTIONS,
     Action,
@@ -34,15 +34,13 @@ from twisted_kv.placement.layout import (
     group_text,
 )
 from twisted_kv.placement.leaders import move_leaders, spread_leaders
-from twisted_kv.placement.occupancy import Occupancy, Placed, zone_of
+from twisted_kv.placement.occupancy import UNUSED_GID, Occupancy, Placed, zone_of
 from twisted_kv.placement.room import RECEIVING_SHARE, find_relief
 from twisted_kv.placement.survival import respect_maintenance
 from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
 from twisted_kv.state_machine.controller.rebalance import rebalance
+from twisted_kv.state_machine.hosts import UsedSlots
 from twisted_kv.state_machine.members import CONTROLLERS, PAIR
-
-_UNUSED_GID: Final = -1
-"""Stands for a group that has no servers yet."""
 
 
 def steps(layout: Layout) -> Iterator[PlacementStep]:
@@ -369,24 +367,22 @@ class _Improvement:
 
     def __init__(self, occupancy: Occupancy) -> None:
         self._occupancy = occupancy
-        self._layout = layout = occupancy.layout
-        self._hosts = [host for host in occupancy.active if host.answers and host.row.places]
-        self._copies = occupancy.voters_wanted(_UNUSED_GID)
+        self._layout = occupancy.layout
+        self._hosts, self._copies = occupancy.hosts, occupancy.copies
         self._managed = [gid for gid in occupancy.gids if not occupancy.is_manual(gid)]
-        self._joined = [gid for gid in self._managed if gid in layout.configuration.groups]
-        self._new = [gid for gid in self._managed if gid != CONTROLLERS and gid not in layout.ever_joined]
+        self._joined, self._new = occupancy.joined, occupancy.new
+        self._missing = occupancy.groups_wanted - len(self._joined) - len(self._new)
 
     def steps(self) -> Iterator[PlacementStep]:
         """Yield notes on the improvements that are not possible, followed by the first step that changes something."""
         if self._layout.configuration.groups and not self._occupancy.is_settled:
             yield PlacementStep(Action.WAIT, f"shards move, to reach configuration {self._layout.configuration.num}")
             return
-        missing = self._groups_missing()
-        founding = self._found() if missing > 0 else None
+        founding = self._add_group()
         # A group that fits into free slots needs no move. Otherwise servers are moved first, to free slots for it.
         fits = sum(self._occupancy.counts[host.row.id] < host.row.places for host in self._hosts) >= self._copies
         rules: Sequence[Callable[[], PlacementStep | None]] = (
-            lambda: self._give_up_group() if missing < 0 else None,
+            lambda: self._give_up_group() if self._missing < 0 else None,
             lambda: founding if fits else None,
             self._spread_servers,
             lambda: None if fits else founding,
@@ -402,49 +398,44 @@ class _Improvement:
 
     # ── the number of groups ───────────────────────────────────────────────────────────────────────
 
-    def _groups_missing(self) -> int:
-        """Return how many more groups the replica slots allow, or a negative number if there are too many."""
-        occupancy, configuration = self._occupancy, self._layout.configuration
-        manual = len(configuration.groups) - len(self._joined)
-        is_partly_hosted = any(gid != CONTROLLERS and occupancy.is_manual(gid) for gid in occupancy.gids)
-        # A new group must not have fewer copies than the groups from which it takes its shards.
-        if is_partly_hosted or (manual and self._copies < self._layout.header.settings.replicas) or not self._hosts:
-            return 0
-        allowed = max(1, _groups_allowed(self._hosts, self._copies))
-        return min(allowed, max(0, len(configuration.shards) - manual)) - len(self._joined) - len(self._new)
+    def _add_group(self) -> PlacementStep | None:
+        """Return the step that founds a missing group, or the first group of a growth, or None."""
+        occupancy, setting = self._occupancy, self._layout.header.settings.groups
+        if self._missing > 0:
+            return self._found(f"--groups is {setting}" if isinstance(setting, int) else "places are free")
+        if (growth := find_growth(occupancy)) and growth.slots:
+            reason = f"the cluster grows to {occupancy.groups_with(growth.slots)} groups: {growth.reason}"
+            return self._found(reason)._replace(used_slots=UsedSlots(growth.slots, growth.reason))
+        return None
 
-    def _found(self) -> PlacementStep:
+    def _found(self, reason: str) -> PlacementStep:
         occupancy = self._occupancy
-        hosts = [*occupancy.candidates(_UNUSED_GID)]
+        hosts = [*occupancy.candidates(UNUSED_GID)]
         full = [host for host in hosts if not occupancy.has_room(host, occupancy.share_bytes)]
         if len(hosts) - len(full) < self._copies:
-            lack = occupancy.outdated_text(_UNUSED_GID) or "too few hosts answer"
+            lack = occupancy.outdated_text(UNUSED_GID) or "too few hosts answer"
             shortage = occupancy.shortage(occupancy.share_bytes, full) if full else lack
             action = Action.NOTE if self._joined or self._new else Action.BLOCKED
             return PlacementStep(action, f"the places allow another group, but for each of its servers {shortage}")
         host = next(host for host in hosts if host not in full)
         gid = 1 + max([self._layout.header.last_gid, *self._layout.ever_joined, *occupancy.servers])
-        return PlacementStep(
-            Action.FOUND, f"found group {gid} on {host.name}, because places are free", gid, 1, host.row.id
-        )
+        return PlacementStep(Action.FOUND, f"found group {gid} on {host.name}, because {reason}", gid, 1, host.row.id)
 
     def _give_up_group(self) -> PlacementStep:
+        occupancy, gid = self._occupancy, (self._new or self._joined)[-1]
+        reason = "there are more servers than places"
+        if occupancy.groups_wanted < occupancy.groups_max:
+            reason = f"--groups is {self._layout.header.settings.groups}"
         if self._new:
-            return PlacementStep(
-                Action.DISSOLVE, f"delete group {self._new[-1]}, for which the places are gone", self._new[-1]
-            )
-        occupancy, gid = self._occupancy, self._joined[-1]
+            return PlacementStep(Action.DISSOLVE, f"delete group {gid}, which has not joined, because {reason}", gid)
         each_bytes = occupancy.size_bytes(gid) // (len(self._layout.configuration.groups) - 1)
         for host in self._hosts:
             growing = [each for each in host.row.needed_servers if each.gid not in (CONTROLLERS, gid)]
             if each_bytes and growing and not occupancy.has_room(host, len(growing) * each_bytes):
-                text = f"there are more servers than places, but {host.name} lacks the room to merge groups"
-                return PlacementStep(Action.NOTE, text)
+                return PlacementStep(Action.NOTE, f"{reason}, but {host.name} lacks the room to merge groups")
         if overflow := self._overflow_with(self._layout.configuration.groups.keys() - {gid}):
-            return PlacementStep(
-                Action.NOTE, f"there are more servers than places, but without group {gid}, {overflow}"
-            )
-        return PlacementStep(Action.LEAVE, f"let group {gid} leave, because there are more servers than places", gid)
+            return PlacementStep(Action.NOTE, f"{reason}, but without group {gid}, {overflow}")
+        return PlacementStep(Action.LEAVE, f"let group {gid} leave, because {reason}", gid)
 
     def _join(self) -> PlacementStep | None:
         names = f"group{'s' * (len(self._new) > 1)} {', '.join(map(str, self._new))}"
@@ -508,22 +499,3 @@ class _Improvement:
                 if not occupancy.has_room(placed.host, int(layout.loads[shard].size_bytes)):
                     return PlacementStep(Action.NOTE, f"{placed.host.name} lacks the room to {found.text}")
         return PlacementStep(Action.EXCHANGE, found.text, numbers=found.shards)
-
-
-def _groups_allowed(hosts: Collection[HostState], copies: int) -> int:
-    """Return how many groups fit into the replica slots, with each one's voters spread over hosts and zones."""
-    zones: dict[tuple[str, str], list[int]] = {}
-    for host in hosts:
-        zones.setdefault(zone_of(host), []).append(host.row.places)
-    per_zone = 1
-    while per_zone < copies and sum(min(per_zone, len(places)) for places in zones.values()) < copies:
-        per_zone += 1
-
-    def fit(groups: int) -> bool:
-        usable = [min(groups * per_zone, sum(min(groups, each) for each in places)) for places in zones.values()]
-        return sum(usable) >= groups * copies
-
-    groups = sum(host.row.places for host in hosts) // copies
-    while not fit(groups):
-        groups -= 1
-    return groups

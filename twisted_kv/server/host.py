@@ -258,7 +258,7 @@ class HostServer:
         options |= {"gid": server.gid, "controller": [*addresses.controllers]} if server.gid else record.first_options
         options |= {name: getattr(self._settings, name.replace("-", "_")) for name in PASSED_ON}
         if server.gid:
-            options["memory-max"] = self._children.memory_share(server, record.row)
+            options["memory-max"] = self._children.memory_share(server, record.row, record.assignment.pools_memory)
         if certificates is not None:
             options |= dict(
                 zip(("tls-ca", "tls-cert", "tls-key"), map(str, certificates.files(server.name)), strict=True)

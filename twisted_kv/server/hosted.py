@@ -20,8 +20,17 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import LogEvent, LogLevel, globalLogBeginner
 from twisted.python.failure import Failure
 
+from twisted_kv.hosts.machine import ProcessCores
 from twisted_kv.hosts.memory_shares import claim_of
-from twisted_kv.hosts.processes import CHECK_SECONDS, CLAIM_PREFIX, DIFFERS_LINE, METRICS_FD, PROBLEM_PREFIX, REPORT_FD
+from twisted_kv.hosts.processes import (
+    CHECK_SECONDS,
+    CLAIM_PREFIX,
+    CORES_PREFIX,
+    DIFFERS_LINE,
+    METRICS_FD,
+    PROBLEM_PREFIX,
+    REPORT_FD,
+)
 from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.membership.removal import REMOVED, MemberRemoved
@@ -74,7 +83,7 @@ class _MetricsPipe:
 
 
 class HostNotifier(SupervisorNotifier):
-    """Reports a server's health and memory claim to its host every second, and when the server stops.
+    """Reports a server's health, memory claim and CPU use to its host every second, and when the server stops.
 
     A member's status visits all its shards, so it is computed only once for each report.
     """
@@ -83,6 +92,7 @@ class HostNotifier(SupervisorNotifier):
         super().__init__(self._report, clock, WATCHDOG_MESSAGES * CHECK_SECONDS)
         self._reports = reports
         self._monitor = monitor
+        self._cores = ProcessCores(clock.seconds)
 
     def report_ready(self, describe: Describe) -> None:
         """Report that the server listens. A host does not read descriptions."""
@@ -96,6 +106,7 @@ class HostNotifier(SupervisorNotifier):
             problem = next((check.problem for check in self._monitor.checks(statuses) if check.problem), "")
         if members and members[0].kind == "group":
             self._reports.write(f"{CLAIM_PREFIX}{claim_of(statuses[0])}\n")
+        self._reports.write(f"{CORES_PREFIX}{self._cores.measure():.3f}\n")
         self._reports.write(f"{PROBLEM_PREFIX}{one_line(problem)}\n{line}\n")
 
 

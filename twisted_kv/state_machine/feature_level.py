@@ -81,6 +81,8 @@ CONCLUDE_LEVEL: Final = 4
 """The coordinating group of a transaction executes its own part in the decision, without a lock."""
 LOSSES_LEVEL: Final = 5
 """The controllers record finished moves and the revision floor, from which a recovered group continues."""
+GROUPS_LEVEL: Final = 5
+"""The table of hosts stores ``--groups``, and the number of replica slots in use."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

@@ -27,6 +27,8 @@ DROPPED_KEPT_SECONDS: Final = 60 * 86400
 
 ServerID = tuple[int, int]
 """(gid, node); the controllers have the gid 0."""
+GroupsSetting = Literal["auto", "max"] | int
+"""The value of ``--groups``."""
 
 
 class ServerRow(msgspec.Struct, frozen=True):
@@ -135,6 +137,8 @@ class PlacementSettings(msgspec.Struct, frozen=True):
         balance_seconds: shards are exchanged when the load has been uneven for this long; -1: never.
         consensus: the consensus algorithm for new groups.
         leader_zone: the zone in which leaders should run. It needs LEADERS_LEVEL, and is stored only while it is set.
+        groups: the number of groups. It needs GROUPS_LEVEL. Until it is set, the cluster fills all replica slots, and a
+            host's members get equal shares of its memory.
     """
 
     replicas: int = 3
@@ -142,6 +146,14 @@ class PlacementSettings(msgspec.Struct, frozen=True):
     balance_seconds: int = BALANCE_SECONDS_DEFAULT
     consensus: str = "raft"
     leader_zone: str | msgspec.UnsetType = msgspec.UNSET
+    groups: GroupsSetting | msgspec.UnsetType = msgspec.UNSET
+
+
+class UsedSlots(msgspec.Struct, frozen=True):
+    """The number of slots per host to which a cluster with ``--groups auto`` has grown, and why it last grew."""
+
+    count: int
+    reason: str
 
 
 class BackupSettings(msgspec.Struct, frozen=True):
@@ -178,6 +190,7 @@ class HostsHeader(msgspec.Struct, frozen=True):
             same text.
         backups, last_backup: the backup schedule and its last result. They need LEADERS_LEVEL, and are stored only
             while they are set.
+        used_slots: set when the cluster first grows. It needs GROUPS_LEVEL.
     """
 
     version: int = 0
@@ -187,6 +200,14 @@ class HostsHeader(msgspec.Struct, frozen=True):
     dropped: tuple[tuple[str, float], ...] | msgspec.UnsetType = msgspec.UNSET
     backups: BackupSettings | msgspec.UnsetType = msgspec.UNSET
     last_backup: LastBackup | msgspec.UnsetType = msgspec.UNSET
+    used_slots: UsedSlots | msgspec.UnsetType = msgspec.UNSET
+
+    def with_groups(self, groups: GroupsSetting) -> HostsHeader:
+        """Return the header with this value of ``--groups``. A new value discards ``used_slots``."""
+        if groups == self.settings.groups:
+            return self
+        settings = msgspec.structs.replace(self.settings, groups=groups)
+        return msgspec.structs.replace(self, settings=settings, used_slots=msgspec.UNSET)
 
     def with_dropped(self, owners: Iterable[str], now: float) -> HostsHeader:
         """Return the header with these owners added to ``dropped``, and expired entries removed."""

@@ -333,6 +333,7 @@ class HostsRequest(msgspec.Struct, frozen=True, array_like=True):
         maintenance_seconds: the duration of the maintenance, or 0 to end it.
         backup_target, backup_seconds, backup_keep: the settings of scheduled backups, for "set". The target "" disables
             them.
+        groups: the value of ``--groups``, for "set". With "list", the answer has a preview of that change.
     """
 
     action: Literal["list", "token", "revoke", "remove", "keep", "set", "maintain"]
@@ -351,6 +352,7 @@ class HostsRequest(msgspec.Struct, frozen=True, array_like=True):
     backup_target: str | None = None
     backup_seconds: int | None = None
     backup_keep: int | None = None
+    groups: Literal["auto", "max"] | int | None = None
 
     @property
     def backup_fields(self) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from twisted_kv.cluster_status.group_count import group_count_lines
 from twisted_kv.cluster_status.hosts import dead_hosts, host_cells, host_of
 from twisted_kv.cluster_status.memory import fill_of, fullest_member
 from twisted_kv.cluster_status.poll import StatusSample
@@ -92,7 +93,7 @@ def placement_part(overview: Overview, report: ClusterReport) -> Parts:
         "hosts": msgspec.to_builtins([host for host in overview.hosts if host.state != "removed"]),
         "steps": msgspec.to_builtins(overview.steps),
         "history": [{"at": event.at, "text": event.text} for event in reversed(overview.history)],
-        "survives": " ".join([survival_text(report), *backup_lines(report)]),
+        "survives": " ".join([survival_text(report), *group_count_lines(report), *backup_lines(report)]),
         "troubles": [each.details for each in found if each.severity > Severity.NOTICE],
         "hosted_groups": [name for name, listed in groups if {*listed} - {""} <= hosted],
     }

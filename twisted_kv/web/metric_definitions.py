@@ -160,6 +160,14 @@ _OF_HOSTS: Final = (
         "Placement problems that need an administrator.",
         act_when="above 0: see `twisted-kv host list`",
     ),
+    Metric("twisted_kv_groups_wanted", "gauge", "Groups that the cluster has, or is changing to."),
+    Metric("twisted_kv_groups_allowed", "gauge", "Groups that the replica slots allow."),
+    Metric(
+        "twisted_kv_growth_held_back",
+        "gauge",
+        "1 if a group is busy or large, but `--groups auto` adds no group.",
+        act_when="1: see `twisted-kv status`",
+    ),
     Metric(
         "twisted_kv_backup_age_seconds",
         "gauge",

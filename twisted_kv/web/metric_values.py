@@ -126,6 +126,10 @@ def _of_placement(overview: Overview) -> Values:
     severities = [problem.severity for problem in judge(overview).problems]
     yield "placement_blocked", (), severities.count("blocked")
     yield "placement_warnings", (), severities.count("danger")
+    if overview.groups is not None:
+        yield "groups_wanted", (), overview.groups.wanted
+        yield "groups_allowed", (), overview.groups.allowed
+        yield "growth_held_back", (), bool(overview.groups.held_back)
     if overview.backups is not None:
         yield "backup_age_seconds", (), overview.backups.age_seconds
         yield "backup_interval_seconds", (), overview.backups.interval_seconds

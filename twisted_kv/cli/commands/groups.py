@@ -8,21 +8,32 @@ from contextlib import suppress
 from random import Random
 
 import click
+import msgspec
 
 from twisted_kv.admin import group_changes, lost_groups
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, ask_for, write_error
-from twisted_kv.cli.options import ConnectionOptions, parse_group, parse_groups, pass_connection_options
+from twisted_kv.cli.options import (
+    ConnectionOptions,
+    GroupsParameter,
+    parse_group,
+    parse_groups,
+    pass_connection_options,
+)
 from twisted_kv.client.admin_arguments import join_command, leave_command, move_command
 from twisted_kv.client.controller_clerk import abandon_group
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.cluster_status import change_plan, collector
+from twisted_kv.cluster_status.number_ranges import counted
 from twisted_kv.cluster_status.query import QUERY_SECONDS
+from twisted_kv.constants import SHARDS_MAX
 from twisted_kv.errors import CommandRefused, KVError
+from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationChange, Join, Leave
+from twisted_kv.state_machine.hosts import GroupsSetting
 
 GROUPS = cli.add_section("Groups")
 
@@ -282,6 +293,33 @@ def plan_move(options: ConnectionOptions, shard: int, gid: int) -> int:
     twisted-kv plan move 3 100
     """
     return show_plan(options, lambda: move_command(shard, gid))
+
+
+@plan.command("groups")
+@click.argument("groups", type=GroupsParameter(1, SHARDS_MAX), metavar="auto|max|N")
+@pass_connection_options
+def plan_groups(options: ConnectionOptions, groups: GroupsSetting) -> int:
+    """Preview 'host set --groups'.
+
+    \b
+    twisted-kv plan groups 4
+    """
+
+    async def work(clients: CommandClients) -> int:
+        admin = HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
+        found = await admin.plan_groups(groups)
+        if options.as_json:
+            render.write_json(msgspec.to_builtins(found))
+            return ExitStatus.DONE
+        change = f"the cluster would keep its {counted(found.before, 'group')}"
+        if found.after != found.before:
+            moves = f"{counted(found.shards, 'shard')} with about {found.bytes_about / 1e6:.1f} MB would move"
+            change = f"the cluster would change from {found.before} to {counted(found.after, 'group')}; {moves}"
+        for line in (change, *[f"warning: {each}" for each in found.warnings], "nothing was changed"):
+            render.write_line(line)
+        return ExitStatus.DONE
+
+    return run_with_clients(options, work)
 
 
 def show_plan(options: ConnectionOptions, change: Callable[[], ConfigurationChange]) -> int:

@@ -19,7 +19,16 @@ from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
-from twisted_kv.cli.options import ConnectionOptions, IntegerRange, NumberRange, PathParameter, pass_connection_options
+from twisted_kv.cli.options import (
+    ConnectionOptions,
+    GroupsParameter,
+    IntegerRange,
+    NumberRange,
+    PathParameter,
+    pass_connection_options,
+)
+from twisted_kv.cluster_status.group_count import group_count_lines
+from twisted_kv.cluster_status.number_ranges import counted
 from twisted_kv.cluster_status.problems import Severity, problems, warning_lines, worst_severity
 from twisted_kv.cluster_status.redundancy import survival_text
 from twisted_kv.cluster_status.report import NO_REPORT
@@ -41,6 +50,7 @@ from twisted_kv.hosts.messages import (
     HostSummary,
     Overview,
     check_backups,
+    check_groups,
     check_settings,
     hash_of,
     is_named,
@@ -89,6 +99,11 @@ def placement_options(function: Callable[..., Any]) -> Callable[..., Any]:
         text = f"{purpose} this long; -1 means never (initially {getattr(_DEFAULTS, name)})."
         seconds = IntegerRange(-1, AFTER_SECONDS_MAX)
         function = click.option(f"--{verb}-after", name, type=seconds, metavar="SECONDS", help=text)(function)
+    text = (
+        "Number of groups: 'auto' adds groups as load and data grow, and 'max' fills all replica slots "
+        "(initially auto, or max if the first host has --servers or existing data)."
+    )
+    function = click.option("--groups", type=GroupsParameter(1, SHARDS_MAX), metavar="auto|max|N", help=text)(function)
     text = f"Number of hosts that store each key (initially {_DEFAULTS.replicas})."
     return click.option("--replicas", type=IntegerRange(1, REPLICAS_MAX), help=text)(function)
 
@@ -121,7 +136,7 @@ def init_cluster(
     consensus: str,
     label: str,
     authority: Path | None,
-    **given: int | None,
+    **given: int | str | None,
 ) -> int:
     """Create a cluster on the running host specified by --data, and print a join token.
 
@@ -139,6 +154,7 @@ def init_cluster(
         raise click.BadParameter(f"{authority} does not contain both ca.pem and ca.key", param_hint="--authority")
     chosen: Any = {name: value for name, value in given.items() if value is not None}
     settings = check_settings(PlacementSettings(consensus=consensus, **chosen))
+    check_groups(settings.groups, shards or SHARDS_DEFAULT)
     first = {name: value for name, value in {"shards": shards, "value-bytes-max": value_bytes_max}.items() if value}
     limit, options = options.timeout, replace(options, timeout=options.timeout or INIT_SECONDS)
     request = InitRequest(settings, label, first, str(authority.absolute()) if authority else "")
@@ -148,6 +164,8 @@ def init_cluster(
         overview = await admin.wait(lambda overview: overview.is_at_rest, _Progress().show, limit)
         if not overview.is_at_rest:
             raise _timed_out(options, overview, "the cluster is founded, but not ready")
+        if settings.groups and not overview.settings.groups:
+            write_error("warning: --groups was ignored, because the host or a controller has an older version")
         token = await _make_token(admin, options, VALID_SECONDS_DEFAULT)
         if options.as_json:
             render.write_json({"cluster": overview.cluster, "token": token})
@@ -299,13 +317,11 @@ def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, histo
             render.write_table(_COLUMNS, [*map(_cells, shown)])
             # An older controller leader does not know the versions.
             versions = [] if any(each.version for each in shown) else version_lines(report)
-            for line in dict.fromkeys([*_lines_of(overview), *versions, *backup_lines(report), *warning_lines(report)]):
+            facts = [*versions, *group_count_lines(report), *backup_lines(report)]
+            for line in dict.fromkeys([*_lines_of(overview), *facts, *warning_lines(report)]):
                 render.write_line(line)
             if overview.is_at_rest and (idle := [each.name for each in shown if _is_in_reserve(each)]):
-                render.write_line(
-                    f"In reserve for a failure: {', '.join(idle)}. The cluster makes a further group when "
-                    f"{overview.settings.replicas} places are free."
-                )
+                render.write_line(f"In reserve for a failure: {', '.join(idle)}.{_next_group_text(overview.settings)}")
             render.write_line(survival_text(report))
         if not has_ended(overview):
             raise _timed_out(options, overview, f"the cluster is not complete ({overview.count_hosts()} hosts)")
@@ -505,6 +521,7 @@ def set_command(
 
     \b
     twisted-kv host set --replicas 5
+    twisted-kv host set --groups auto
     twisted-kv host set --no-leaders 10.0.0.3
     twisted-kv host set --backup-to s3://backups/kv --backup-every 3600 --backup-keep 48
     """
@@ -522,12 +539,15 @@ def set_command(
             render.write_json(msgspec.to_builtins(settings) | msgspec.to_builtins(further))
         else:
             times = f"--replace-after {settings.replace_seconds} --balance-after {settings.balance_seconds}"
-            words = [f"--leader-zone {settings.leader_zone}"] if settings.leader_zone else []
+            words = [f"--groups {settings.groups}"] if settings.groups else []
+            words += [f"--leader-zone {settings.leader_zone}"] if settings.leader_zone else []
             words += [f"--no-leaders {name}" for name in kept_off]
             if backups:
                 words += [f"--backup-to {shlex.quote(backups.target)} --backup-every {backups.interval_seconds}"]
                 words += [f"--backup-keep {backups.keep}"]
             render.write_line(" ".join([f"--replicas {settings.replicas} {times}", *words]))
+            if isinstance(settings.groups, int) and overview.groups and overview.groups.allowed < settings.groups:
+                write_error(f"the replica slots allow only {counted(overview.groups.allowed, 'group')}: add hosts")
             if target and backups and not backups.last:
                 write_error("the first backup begins now: twisted-kv status shows whether it has succeeded")
         return ExitStatus.DONE
@@ -581,6 +601,14 @@ def _blocked_steps(overview: Overview) -> list[str]:
 def _timed_out(options: ConnectionOptions, overview: Overview, state: str) -> Unavailable:
     advice = "run twisted-kv host list --wait to wait again"
     return Unavailable("; ".join([f"after --timeout {options.timeout:g}, {state}", *_lines_of(overview)[:1], advice]))
+
+
+def _next_group_text(settings: PlacementSettings) -> str:
+    if isinstance(settings.groups, int):
+        return ""
+    if settings.groups == "auto":
+        return f" The cluster adds a group when it needs one, or when {settings.replicas} hosts are in reserve."
+    return f" The cluster makes a further group when {settings.replicas} places are free."
 
 
 def _is_in_reserve(host: HostSummary) -> bool:

@@ -25,6 +25,7 @@ from twisted_kv.hosts.gateway import HostGateway
 from twisted_kv.hosts.messages import Assignment
 from twisted_kv.hosts.supervisor import HostRecord, ProcessState, ServerAddresses, Supervisor
 from twisted_kv.hosts.tokens import JoinToken
+from twisted_kv.placement.layout import HostUsage
 from twisted_kv.replica.membership.admission import NumberRemoved
 from twisted_kv.replica.membership.removal import MemberRemoved
 from twisted_kv.simulation.checkers.checkers import PLACEMENT
@@ -48,6 +49,7 @@ from twisted_kv.state_machine.members import CONTROLLERS, Members
 BACKUP_SECONDS: Final = 5.0
 RESTART_SECONDS: Final = 0.5
 FREE_BYTES: Final = 1 << 40
+USAGE_SECONDS: Final = 1.0
 
 
 class MachineHub(Hub):
@@ -66,6 +68,7 @@ class HostedCluster:
     Attributes:
         machines: all machines that were ever started, by name.
         records: gid → the newest record that any member has had.
+        request_seconds: the CPU time that a member is reported to use for each operation. It delays nothing.
     """
 
     def __init__(self, world: World, path: str, options: ClusterOptions, consensus: str) -> None:
@@ -78,6 +81,7 @@ class HostedCluster:
         self.machines: dict[str, SimulatedMachine] = {}
         self._records: dict[int, Members] = {}
         self.numbers = count(1)
+        self.request_seconds = 0.0
         self._replayed = ReplayedCommands(world, lambda *_: None)
         self._options = options
 
@@ -151,6 +155,9 @@ class SimulatedMachine:
         self._random = cluster.world.random_for(f"{name}/disk")
         self._wanted: dict[ServerID, tuple[ServerRow, ServerAddresses]] = {}
         self._controllers: list[str] = []
+        self._operations: dict[tuple[str, int], int] = {}  # by process and shard
+        self._counted_at = 0.0
+        self._usage = HostUsage(FREE_BYTES)
 
     # ── the machine ────────────────────────────────────────────────────────────────────────────────
 
@@ -250,6 +257,24 @@ class SimulatedMachine:
 
     def free_bytes(self) -> tuple[int, int]:
         return FREE_BYTES, FREE_BYTES
+
+    def usage(self) -> HostUsage:
+        now = self._world.clock.seconds()
+        if now >= self._counted_at + USAGE_SECONDS:
+            cost = self._cluster.request_seconds / (now - self._counted_at)
+            cores = tuple([(*id, min(1.0, cost * number)) for id, number in self._count_operations()])
+            idle = self._places + 1 - sum([each[2] for each in cores])
+            self._usage, self._counted_at = HostUsage(FREE_BYTES, idle, cores), now
+        return self._usage
+
+    def _count_operations(self) -> Iterator[tuple[ServerID, int]]:
+        """Yield each member with the number of operations that it has executed since the last call."""
+        before, self._operations = self._operations, {}
+        for id, child in self.children.items():
+            if id[0] != CONTROLLERS:
+                counts = {(child.host.name, each.shard): each.reads + each.writes for each in child.machine.loads()}
+                self._operations |= counts
+                yield id, sum([max(0, number - before.get(key, number)) for key, number in counts.items()])
 
     def time_sync(self) -> Deferred[float]:
         assert self.process is not None

@@ -28,7 +28,7 @@ from twisted_kv.errors import KVError
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.messages import REPLACE_SECONDS_MIN, SILENT_SECONDS, Overview
 from twisted_kv.hosts.tokens import JoinToken
-from twisted_kv.placement import balance
+from twisted_kv.placement import balance, growth
 from twisted_kv.placement.layout import Action
 from twisted_kv.simulation.checkers import checkers
 from twisted_kv.simulation.checkers.checkers import PLACEMENT, Violation
@@ -62,6 +62,9 @@ ROUND_TRIP_SECONDS: Final = 0.3
 """The configured round trip time. A long one means fewer heartbeats, which speeds up these long runs."""
 LOAD_MIN: Final = balance.ShardLoad(balance.LOAD_MIN.size_bytes, 1.0)
 """A low threshold, so that a run's few clients cause shard exchanges."""
+HOT_SHARE: Final = 1.0
+"""A high threshold, so that a cluster grows although most calls of a run go to one shard."""
+GROWTH_SECONDS: Final = 30.0
 FAULTS: Final[Mapping[str, float]] = {
     "add_host": 3.0,
     "remove_host": 3.0,
@@ -102,7 +105,8 @@ def run_hosts(seed: int, plan: HostsPlan, sink: Callable[[Event], None] | None =
         run = HostsRun(world, plan, path)
         observer: Any = run.on_log_event
         globalLogPublisher.addObserver(observer)
-        with patch.object(balance, "LOAD_MIN", LOAD_MIN), collecting_afterwards(run.cluster.hub.handler_errors):
+        thresholds = patch.object(balance, "LOAD_MIN", LOAD_MIN), patch.object(growth, "HOT_SHARE", HOT_SHARE)
+        with thresholds[0], thresholds[1], collecting_afterwards(run.cluster.hub.handler_errors):
             try:
                 run.execute()
             except RecoveryTimeout as stuck:
@@ -130,6 +134,9 @@ class HostsRun:
         self._consensus = draw_consensus(random, plan.consensus, [CONTROLLERS])[CONTROLLERS]
         self._places = one_of(random, (1, 1, 2))
         self._zones = one_of(random, (("",), ("",), ("a", "b", "c")))
+        # With --groups auto, expensive requests make the cluster grow during the faults.
+        self._groups: Any = one_of(world.random_for("groups"), (msgspec.UNSET, "auto"))
+        self._request_seconds = one_of(world.random_for("request costs"), (0.0, 5.0, 5.0))
         knobs = Knobs(settings_for(ROUND_TRIP_SECONDS))
         options = ClusterOptions(shards=SHARDS, log_bytes_max=one_of(random, (2_000, 1 << 20)), knobs=knobs)
         self.cluster = HostedCluster(world, path, options, self._consensus)
@@ -149,6 +156,8 @@ class HostsRun:
         """Run all phases. Raises RecoveryTimeout."""
         world, random = self._world, self._random
         settings = PlacementSettings(VOTERS, REPLACE_SECONDS_MIN, REPLACE_SECONDS_MIN, self._consensus)
+        settings = msgspec.structs.replace(settings, groups=self._groups)
+        self.cluster.request_seconds = self._request_seconds
         self.cluster.add_machine(self._zones[0], self._places).found(settings)
         self._wait_until(lambda: self.cluster.machines["h1"].record.founding is None, "the cluster is not founded")  # type: ignore[union-attr]
         self._token = self._await(lambda: self._admin().make_token("token", 1e6, b""))
@@ -160,6 +169,9 @@ class HostsRun:
         self._start_clients()
         # Most runs begin with a complete cluster, since only a complete one can spare a machine.
         self._wait_for_rest() if chance(random, 0.8) else world.run_for(between(random, 0.0, 5.0))
+        if self._groups and self._request_seconds and self._places > 1:  # the first fault interrupts a growth
+            world.run_until(self._has_grown, GROWTH_SECONDS, CHECK_SECONDS)
+            world.run_for(between(random, 0.0, 5.0))
         self.cluster.hub.conditions = one_of(random, (RELIABLE, RELIABLE, UNRELIABLE))
         for _ in range(int(between(random, self._plan.faults[0], self._plan.faults[1] + 1))):
             name = weighted(random, FAULTS)
@@ -172,7 +184,7 @@ class HostsRun:
 
     def _end_faults(self) -> None:
         self._world.trace.record_notable(RUN, "faults end")
-        self.cluster.hub.conditions = RELIABLE
+        self.cluster.hub.conditions, self.cluster.request_seconds = RELIABLE, 0.0
         self._wait_until(lambda: all(each.called for each in self._removals), "a removal of a host has not returned")
         self._wait_for_rest()
         self._world.trace.record_notable(RUN, lasting := one_of(self._random, self._plan.lasting))
@@ -348,6 +360,9 @@ class HostsRun:
 
     # ── checks ─────────────────────────────────────────────────────────────────────────────────────
 
+    def _has_grown(self) -> bool:
+        return bool(self.cluster.controller_machine().hosts.header.used_slots)
+
     def _has_recent_backup(self) -> bool:
         last = self.cluster.controller_machine().hosts.header.last_backup
         return bool(last and self._world.clock.seconds() - last.begun_at < 2 * BACKUP_INTERVAL_SECONDS)
@@ -430,9 +445,12 @@ class HostsRun:
             if len({each.record.row.zone for each in hosts if each.record}) < min(VOTERS, len(zones)):
                 self.report(PLACEMENT, f"group {gid} does not use all zones: {self._layout()}")
         counts = Counter({each.name: sum(id[0] != CONTROLLERS for id in each.directories) for each in machines})
-        is_even = max(counts.values()) - min(counts.values()) <= 1 and len(gids) == min(
-            SHARDS, self._places * len(machines) // VOTERS
-        )
+        used = cluster.controller_machine().hosts.header.used_slots
+        slots = (used.count if used else 1) if self._groups else self._places
+        fewest, most = (min(SHARDS, each * len(machines) // VOTERS) for each in (slots, self._places))
+        is_even = max(counts.values()) - min(counts.values()) <= 1 and fewest <= len(gids) <= most
+        if used and not self._request_seconds:
+            self.report(PLACEMENT, f"an idle cluster has grown, because {used.reason}")
         if counts.total() != VOTERS * len(gids) or (self._zones == ("",) and not is_even):
             self.report(PLACEMENT, f"groups {gids} are placed as {self._layout()}, with {self._places} places each")
 
