@@ -221,7 +221,8 @@ def test_hosts_and_placement() -> None:
 
 def test_every_metric_has_a_value(tmp_path: Path) -> None:
     view = group_view(tmp_path, Replica(), memory_limit=1 << 30)
-    view = replace(view, queues=Mock(read=lambda: {"mail": JobCounts(1, 2, 3, 4, 5.0)}, has_more=False))
+    queues = Mock(read=lambda: {"mail": JobCounts(1, 2, 3, 4, 5.0)}, has_more=False, older_workers={"mail": 1})
+    view = replace(view, queues=queues)
     view.member.stats.count_answer(KV_WRITE, Outcomes)
     returned = {f"twisted_kv_{name[0]}" for name in values(view, guard=FakeRefusals())}
     assert returned | {name for name, _ in of_hosts()} == METRICS.keys()

@@ -54,7 +54,7 @@ def test_partitions_count_as_one_queue(cluster: SimulatedCluster, monkeypatch: p
     for _ in range(8):
         cluster.run(queue.put("job"))
     assert {name: each.waiting for name, each in counts.read().items()} == {"q": 8} and not counts.has_more
-    assert counts.older_workers == {"q": 1}
+    assert ("queue_older_workers", ("q",), 1) in _of_queues(counts)
 
 
 def test_long_counting_goes_on_in_the_background(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:

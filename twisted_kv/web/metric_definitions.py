@@ -439,7 +439,7 @@ _OF_GROUPS: Final = (
         "twisted_kv_queue_jobs",
         "gauge",
         "Jobs in a queue that this leader serves: `waiting`, `running`, `delayed` or `failed`. A queue is reported "
-        "only while it has jobs, workers or deduplication IDs.",
+        "only while it has jobs, workers, partitions or deduplication IDs. If it has partitions, sum over the groups.",
         ("queue", "state"),
         act_when="`waiting` keeps growing: add workers. `failed` is above 0: `twisted-kv queue jobs` shows the errors",
     ),
@@ -449,6 +449,13 @@ _OF_GROUPS: Final = (
         "Time since the oldest unfinished job was first due, excluding failed jobs.",
         ("queue",),
         act_when="longer than your jobs should take: the workers are down or too few, or a job keeps failing",
+    ),
+    Metric(
+        "twisted_kv_queue_older_workers",
+        "gauge",
+        "Idle workers older than version 0.5 on a queue with partitions. They get only the first partition's jobs.",
+        ("queue",),
+        act_when="above 0: upgrade these workers",
     ),
     Metric(
         "twisted_kv_queues_omitted",

@@ -281,6 +281,8 @@ def _of_queues(queues: QueueCounts) -> Values:
         for state in JOB_STATES:
             yield "queue_jobs", (name, state), getattr(counts, state)
         yield "queue_oldest_job_seconds", (name,), counts.oldest_seconds
+    for name, count in queues.older_workers.items():
+        yield "queue_older_workers", (name,), count
     yield "queues_omitted", (), queues.has_more
 
 
