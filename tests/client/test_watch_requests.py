@@ -196,6 +196,7 @@ def test_only_those_whose_changes_are_lost_get_to_know_it() -> None:
     present = Watching(group, "a", "z", ShardPosition(1, 4), begun)
     group.clock.advance(0)
     group.answer()
+    group.answer()  # the request is first repeated for each position
     assert (behind.lost, present.lost, behind.waiting) == ([1], [], None)
     group.change(1, "k")
     group.answer()

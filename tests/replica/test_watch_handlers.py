@@ -38,6 +38,7 @@ class FakeMachine:
     cluster = "ours"
     serving = (1, 2)
     users = Users()
+    level = 0
 
     def revisions(self, shards: Iterable[int]) -> tuple[int, ...]:
         return tuple([5 for _ in shards])
@@ -49,7 +50,9 @@ class FakeMachine:
         pass
 
     def shards_with_history(self) -> dict[int, History]:
-        return {1: History()}
+        history = History()
+        history.start(5)
+        return {1: history}
 
 
 class Member:

@@ -13,6 +13,7 @@ from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_ITERATION, HISTORY_KEPT_SECONDS, WatchPolls
 from twisted_kv.state_machine.commands import ChangesPage, ReadChanges, ShardChange, ShardPosition
+from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.slices import finish, returning
 from twisted_kv.state_machine.users import Users
 
@@ -24,7 +25,7 @@ class FakeGroup:
         self.clock = Clock()
         self.present = {1: 5, 2: 5}
         self.beginning = 0
-        self.leads = True
+        self.leads, self.level = True, 0
         self.users = Users()
         self.read: list[ShardPosition] = []
         self.stopped: list[tuple[int, ...]] = []
@@ -33,7 +34,7 @@ class FakeGroup:
             self.clock,
             lambda work: succeed(finish(work)),
             lambda query: returning(self.answer(query)),
-            self.stopped.append,
+            lambda command: self.stopped.append(command.shards),
             limits,
         )
 
@@ -45,8 +46,8 @@ class FakeGroup:
             return None
         return [key_of(following) for following in range(revision + 1, self.present[shard] + 1)]
 
-    def shards_with_history(self) -> Iterable[int]:
-        return self.present
+    def shards_with_history(self) -> dict[int, History]:
+        return {shard: History() for shard in self.present}
 
     def answer(self, query: ReadChanges) -> ChangesPage | None:
         if not self.leads:

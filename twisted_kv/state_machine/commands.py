@@ -193,10 +193,13 @@ class KeepHistory(msgspec.Struct, frozen=True, array_like=True, tag="h"):
     """Start or stop recording the changes of these shards for watches (keys/history).
 
     Result: Done(True). Shards that are not served here are left out.
+
+    If ``ranges`` is given, recording starts for these ranges, or stops for all other keys (RANGES_LEVEL).
     """
 
     shards: Annotated[tuple[int, ...], msgspec.Meta(max_length=SHARDS_MAX)]
     is_kept: bool = True
+    ranges: tuple[tuple[str, str | None], ...] | None = None
 
 
 class SetMembers(msgspec.Struct, frozen=True, array_like=True, tag="m"):
@@ -552,6 +555,7 @@ class ReadChanges(msgspec.Struct, frozen=True, array_like=True, tag="wa"):
         seconds: the longest time to wait for changes. 0, or more than the server allows, means the server's limit.
         expectation: the read permissions that the client expects to have (readable_ranges). If the caller's actual
             permissions differ, the server responds without waiting.
+        is_selective: whether only the watched ranges need to be recorded. An older client could resync needlessly.
     """
 
     positions: Annotated[tuple[ShardPosition, ...], msgspec.Meta(max_length=SHARDS_MAX)]
@@ -562,6 +566,7 @@ class ReadChanges(msgspec.Struct, frozen=True, array_like=True, tag="wa"):
     ranges: tuple[KeyRange, ...] = ()
     seconds: float = 0.0
     expectation: int = 0
+    is_selective: bool = False
 
 
 class ShardChange(msgspec.Struct, frozen=True, array_like=True):

@@ -52,7 +52,7 @@ async def next_changes(
         if leader is not None and await leader.wait_for_route(deadline - clock.seconds()):
             asked_at = clock.seconds()
             names = router.caller, router.cluster
-            query = ReadChanges(tuple(positions), *bounds, *names, tuple(ranges), seconds, expectation)
+            query = ReadChanges(tuple(positions), *bounds, *names, tuple(ranges), seconds, expectation, True)
             answer = await leader.attempt(KV_WATCH, WATCHES.encode(query), NO_LIMIT_SECONDS)
             if clock.seconds() - asked_at > POLL_SECONDS_MIN:
                 deadline, retries = clock.seconds() + UNAVAILABLE_SECONDS, 0

@@ -10,7 +10,7 @@ there are very many ranges, or if their watches expect different permissions (st
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from math import isqrt
@@ -170,14 +170,26 @@ class WatchRequests:
 
     def add(self, waiting: Waiting) -> None:
         """Add a watch to a suitable request, creating one if necessary."""
-        requests = self._requests.setdefault(tuple(waiting.known), {})
-        for request in islice(reversed(requests), NEIGHBOURS_MAX):
+        for request in islice(reversed(self._requests.get(tuple(waiting.known), {})), NEIGHBOURS_MAX):
             if request.accepts(waiting):
                 break
         else:
-            request = _Request(self, waiting.known, waiting.expectation)
-            requests[request] = None
+            request = self._new_request(waiting)
         request.join(waiting)
+
+    def add_apart(self, watches: Iterable[Waiting]) -> None:
+        """Ask again for some watches, in requests that only watches at the same positions can join."""
+        requests: dict[tuple[ShardPosition, ...], _Request] = {}
+        for waiting in watches:
+            if (positions := tuple(waiting.known.values())) not in requests:
+                requests[positions] = self._new_request(waiting)
+                requests[positions].is_apart = True
+            requests[positions].join(waiting)
+
+    def _new_request(self, waiting: Waiting) -> _Request:
+        request = _Request(self, waiting.known, waiting.expectation)
+        self._requests.setdefault(request.shards, {})[request] = None
+        return request
 
     def close(self) -> None:
         """End all requests. The watches get Closed."""
@@ -222,12 +234,14 @@ class _Request:
     Attributes:
         positions: the position in each shard after which changes are requested.
         expectation: the permissions that all of the request's watches expect, as in ReadChanges.
+        is_apart: whether it takes no other watches until its next answer.
     """
 
     def __init__(self, owner: WatchRequests, positions: Positions, expectation: int) -> None:
         self.expectation = expectation
         self.shards = tuple(positions)
         self.positions = positions
+        self.is_apart = False
         self._owner = owner
         self._waiting: dict[KeyRange, dict[Waiting, None]] = {}
         self._index: RangeIndex[KeyRange] = RangeIndex()
@@ -246,7 +260,7 @@ class _Request:
 
     def accepts(self, waiting: Waiting) -> bool:
         """Return whether a watch can join this request. The answer must cover all changes that the watch needs."""
-        if waiting.expectation != self.expectation:
+        if waiting.expectation != self.expectation or self.is_apart:
             return False
         if self._page is None:
             is_full = len(self._waiting) >= self._owner.ranges_max and not _is_start(self.positions)
@@ -307,7 +321,7 @@ class _Request:
         if sum(len(start) + len(end or "") for start, end in ranges) > RANGES_CHARACTERS_MAX:
             ranges, expectation = (bounds,), ANY  # the keys between the ranges need not be readable
         self._ranges = ranges
-        needed = ranges if len(ranges) > 1 and not _is_start(self.positions) else ()
+        needed = ranges if len(ranges) > 1 else ()
         owner, positions = self._owner, [*self.positions.values()]
         # A live dictionary needs to learn that a revision is complete, even if no further change affects it.
         is_urgent = _is_within_revision(self.positions) and self.positions != self._asked
@@ -330,7 +344,9 @@ class _Request:
             waiting.receive(failure)
 
     def _on_page(self, page: ChangesPage) -> None:
-        asked, self._page = self.positions, None
+        asked, self._page, self.is_apart = self.positions, None, False
+        if page.lost and self._divide_by_position():
+            return
         reached = {position.shard: position for position in page.positions}
         changed: dict[KeyRange, list[ShardChange]] = {}
         for change in page.changes:
@@ -353,30 +369,39 @@ class _Request:
         if is_last:
             self._owner.forget(self)
             for waiting in self._take_all():
-                answer = _unknown_of(answers[waiting.bounds], waiting, asked)
-                if answer.is_last:
-                    waiting.receive(answer)
-                elif waiting.receive is not _ignore:
-                    # The only lost changes are ones that this watch has already received.
-                    self._owner.add(waiting)
+                waiting.receive(_unknown_of(answers[waiting.bounds], waiting))
             return
         self.positions = reached
         self._owner.on_answered(self)
         # Copy the list, because a callback can start a new watch, for which this answer may not reach back far enough.
         answered = [(waiting, for_all) for bounds, for_all in answers.items() for waiting in self._waiting[bounds]]
         for waiting, for_all in answered:
-            answer = for_all if waiting.known is asked else _unknown_of(for_all, waiting, asked)
+            answer = for_all if waiting.known is asked else _unknown_of(for_all, waiting)
             waiting.known = answer.positions
             if not waiting.receive(answer) and waiting.request is self:
                 self.leave(waiting)
         if self._waiting:
             self._continue()
 
+    def _divide_by_position(self) -> bool:
+        """Resend a request whose changes were lost as one for each position. Return False if there is only one.
+
+        Servers record a range only since its first watch, so a newer watch may have caused the loss for an older one.
+        """
+        watches = [waiting for same in self._waiting.values() for waiting in same]
+        if all(_later(waiting.known, self.positions) == self.positions for waiting in watches):
+            return False
+        self._owner.forget(self)
+        for waiting in self._take_all():
+            waiting.known = _later(waiting.known, self.positions)
+        self._owner.add_apart(watches)
+        return True
+
     def _continue(self) -> None:
         """Request the next changes, merging this request into an unsent one if possible."""
         for other in self._owner.requests_with(self):
             has_room = len(self._waiting) + len(other._waiting) <= self._owner.ranges_max
-            if has_room and not other.is_under_way and _are_near(self.positions, other.positions):
+            if has_room and not (other.is_under_way or other.is_apart) and _are_near(self.positions, other.positions):
                 for waiting in self._take_all():
                     # The watch has received all changes up to here.
                     waiting.known = _later(waiting.known, self.positions)
@@ -394,19 +419,18 @@ class _Request:
         return taken
 
 
-def _unknown_of(answer: WatchAnswer, waiting: Waiting, asked: Positions) -> WatchAnswer:
+def _unknown_of(answer: WatchAnswer, waiting: Waiting) -> WatchAnswer:
     """Return a copy of an answer without the changes that this watch has already received.
 
     A shared request starts at the position of the watch that is furthest behind, so other watches may be ahead of it.
     """
     known = waiting.known
     changes = [change for change in answer.changes if (change.revision, change.key) > _order(known[change.shard])]
-    lost = [shard for shard in answer.lost if _order(known[shard]) <= _order(asked[shard])]
     positions = _later(answer.positions, known)
     # Watches at the same positions share this object, so that they can be compared by identity.
     reached = answer.positions if positions == answer.positions else positions
     return WatchAnswer(
-        known, changes, reached, answer.revisions, lost, answer.missing, answer.readable, answer.is_unexpected
+        known, changes, reached, answer.revisions, answer.lost, answer.missing, answer.readable, answer.is_unexpected
     )
 
 

@@ -2,7 +2,7 @@
 
 Only the leader answers, from its applied state, so a change is never reported before it is committed. New changes are
 read once for all requests, and an index finds the requests that they affect. A shard's history
-(state_machine/keys/history) starts with the first watch, and ends when the shard has not been watched for a while.
+(state_machine/keys/history) records a range from its first watch until it has not been watched for a while.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits, HistoryTrimmer
+from twisted_kv.replica.handlers.watched_ranges import WatchedRanges
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.work_queue import never
 from twisted_kv.scheduling.tasks import Timer
@@ -32,8 +33,11 @@ from twisted_kv.state_machine.commands import (
     ReadChanges,
     ShardPosition,
 )
+from twisted_kv.state_machine.feature_level import RANGES_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.key_ranges import merge_ranges
 from twisted_kv.state_machine.keys.range_index import RangeIndex
+from twisted_kv.state_machine.keys.recorded_ranges import ALL_KEYS, range_to_record
 from twisted_kv.state_machine.readable_ranges import is_expected
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, returning
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading
@@ -45,7 +49,7 @@ class WatchHandlers(Handlers):
     def __init__(self, context: HandlerContext, machine: GroupMachine, limits: HistoryLimits = DEFAULT_LIMITS) -> None:
         super().__init__(context)
         self._machine = machine
-        self._polls = WatchPolls(machine, self._clock, self._run_job, self._read_changes, self._stop_history, limits)
+        self._polls = WatchPolls(machine, self._clock, self._run_job, self._read_changes, self._submit_command, limits)
         self._trimmer = HistoryTrimmer(machine.shards_with_history, self._run_job, self._clock, limits)
         machine.observe_histories(self._trimmer.on_growth)
         self._long_polls.observe(self._on_change)
@@ -57,10 +61,13 @@ class WatchHandlers(Handlers):
         return {KV_WATCH: self._handler(KV_WATCH, watch)}
 
     async def _watch(self, query: ReadChanges) -> Any:
-        shards = {position.shard for position in query.positions}
-        starting = shards.intersection(self._machine.serving).difference(self._machine.shards_with_history())
+        ranges, histories = _ranges_to_record(query, self._machine.level), self._machine.shards_with_history()
+        shards = {position.shard for position in query.positions}.intersection(self._machine.serving)
+        span = ranges[0][0], ranges[-1][1]
+        starting = [each for each in shards if each not in histories or not histories[each].covers(span, ranges)]
         if starting:
-            started = await self._submit_command(KeepHistory(tuple(sorted(starting))))
+            selected = None if ranges == (ALL_KEYS,) else ranges
+            started = await self._submit_command(KeepHistory(tuple(sorted(starting)), ranges=selected))
             if not isinstance(started, Done):
                 return started
         if any(position.revision == FROM_NOW_ON for position in query.positions):
@@ -83,9 +90,6 @@ class WatchHandlers(Handlers):
     def _read_changes(self, query: ReadChanges) -> Work[ChangesPage | None]:
         replica = self._replica()
         return returning(None) if replica is None or not replica.is_leader else replica.query_in_slices(query)
-
-    def _stop_history(self, shards: tuple[int, ...]) -> None:
-        self._submit_command(KeepHistory(shards, is_kept=False))
 
     def _on_change(self) -> None:
         if self._long_polls.is_closed:
@@ -156,7 +160,7 @@ class WatchPolls:
     Args:
         run: runs work while no entry is being applied. It fires with None if that is impossible.
         read: answers a request from the applied state, or returns None if this member is not the leader.
-        stop_history: called with shards that are no longer watched.
+        submit: logs a command that stops recording what is no longer watched.
         limits: the history limits. A request is held for at most half the time for which changes are kept. Its answer
             refreshes the client's positions, from which the next leader must be able to continue.
     """
@@ -167,7 +171,7 @@ class WatchPolls:
         clock: IReactorTime,
         run: Callable[[Work[Any]], Deferred[Any]],
         read: Callable[[ReadChanges], Work[ChangesPage | None]],
-        stop_history: Callable[[tuple[int, ...]], None],
+        submit: Callable[[KeepHistory], object],
         limits: HistoryLimits = DEFAULT_LIMITS,
     ) -> None:
         self._poll_seconds = min(WATCH_POLL_SECONDS, max(POLL_SECONDS_MIN, limits.seconds / 2))
@@ -175,7 +179,7 @@ class WatchPolls:
         self._clock = clock
         self._run = run
         self._read = read
-        self._stop_history = stop_history
+        self._submit = submit
         self._poll_sets: dict[tuple[int, ...], _PollSet] = {}
         # The poll sets that include each shard.
         self._by_shard: dict[int, dict[_PollSet, None]] = {}
@@ -184,7 +188,7 @@ class WatchPolls:
         self._users_version = 0
         # For each shard, the revision up to which no long poll has changes to return.
         self._revisions: dict[int, int] = {}
-        self._watched_at: dict[int, float] = {}
+        self._watched = WatchedRanges(HISTORY_KEPT_SECONDS, limits.seconds)
         self._next_cleaning = clock.seconds() + HISTORY_KEPT_SECONDS / 10
         self._unsent: deque[tuple[_Poll, ChangesPage | None]] = deque()
         self._sending = Timer(clock)
@@ -207,7 +211,7 @@ class WatchPolls:
         """Return a request's answer, or register it as a long poll and return None."""
         query = poll.query
         shards = tuple([position.shard for position in query.positions])
-        self._watched_at.update(dict.fromkeys(shards, self._clock.seconds()))
+        self._watched.add(shards, _ranges_to_record(query, self._machine.level), self._clock.seconds())
         page = yield from self._read(query)
         if page is None or _has_news(page) or self._count >= POLLS_MAX:
             return page
@@ -241,7 +245,7 @@ class WatchPolls:
 
         With ``at_once``, all are answered in this reactor iteration, because the member is stopping.
         """
-        self._watched_at.clear()  # the watches move to another member, so these times would be stale
+        self._watched.clear()  # the watches move to another member, so these times would be stale
         for poll_set in list(self._poll_sets.values()):
             for poll in list(poll_set.polls):
                 self._forget(poll)
@@ -381,18 +385,25 @@ class WatchPolls:
             poll.timeout.cancel()
 
     def _clean_regularly(self) -> None:
-        """Periodically stop the histories of shards that have not been watched for a while."""
+        """Periodically stop recording the shards and ranges that have not been watched for a while."""
         now = self._clock.seconds()
         if now < self._next_cleaning:
             return
         self._next_cleaning = now + HISTORY_KEPT_SECONDS / 10
-        polled = {shard for shards in self._poll_sets for shard in shards}
-        kept = {*self._machine.shards_with_history()}
-        # A new leader does not know when a shard was last watched, so it counts from now.
-        self._watched_at = {shard: now if shard in polled else self._watched_at.get(shard, now) for shard in kept}
-        unused = [shard for shard, at in self._watched_at.items() if now - at >= HISTORY_KEPT_SECONDS]
-        if unused:
-            self._stop_history(tuple(unused))
+        level = self._machine.level
+        for shards, poll_set in self._poll_sets.items():
+            queries = {(poll.ranges, poll.query.is_selective): poll.query for poll in poll_set.polls}.values()
+            ranges = {bounds: None for query in queries for bounds in _ranges_to_record(query, level)}
+            self._watched.add(shards, ranges, now)
+        for command in self._watched.find_unused(self._machine.shards_with_history(), now):
+            if command.ranges is None or level >= RANGES_LEVEL:
+                self._submit(command)
+
+
+def _ranges_to_record(query: ReadChanges, level: int) -> tuple[KeyRange, ...]:
+    if not query.is_selective or level < RANGES_LEVEL:
+        return (ALL_KEYS,)
+    return merge_ranges(map(range_to_record, query.ranges or ((query.start, query.end),)))
 
 
 def _ignore_abandoned(failure: Failure) -> None:

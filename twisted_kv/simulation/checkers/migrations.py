@@ -41,7 +41,7 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL
+from twisted_kv.state_machine.feature_level import MOVES_LEVEL, RANGES_LEVEL
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.keys.lock_table import COORDINATOR_SPACE, LOCK_SPACE
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
@@ -81,6 +81,8 @@ class MigrationChecker:
         self._report = report
         self._is_made = is_made
         self._groups: dict[int, _GroupHistory] = {}
+        # The gid and number of each configuration that a group applied before it could receive a selective history.
+        self._too_old_for_ranges: set[tuple[int, int]] = set()
         # Copy → identity of its group → rows. After a recovery, a group can freeze an older state of the same copy.
         self._frozen: dict[tuple[int, int], dict[str, Mapping[tuple[str, str], int]]] = {}
         self._dropped: set[tuple[int, int]] = set()
@@ -204,6 +206,8 @@ class MigrationChecker:
             case RaiseRevisions():
                 self.model.raise_revisions(value.revision, machine, name)
             case Configure():
+                if machine.level < RANGES_LEVEL:
+                    self._too_old_for_ranges.add((gid, current.num))
                 self._forget_cancelled(machine)
                 self._on_configuration(value, reply, before, current, name)
                 if group.identity and before.num == 0:
@@ -235,6 +239,8 @@ class MigrationChecker:
                         self.model.rescue(value.shard, None if value.rescue else source.num, floor, name)
                     if group.identity:
                         self.model.skip_numbers(value.shard, recoveries)
+                    if (gid, value.num) in self._too_old_for_ranges:
+                        self.model.excuse_selective_history(value.shard, value.num, machine)
                     self.model.check_copy(value.shard, machine, name)
         if current != before and not (isinstance(value, Configure) and current.num == before.num + 1):
             self._report(MIGRATION_ORDER, f"{name} goes from configuration {before.num} to {current.num} with {value}")

@@ -8,8 +8,9 @@ from typing import Any, Final, NamedTuple
 
 from twisted_kv.entry import Entry
 from twisted_kv.simulation.checkers.independent_rules import is_permitted
-from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, ReadChanges, ShardPosition
+from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, ReadChanges, ShardPosition
 from twisted_kv.state_machine.keys import history
+from twisted_kv.state_machine.keys.recorded_ranges import EXACT_RANGES_MAX
 
 CHANGE_BYTES_MAX: Final = 500
 """The maximum size of a change in a group's history, not counting its key and values."""
@@ -38,11 +39,13 @@ class ModelHistory:
         lost: the (revision, key) pairs of the changes that were lost with an abandoned group.
         kept_since: the revision after which groups must keep all changes, up to their byte limit. None if no history is
             kept.
+        recorded: the ranges that a kept history must at least record, each after some revision. None: all keys.
     """
 
     def __init__(self) -> None:
         self.by_key: dict[str, list[LoggedChange]] = {}
         self.kept_since: int | None = None
+        self.recorded: list[tuple[str, str | None, int]] | None = None
         self.lost: set[Place] = set()
         self._changes: list[LoggedChange] = []
         self._places: list[Place] = []
@@ -77,10 +80,24 @@ class ModelHistory:
             before = change.revision
         return None, before
 
-    def must_have(self, revision: int) -> bool:
-        """Return whether a group is still required to retain the changes from this revision on."""
+    def restrict(self, ranges: Sequence[KeyRange]) -> None:
+        """Require only these ranges from now on. A complete history stays complete if they are too many."""
+        if self.recorded is None and (len(ranges) > EXACT_RANGES_MAX or ("", None) in ranges):
+            return
+        self.recorded = [
+            (max(start, low), high if end is None else end if high is None else min(end, high), since)
+            for start, end, since in ([("", None, 0)] if self.recorded is None else self.recorded)
+            for low, high in ranges
+        ]
+
+    def must_have(self, revision: int, ranges: Sequence[KeyRange]) -> bool:
+        """Return whether a group is still required to retain the changes to these ranges from this revision on."""
         if self.kept_since is None or revision <= self.kept_since:
             return False
+        for low, high in () if self.recorded is None else ranges:
+            ends = [end for start, end, since in self.recorded or () if start <= low and since < revision]
+            if not any(end is None or (high is not None and high <= end) for end in ends):
+                return False
         changes = self._changes[bisect_right(self._places, (revision, "")) :]
         return sum(map(_bytes_of, changes)) <= history.HISTORY_BYTES_MAX
 
@@ -103,7 +120,7 @@ def wrong_changes(
     for asked in sorted(served, key=lambda asked: asked.shard):
         shard = asked.shard
         if shard in page.lost:
-            if history_of(shard).must_have(asked.revision):
+            if history_of(shard).must_have(asked.revision, query.ranges or ((query.start, query.end),)):
                 yield f"the changes of shard {shard} from revision {asked.revision} on must not be lost"
         elif shard not in reached:
             yield f"there is no position for shard {shard}"

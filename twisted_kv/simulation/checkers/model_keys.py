@@ -116,11 +116,18 @@ class ModelKeys:
         self._group_time: int | None = None
         self._postponed: set[str | int] = set()
 
-    def start_history(self) -> None:
-        """Start recording changes. This takes a new revision, unless the shard has never been changed."""
-        is_new = self.revision == 1 and not self.present
-        self.history.kept_since = self.revision - is_new
-        self.revision += not is_new
+    def start_history(self, ranges: Sequence[tuple[str, str | None]] | None = None) -> None:
+        """Start recording these ranges, or all keys. This takes a new revision, unless the shard was never changed."""
+        history = self.history
+        if history.kept_since is not None and history.recorded is None and ranges is None:
+            return
+        is_new = self.revision == 1 and not self.present and history.kept_since is None
+        since = self.revision - is_new
+        if history.kept_since is None:
+            history.kept_since, history.recorded = since, None if ranges is None else []
+        if history.recorded is not None:
+            history.recorded += [(*bounds, since) for bounds in ([("", None)] if ranges is None else ranges)]
+        self.revision = since + 1
 
     def entry(self, key: str) -> Entry | None:
         """Return a key's Entry, or None if the key does not exist."""

@@ -349,14 +349,23 @@ class ReferenceModel:
         self._compare_leases(shard, machine, name)
         self._compare_history(shard, machine, name)
 
+    def excuse_selective_history(self, shard: int, num: int, machine: Any) -> None:
+        """Accept that a selective history has arrived partly or not at all, because its group's level was too low."""
+        keys = self._shard(shard).keys
+        if keys.history.kept_since is not None and keys.history.recorded is not None:
+            is_kept = machine.shard_table.find(shard, num).contents.keys.history.is_kept
+            keys.history.kept_since = keys.revision if is_kept else None
+
     def check_history(self, command: KeepHistory, machine: Any, name: str) -> None:
         """Check a command that starts or stops recording the change history of some shards."""
         for shard in sorted(machine.serving.intersection(command.shards) - self._forgotten):
             keys = self._shard(shard).keys
-            if not command.is_kept:
+            if command.is_kept:
+                keys.start_history(command.ranges)
+            elif command.ranges is None:
                 keys.history.kept_since = None
-            elif keys.history.kept_since is None:
-                keys.start_history()
+            else:
+                keys.history.restrict(command.ranges)
             self._compare_history(shard, machine, name)
 
     def _compare_keys(self, shard: int, names: Sequence[str], machine: Any, name: str) -> None:

@@ -49,6 +49,7 @@ from twisted_kv.state_machine.group.range_sizes import read_sizes
 from twisted_kv.state_machine.key_ranges import common_prefix, end_of_prefix, range_of
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.keys.footprints import Footprint, footprint_of
+from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.keys.records import entry_of
@@ -335,7 +336,7 @@ class ClientRequests:
             keys = copy.unchecked.keys
             if position.revision == FROM_NOW_ON:
                 position = ShardPosition(position.shard, keys.revision + 1)
-            elif (yield from _is_lost(query, keys.history.dropped_keys(position.revision), is_visible)):
+            elif (yield from _is_lost(query, keys.history, position.revision, is_visible)):
                 lost.append(position.shard)
                 continue
             if left > 0:
@@ -424,11 +425,9 @@ def _is_watched(query: ReadChanges, key: str, is_visible: Callable[[str], bool] 
     return is_visible is None or is_visible(key)
 
 
-def _is_lost(query: ReadChanges, dropped: Iterable[str] | None, is_visible: Callable[[str], bool] | None) -> Work[bool]:
-    """Return whether a watch may have missed changes that were discarded from the history.
-
-    ``dropped`` contains the keys of the discarded changes, or is None if those keys are unknown.
-    """
+def _is_lost(query: ReadChanges, history: History, since: int, is_visible: Callable[[str], bool] | None) -> Work[bool]:
+    """Return whether a watch from the revision ``since`` may miss changes that were not recorded, or were dropped."""
+    dropped = history.dropped_keys(since) if history.covers((query.start, query.end), query.ranges, since) else None
     for key in dropped or ():
         if _is_watched(query, key, is_visible):
             return True

@@ -90,7 +90,8 @@ def _read_usage(query: ReadRange, copies: ShardTable) -> RangePage:
 def read_at(query: ReadAt, keys: KeyTable) -> Work[PageAt]:
     """Return the first keys of a range at a revision. Only the values in the page are copied."""
     start, end, revision = query.start, query.end, query.revision or keys.revision
-    oldest = keys.history.beginning if keys.history.is_kept else keys.revision
+    if (oldest := keys.history.oldest_revision((start, end))) is None:
+        oldest = keys.revision
     past = None
     if revision < keys.revision:
         past = yield from keys.history.past_range(revision, start, end)

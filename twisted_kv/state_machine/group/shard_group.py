@@ -72,7 +72,7 @@ from twisted_kv.state_machine.shards.status import (
     shard_stats,
     shard_statuses,
 )
-from twisted_kv.state_machine.slices import Work, finish, returning
+from twisted_kv.state_machine.slices import STEP_WORK, Work, finish, returning
 from twisted_kv.state_machine.users import Users
 
 NO_REVISION: Final = -1
@@ -529,7 +529,8 @@ class GroupMachine:
         for shard in command.shards:
             copy = self.shard_table.serving.get(shard)
             if copy is not None:
-                yield from copy.contents.keep_history(command.is_kept)
+                yield from copy.contents.keep_history(command.is_kept, command.ranges)
+                yield STEP_WORK * len(command.ranges or ())
         return APPLIED
 
     def _raise_revisions(self, command: RaiseRevisions) -> Done:

@@ -17,8 +17,9 @@ import msgspec
 from twisted_kv.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import Configure, Done, ErrorOutcome, Outcome
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, ShardOwner
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL, lacks_transaction_rules
+from twisted_kv.state_machine.feature_level import MOVES_LEVEL, RANGES_LEVEL, lacks_transaction_rules
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, GroupState, PendingDrop
+from twisted_kv.state_machine.keys.history import BEGINNING_ROW, HISTORY_SPACE
 from twisted_kv.state_machine.keys.lock_table import COORDINATOR_SPACE, LOCK_SPACE
 from twisted_kv.state_machine.leader_tasks import (
     AskDrop,
@@ -338,6 +339,9 @@ class ShardMoves:
             if any(any(batch.values.values()) for batch in batches if batch.space in _CROSS_SHARD_SPACES):
                 return PullAnswer("wait", last=True)
             batches = tuple([batch for batch in batches if batch.space not in _CROSS_SHARD_SPACES])
+        if query.level < RANGES_LEVEL and copy.contents.keys.history.ranges is not None:
+            # The destination would take this for a complete history. Without one, its watches resync.
+            batches = tuple([_without_history(batch) for batch in batches])
         runs = tuple(chain.from_iterable([encode_batch(batch, 0) for batch in batches]))
         answer = PullAnswer(
             "rows" if frozen else "ahead", runs, cursor, caught_up, frozen and caught_up, copy.contents.bytes
@@ -396,6 +400,10 @@ def _is_destination(state: State, destination: int) -> bool:
     It is unacceptable only if it is given, and the shard is moving to a different group.
     """
     return destination == NO_GROUP or not isinstance(state, Handing | Leaving) or state.destination.gid == destination
+
+
+def _without_history(batch: Batch) -> Batch:
+    return Batch(batch.shard, batch.num, batch.space, {BEGINNING_ROW: None}) if batch.space == HISTORY_SPACE else batch
 
 
 def _refuse_destination(asked: PullRows | Drop) -> ErrorOutcome:

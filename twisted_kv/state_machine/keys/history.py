@@ -3,6 +3,10 @@
 Recording starts with the first watch, and stops some time after the last watch ends (replica/handlers/watch_handlers).
 The history is stored and moves with the shard, so a watch survives a change of leader, a restart or a move.
 
+From RANGES_LEVEL on, a history can be *selective*: it then records only the watched ranges (recorded_ranges), and skips
+the revisions that change nothing in them. The recorded revisions get consecutive *numbers*, which name their rows, so
+that a missing row is still noticed. Until a revision is skipped, each number equals its revision.
+
 From newest to oldest, a history has three parts:
 
 - The *common* part is kept regardless of age. It is the same on all members of a group, and is the only part that they
@@ -23,8 +27,8 @@ stays behind when a shard moves.
 from __future__ import annotations
 
 import zlib
-from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter
@@ -35,6 +39,8 @@ import msgspec
 
 from twisted_kv.codec import Codec
 from twisted_kv.constants import MIB, VALUE_BYTES_CEILING
+from twisted_kv.state_machine.commands import KeyRange
+from twisted_kv.state_machine.keys.recorded_ranges import ALL_KEYS, RecordedRange, RecordedRanges
 from twisted_kv.state_machine.large_dict import Parts, large_sorted_list, with_room
 from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.operations import size_of
@@ -44,7 +50,7 @@ from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish, i
 
 HISTORY_SPACE: Final = "history"
 BEGINNING_ROW: Final = ""
-"""The row with the revision at which the history began."""
+"""The row with the revision at which the history began, or with the _Header of a selective history."""
 HISTORY_BYTES_MAX: Final = 4 * MIB
 """The size limit of the common part. The last revision is included regardless, unless it exceeds ROW_BYTES_MAX."""
 ROW_BYTES_MAX: Final = VALUE_BYTES_CEILING
@@ -81,7 +87,27 @@ class ChangedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     old_lease: int
 
 
-_ROWS: Final[Codec[tuple[ChangedKey, ...]]] = Codec(tuple[ChangedKey, ...])
+class _NumberedRow(msgspec.Struct, frozen=True):
+    """The row of a revision that differs from its number. ``previous`` is the revision of the number before."""
+
+    previous: int
+    revision: int
+    changes: tuple[ChangedKey, ...]
+
+
+class _Header(msgspec.Struct, frozen=True):
+    """The BEGINNING_ROW of a selective history, stored as JSON.
+
+    Attributes:
+        beginning, last: the number and the revision at which the history began, and which it has at least reached.
+    """
+
+    beginning: tuple[int, int]
+    last: tuple[int, int]
+    ranges: tuple[RecordedRange, ...]
+
+
+_ROWS: Final[Codec[Any]] = Codec(tuple[ChangedKey, ...] | _NumberedRow)
 _KEY: Final = attrgetter("key")
 
 
@@ -123,13 +149,15 @@ class _LargeRevision(_Measured):
 
 
 _Revision = tuple[ChangedKey, ...] | _LargeRevision
+_Row = str | _Revision | _NumberedRow
 
 
 class History:
-    """A shard's recorded changes, indexed by revision.
+    """A shard's recorded changes, indexed by the number of their revision.
 
     Attributes:
         is_kept: whether changes are recorded.
+        ranges: the ranges that a selective history records, or None if every revision is recorded.
         on_growth: called with the history and the size of each new revision. It may return work that drops older
             revisions.
         grown_at: set by ``on_growth`` to record when this history last grew.
@@ -141,7 +169,7 @@ class History:
         self.on_growth: Callable[[History, int], Work[None] | None] | None = None
         self.grown_at = 0
         self.was_limited = False
-        self._changed: MutableMapping[str, str | _Revision | None] = {}
+        self._changed: MutableMapping[str, _Row | None] = {}
         self._is_loaded = False
         self._listener: Callable[[str], None] | None = None
         self._clear()
@@ -150,7 +178,13 @@ class History:
         self.is_kept = False
         self._changes: dict[int, _Revision] = {}
         self._keys: dict[int, tuple[str, ...] | _Measured] = {}
-        # The revisions after which the changes, their rows and the common part begin.
+        self.ranges: RecordedRanges | None = None
+        # The revision of each number, from the one before the oldest. Those that equal their numbers may be missing.
+        self._revisions: dict[int, int] = {}
+        self._restricted_at = -1
+        # While rows are loaded: the number that the history must reach.
+        self._loaded_last = 0
+        # The numbers after which the changes, their rows and the common part begin.
         self._beginning = self._stored_after = self._common_after = 0
         self._bytes = self._common_bytes = self._keys_bytes = 0
         self._past_ranges: list[PastRange] = []
@@ -175,17 +209,63 @@ class History:
 
     @property
     def beginning(self) -> int:
-        """The revision after which all changes are available."""
+        """The number after which all recorded changes are available."""
         self._finish_loading()
         return self._beginning
 
     @property
     def last(self) -> int:
-        """The last revision that was recorded."""
+        """The number of the last revision that was recorded."""
         return self.beginning + len(self._changes)
 
+    def records(self, key: str) -> bool:
+        """Return whether the changes to a key are recorded."""
+        return self.is_kept and (self.ranges is None or key in self.ranges)
+
+    def covers(self, bounds: KeyRange, parts: Sequence[KeyRange] = (), revision: int | None = None) -> bool:
+        """Return whether a range, or just these parts of it, has been recorded from a revision on, or is now.
+
+        The oldest changes may have been dropped nevertheless (see ``dropped_keys``).
+        """
+        if self.ranges is None:
+            return self.is_kept
+        return self.ranges.covers([bounds], revision) or (bool(parts) and self.ranges.covers(parts, revision))
+
+    def oldest_revision(self, bounds: KeyRange) -> int | None:
+        """Return the oldest revision at which a range can be read, or None if it is not recorded."""
+        since = 0 if self.ranges is None else self.ranges.since(bounds)
+        return None if since is None or not self.is_kept else max(since, self._revision_of(self.beginning))
+
+    def select(self, ranges: RecordedRanges) -> None:
+        """Record these ranges from now on. They must not claim any revision that has not been recorded."""
+        self.ranges = ranges
+        self._mark(BEGINNING_ROW)
+
+    def restricted(self, ranges: Sequence[KeyRange]) -> RecordedRanges | None:
+        """Return what remains if only these ranges are recorded, or None if that would change nothing."""
+        recorded = self.ranges or RecordedRanges([RecordedRange(*ALL_KEYS, 0)])
+        restricted = recorded.restricted(ranges)
+        return None if restricted.entries == recorded.entries else restricted
+
+    def restrict(self, ranges: Sequence[KeyRange], revision: int) -> None:
+        """Stop recording outside these ranges. ``revision`` is the shard's current revision."""
+        if self.is_kept and (restricted := self.restricted(ranges)) is not None:
+            self.select(restricted)
+            self._restricted_at = revision
+
+    def _revision_of(self, number: int) -> int:
+        return self._revisions.get(number, number)
+
+    def _first_number(self, revision: int) -> int:
+        """Return the number of the first recorded revision that is not below ``revision``."""
+        if not self._revisions:
+            return revision
+        oldest = self.beginning - len(self._keys)
+        return oldest + bisect_left(range(oldest, self.last + 1), revision, key=self._revision_of)
+
     def start(self, revision: int) -> None:
-        """Record the changes after this revision."""
+        """Record all changes after this revision."""
+        self._finish_loading()
         self.is_kept = True
         self._beginning = self._stored_after = self._common_after = revision
         self._mark(BEGINNING_ROW)
@@ -193,11 +273,12 @@ class History:
     def stop(self) -> Work[None]:
         """Forget all changes, and record no more."""
         while self._changes:
-            revision, changes = self._changes.popitem()
-            self._note(row_name(revision))
+            number, changes = self._changes.popitem()
+            self._revisions.pop(number, None)
+            self._note(row_name(number))
             yield STEP_WORK + (_size(changes) if type(changes) is tuple else 0)
         while self._keys:
-            self._keys.popitem()
+            self._revisions.pop(self._keys.popitem()[0], None)
             yield KEY_WORK
         self._clear()
         self._mark(BEGINNING_ROW)
@@ -223,15 +304,21 @@ class History:
 
     def _add(self, revision: int, changed: _Revision) -> Work[None] | None:
         self._finish_loading()
+        number = revision
+        if self.ranges is not None:
+            if changed == ():
+                return None
+            number = self.last + 1
+            self._revisions[number] = revision
         size = _size(changed)
-        self._changes[revision] = changed
+        self._changes[number] = changed
         self._bytes += size
         if _fits_into_row(changed, size):
-            self._note(row_name(revision), changed)
+            self._note(row_name(number), self._row_of(number))
             self._common_bytes += size
-            self._shorten_common_part(HISTORY_BYTES_MAX, revision - 1)
+            self._shorten_common_part(HISTORY_BYTES_MAX, number - 1)
         else:
-            self._stored_after = self._common_after = revision
+            self._stored_after = self._common_after = number
             self._common_bytes = 0
             # Older members stop and restart their history here, which is two changes. All members must number a moving
             # shard's changes identically.
@@ -244,14 +331,16 @@ class History:
 
         Changes whose values were dropped are omitted (see ``dropped_keys``).
         """
-        if revision <= self.beginning:
-            revision, key = self._beginning + 1, ""
-        while (changes := self._changes.get(revision)) is not None:
+        number = max(self.beginning + 1, self._first_number(revision))
+        if self._revision_of(number) != revision:
+            key = ""
+        while (changes := self._changes.get(number)) is not None:
+            revision = self._revision_of(number)
             for part in (changes,) if isinstance(changes, tuple) else changes.parts:
                 if part and part[-1].key > key:
                     for change in islice(part, bisect_right(part, key, key=_KEY) if key else 0, None):
                         yield revision, change
-            revision, key = revision + 1, ""
+            number, key = number + 1, ""
 
     def after_in_range(self, revision: int, key: str, start: str, end: str | None) -> Iterator[tuple[int, ChangedKey]]:
         """Yield changes as ``after`` does, but skip revisions that are already known not to affect this key range.
@@ -267,20 +356,23 @@ class History:
             if start <= change.key and (end is None or change.key < end):
                 first = found + 1
             yield found, change
-        if self.last - first >= QUIET_REVISIONS_MIN:
-            self._quiet[start, end] = range(first, self.last + 1)
+        if self.last - self._first_number(first) >= QUIET_REVISIONS_MIN:
+            self._quiet[start, end] = range(first, self._revision_of(self.last) + 1)
             if len(self._quiet) > QUIET_RANGES_MAX:
                 del self._quiet[next(iter(self._quiet))]
 
     def dropped_keys(self, revision: int) -> Iterable[str] | None:
         """Return the keys whose changes since a revision were dropped, or None if even the keys are unknown."""
-        if not self.is_kept or revision <= self.beginning - len(self._keys):
+        if not self.is_kept or revision <= self._revision_of(self.beginning - len(self._keys)):
             return None
-        return (key for dropped in range(revision, self._beginning + 1) for key in self._keys[dropped])
+        return (key for each in range(self._first_number(revision), self._beginning + 1) for key in self._keys[each])
 
     def keys_after(self, revision: int) -> Iterable[str] | None:
-        """Return the keys that have changed after ``revision``, or None if the history does not go back that far."""
-        dropped = self.dropped_keys(revision + 1)
+        """Return the recorded keys that have changed after ``revision``.
+
+        Return None if the history does not go back that far, or has since stopped recording some keys.
+        """
+        dropped = None if revision <= self._restricted_at else self.dropped_keys(revision + 1)
         return None if dropped is None else chain(dropped, (change.key for _, change in self.after(revision + 1, "")))
 
     def past_range(self, revision: int, start: str, end: str) -> Work[PastRange | None]:
@@ -289,14 +381,16 @@ class History:
         The view is cached, and keeps the old values itself, so it stays usable when the history drops those changes.
         The exception is when a large revision is dropped before the view has processed it.
         """
+        if not self.covers((start, end), (), revision + 1):
+            return None
         past = next((each for each in self._past_ranges if each.contains(revision, start, end)), None)
         if past is None:
-            if not self.is_kept or revision < self.beginning:
+            if revision < self._revision_of(self.beginning):
                 return None
             past = PastRange(revision, start, end)
         self._past_ranges = [past, *[each for each in self._past_ranges if each is not past]][:PAST_RANGES_MAX]
-        for later in range(max(past.followed, self.beginning) + 1, self.last + 1):
-            yield from past.follow(later, self._changes[later])
+        for later in range(max(self.beginning + 1, self._first_number(past.followed + 1)), self.last + 1):
+            yield from past.follow(self._revision_of(later), self._changes[later])
         past.idle_checks = 0
         return past
 
@@ -310,13 +404,13 @@ class History:
         self._past_ranges = [past for past in self._past_ranges if past.idle_checks <= IDLE_CHECKS_MAX]
         return bool(self._past_ranges)
 
-    def drop_up_to(self, revision: int, count_max: int) -> Work[int]:
-        """Drop the oldest revisions, up to and including ``revision``, and return how many were dropped.
+    def drop_up_to(self, number: int, count_max: int) -> Work[int]:
+        """Drop the oldest revisions, up to and including the one with this number, and return how many were dropped.
 
         At most ``count_max`` are dropped, and none from the common part, which all members keep.
         """
         oldest = self.beginning - len(self._keys)
-        count = max(0, min(min(revision, self._common_after) - oldest, count_max))
+        count = max(0, min(min(number, self._common_after) - oldest, count_max))
         for _ in range(count):
             if not self._keys:
                 yield from self._drop_values()
@@ -332,7 +426,7 @@ class History:
     def reduce_to(self, extra_bytes: int, last: int = maxsize) -> Work[None]:
         """Drop the oldest changes until the history outside the common part is no larger than ``extra_bytes``.
 
-        The keys of dropped changes are kept, in up to half of that size. Revisions after ``last`` are always kept.
+        The keys of dropped changes are kept, in up to half of that size. Numbers after ``last`` are always kept.
         """
         while self.extra_bytes > extra_bytes:
             has_values = self._beginning < min(self._common_after, last)
@@ -353,20 +447,20 @@ class History:
         if self._listener is not None:
             self._listener(name)
 
-    def _note(self, name: str, row: str | _Revision | None = None) -> None:
+    def _note(self, name: str, row: _Row | None = None) -> None:
         """Mark a row for the next checkpoint to write or delete. ``take_changes`` fills in the beginning row itself."""
         self._changed = with_room(self._changed, 1)
         self._changed[name] = row
 
-    def _forget(self, revision: int) -> None:
-        changes = self._changes.pop(revision, None)
+    def _forget(self, number: int) -> None:
+        changes = self._changes.pop(number, None)
         if changes is not None:
             self._bytes -= _size(changes)
             shrink(self._changes)
 
     def _drop_values(self) -> Work[None]:
-        revision = self._beginning + 1
-        changes = self._changes[revision]
+        number = self._beginning + 1
+        changes, revision = self._changes[number], self._revision_of(number)
         if isinstance(changes, tuple):
             for past in self._past_ranges:
                 if past.followed < revision:
@@ -374,17 +468,20 @@ class History:
             yield STEP_WORK + _size(changes)
         else:
             self._past_ranges = [past for past in self._past_ranges if past.followed >= revision]
-        keys = self._keys[revision] = tuple(map(_KEY, changes)) if isinstance(changes, tuple) else changes.keys
+        keys = self._keys[number] = tuple(map(_KEY, changes)) if isinstance(changes, tuple) else changes.keys
         self._keys_bytes += _size_of_keys(keys)
-        self._forget(revision)
-        self._beginning = revision
-        self._note(row_name(revision))
+        self._forget(number)
+        self._beginning = number
+        self._note(row_name(number))
         if not self._changes:
             self._note(BEGINNING_ROW)  # otherwise the first stored revision shows where the history begins
 
     def _drop_keys(self) -> None:
-        self._keys_bytes -= _size_of_keys(self._keys.pop(self._beginning - len(self._keys) + 1))
+        oldest = self._beginning - len(self._keys)
+        self._keys_bytes -= _size_of_keys(self._keys.pop(oldest + 1))
         shrink(self._keys)
+        if self._revisions.pop(oldest, None) is not None:
+            shrink(self._revisions)
 
     def _shorten_common_part(self, bytes_max: int, up_to: int) -> None:
         while self._common_bytes > bytes_max and self._common_after < up_to:
@@ -395,17 +492,19 @@ class History:
         """After loading rows, discard any revisions that precede a gap, so that the history is consecutive.
 
         Gaps can appear while the shard moves here, if the source drops some changes, or stops and restarts recording.
+        Rows are also missing if this group did not yet understand a selective history when they were sent.
         """
         if not self._is_loaded:
             return
         self._is_loaded, self._loaded_records = False, {}
-        last = max(self._changes, default=self._beginning)
-        while last > self._beginning and last in self._changes:
+        last = max(self._loaded_last, max(self._changes, default=self._beginning))
+        while self.is_kept and last > self._beginning and last in self._changes:
             last -= 1
-        for revision in [revision for revision in self._changes if revision <= last]:
-            self._forget(revision)
-            self._note(row_name(revision))
+        for number in [number for number in self._changes if number <= last]:
+            self._forget(number)
+            self._note(row_name(number))
         self._beginning = self._stored_after = max(self._beginning, last)
+        self._revisions = {n: each for n, each in self._revisions.items() if self.is_kept and n >= self._beginning}
         # Find the common part from whichever end is nearer, because the history can be much longer than it.
         is_long = self._bytes > 2 * HISTORY_BYTES_MAX
         self._common_after, self._common_bytes = (self.last, 0) if is_long else (self._beginning, self._bytes)
@@ -421,10 +520,21 @@ class History:
         first = max(self.beginning, self._stored_after) + 1
         return [BEGINNING_ROW, *map(row_name, range(first, self.last + 1))] if self.is_kept else []
 
-    def _row(self, name: str) -> str | _Revision | None:
-        if name == BEGINNING_ROW:
-            return str(max(self._beginning, self._stored_after)) if self.is_kept else None
-        return None if int(name) <= self._stored_after else self._changes.get(int(name))
+    def _row(self, name: str) -> _Row | None:
+        if name != BEGINNING_ROW:
+            return None if int(name) <= self._stored_after else self._row_of(int(name))
+        first = max(self._beginning, self._stored_after)
+        if self.ranges is None:
+            return str(first) if self.is_kept else None
+        last = max(self._loaded_last, self._beginning + len(self._changes) * (not self._is_loaded))
+        header = _Header((first, self._revision_of(first)), (last, self._revision_of(last)), self.ranges.entries)
+        return msgspec.json.encode(header).decode()
+
+    def _row_of(self, number: int) -> _Row | None:
+        changes: Any = self._changes.get(number)
+        if changes is None or self._revision_of(number) == number:
+            return changes
+        return _NumberedRow(self._revision_of(number - 1), self._revision_of(number), changes)
 
     def row_value(self, name: str) -> Value | None:
         """Return the current value of a row, or None if there is no such row."""
@@ -442,7 +552,7 @@ class History:
         """Store rows received from a shard's source group, for the next checkpoint to write. None deletes a row."""
         self.load(rows)
         for name in rows:
-            self._note(name, None if name == BEGINNING_ROW else self._changes.get(int(name)))
+            self._note(name, None if name == BEGINNING_ROW else self._row_of(int(name)))
 
     def load(self, rows: Mapping[str, Value | None]) -> None:
         """Restore stored rows. A value replaces one that was loaded before; None deletes the row."""
@@ -450,17 +560,33 @@ class History:
         for name, value in rows.items():
             if name == BEGINNING_ROW:
                 if value is None:
-                    for revision in self._changes:
-                        self._note(row_name(revision))
+                    for number in self._changes:
+                        self._note(row_name(number))
                     self._clear()
                 else:
-                    self.is_kept, self._beginning, self._stored_after = True, int(value), 0
+                    self._load_beginning(value)
             elif value is None:
                 self._forget(int(name))
             else:
-                self._forget(int(name))
-                changes = self._changes[int(name)] = tuple(map(self._load_change, _ROWS.decode(value)))
-                self._bytes += _size(changes)
+                self._load_row(int(name), _ROWS.decode(value))
+
+    def _load_beginning(self, value: Any) -> None:
+        self.is_kept, self._stored_after = True, 0
+        if value.isdigit():
+            self._beginning, self._loaded_last, self.ranges = int(value), 0, None
+            self._revisions.pop(self._beginning, None)
+        else:
+            header = msgspec.json.decode(value, type=_Header)
+            self._beginning, self._loaded_last = header.beginning[0], header.last[0]
+            self._revisions.update((header.beginning, header.last))
+            self.ranges = RecordedRanges(header.ranges)
+
+    def _load_row(self, number: int, row: tuple[ChangedKey, ...] | _NumberedRow) -> None:
+        self._forget(number)
+        if isinstance(row, _NumberedRow):
+            self._revisions[number - 1], self._revisions[number], row = row.previous, row.revision, row.changes
+        changes = self._changes[number] = tuple(map(self._load_change, row))
+        self._bytes += _size(changes)
 
     def _load_change(self, change: ChangedKey) -> ChangedKey:
         key, old = change.key, self.shared(change.key, pack(change.old))
@@ -474,10 +600,10 @@ class History:
 
     def free(self, revisions_max: int) -> bool:
         """Delete this many revisions of a discarded history; return whether any are left."""
-        for table in (self._changes, self._keys):
+        for table in (self._changes, self._keys, self._revisions):
             for _ in range(min(revisions_max, len(table))):
                 table.popitem()
-        return bool(self._changes or self._keys)
+        return bool(self._changes or self._keys or self._revisions)
 
     def digest(self) -> int:
         """Return a hash of the common part. It has no side effects, because not all members call it."""
@@ -485,29 +611,37 @@ class History:
             complete = History()
             complete.is_kept, complete._beginning, complete._is_loaded = self.is_kept, self._beginning, True
             complete._changes, complete._bytes = dict(self._changes), self._bytes
+            complete.ranges, complete._revisions, complete._loaded_last = (
+                self.ranges,
+                self._revisions,
+                self._loaded_last,
+            )
             complete._finish_loading()
             return complete.digest()
         if not self.is_kept:
             return 0
         total = zlib.crc32(str(self._common_after).encode())
-        for revision in range(self._common_after + 1, self.last + 1):
-            total += zlib.crc32(_encode_changes(self._changes[revision]), zlib.crc32(row_name(revision).encode()))
+        if self.ranges is not None:
+            total += zlib.crc32(msgspec.json.encode(self.ranges.entries))
+        for number in range(self._common_after + 1, self.last + 1):
+            name = row_name(self._revision_of(number))
+            total += zlib.crc32(_ROWS.encode(_unpacked(self._changes[number])), zlib.crc32(name.encode()))
         return total
 
 
-def row_name(revision: int) -> str:
-    """Return the name of the row that stores a revision's changes. The names sort in order of revision."""
-    return f"{revision:019d}"
+def row_name(number: int) -> str:
+    """Return the name of the row that stores the revision with this number. The names sort in that order."""
+    return f"{number:019d}"
 
 
-def _encode(row: str | _Revision) -> Value:
-    return row if isinstance(row, str) else _encode_changes(row)
+def _encode(row: _Row) -> Value:
+    if isinstance(row, _NumberedRow):
+        return _ROWS.encode(_NumberedRow(row.previous, row.revision, _unpacked(row.changes)))
+    return row if isinstance(row, str) else _ROWS.encode(_unpacked(row))
 
 
-def _encode_changes(row: _Revision) -> bytes:
-    return _ROWS.encode(
-        tuple([ChangedKey(each.key, unpack(each.record), each.lease, unpack(each.old), each.old_lease) for each in row])
-    )
+def _unpacked(row: _Revision) -> tuple[ChangedKey, ...]:
+    return tuple([ChangedKey(c.key, unpack(c.record), c.lease, unpack(c.old), c.old_lease) for c in row])
 
 
 def _fits_into_row(changes: _Revision, memory_bytes: int) -> bool:

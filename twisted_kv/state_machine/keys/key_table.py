@@ -7,11 +7,12 @@ Every change gets the next number of the shard, its *revision*, which is stored 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from itertools import chain, islice
 from typing import Any, Final, Protocol, TypeVar
 
 from twisted_kv.entry import Entry
+from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.keys.creation_order import CreationOrders
 from twisted_kv.state_machine.keys.database_counts import COUNTED_MARK, DatabaseCounts, count_alike
 from twisted_kv.state_machine.keys.deletions import RecentDeletions
@@ -27,6 +28,7 @@ from twisted_kv.state_machine.keys.lock_table import (
     LockTable,
     TransactionRows,
 )
+from twisted_kv.state_machine.keys.recorded_ranges import ALL_KEYS, RecordedRanges
 from twisted_kv.state_machine.keys.records import (
     FIRST_REVISION,
     entry_of,
@@ -214,7 +216,7 @@ class KeyTable:
         self.revision += 1
         if record is None and self._deletions is not None:
             self._deletions.add(key, self.revision)
-        if self.history.is_kept:
+        if self.history.is_kept and self.history.records(key):
             has_changed = record is not None or old is not None
             end = None if keeps_ttl else NO_END
             self.history.add(self.revision, (self._changed_key(key, record, old, end),) if has_changed else ())
@@ -274,7 +276,7 @@ class KeyTable:
             if record is None and self._deletions is not None:
                 self._deletions.add(key, self.revision + 1)
             # A key that was created and deleted by one transaction has not changed.
-            if self.history.is_kept and (record is not None or old is not None):
+            if self.history.is_kept and (record is not None or old is not None) and self.history.records(key):
                 changes.append(self._changed_key(key, record, old, NO_END if record is None else ends.get(key)))
             self._replace(records, key, old, record)
             yield STEP_WORK + len(old or "")
@@ -313,17 +315,22 @@ class KeyTable:
             yield 2 * KEY_WORK * len(some)
         return chain(some.items(), ends)
 
-    def start_history(self) -> int:
-        """Start recording changes, and return the first recorded revision.
+    def start_history(self, ranges: Sequence[KeyRange] | None = None) -> None:
+        """Start recording the changes to these ranges, or to all keys. Whatever is recorded already stays recorded.
 
-        That revision has no changes. It exists so that a client that reads the keys now can watch from the current
+        This takes a revision without changes, so that a client that reads the keys now can watch from the current
         revision.
         """
-        first = self.revision if self.revision == FIRST_REVISION and not len(self) else self.revision + 1
-        self.history.start(first - 1)
-        self.history.add(first, ())
+        history, selected = self.history, self.history.ranges
+        is_new = not history.is_kept and self.revision == FIRST_REVISION and not len(self)
+        first = self.revision if is_new else self.revision + 1
+        if not history.is_kept:
+            history.start(first - 1)
+            selected = None if ranges is None else RecordedRanges(())
+        history.add(first, ())
+        if selected is not None:
+            history.select(selected.extended([ALL_KEYS] if ranges is None else ranges, first - 1))
         self.revision = first
-        return first
 
     def _changed_key(self, key: str, record: Value | None, old: Value | None, end: End | None) -> ChangedKey:
         """Return a change for the history.
@@ -344,7 +351,7 @@ class KeyTable:
     def rows_of(self, key: str) -> Iterable[tuple[str, str]]:
         """Return (space, name) of the rows that a change of this key will change."""
         rows = ((KEY_SPACE, key), (REVISION_SPACE, REVISION_ROW))
-        return (*rows, (HISTORY_SPACE, row_name(self.revision + 1))) if self.history.is_kept else rows
+        return (*rows, (HISTORY_SPACE, row_name(self.history.last + 1))) if self.history.records(key) else rows
 
     def row_value(self, space: str, name: str) -> Value | None:
         """Return the current value of a row, or None if it was deleted."""

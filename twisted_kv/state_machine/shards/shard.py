@@ -6,7 +6,7 @@ Each operation is executed exactly once: its session is checked first, and its r
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from functools import partial
 from itertools import chain, islice, repeat
 from typing import Final
@@ -379,14 +379,16 @@ class Shard:
             yield KEY_WORK
         yield from self.change_keys(deleted, ends)
 
-    def keep_history(self, is_kept: bool) -> Work[None]:
-        """Start or stop recording the shard's changes for watches."""
+    def keep_history(self, is_kept: bool, ranges: Sequence[KeyRange] | None = None) -> Work[None]:
+        """Start or stop recording the shard's changes for watches. The arguments are as in KeepHistory."""
         history = self.keys.history
-        if is_kept and not history.is_kept:
-            first = self.keys.start_history()
+        if is_kept and not (history.is_kept and ranges is None and history.ranges is None):
+            self.keys.start_history(ranges)
             if self._change_log is not None:
                 self._change_log.record(REVISION_SPACE, REVISION_ROW)
-                self._change_log.record(HISTORY_SPACE, row_name(first))
+                self._change_log.record(HISTORY_SPACE, row_name(history.last))
+        elif not is_kept and ranges is not None:
+            history.restrict(ranges, self.keys.revision)
         elif not is_kept:
             yield from history.stop()
 

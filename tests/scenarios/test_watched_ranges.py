@@ -1,0 +1,101 @@
+"""Servers record only the watched ranges, and watches are as reliable as with a complete history."""
+
+import pytest
+
+from tests.scenarios.joining_groups import joining_groups
+from twisted_kv.client.coordination import shard_changes
+from twisted_kv.replica import running_member
+from twisted_kv.replica.handlers.watch_handlers import HISTORY_KEPT_SECONDS
+from twisted_kv.replica.tasks.level_raiser import LevelRaiser
+from twisted_kv.state_machine.commands import ReadChanges
+from twisted_kv.testing import SimulatedCluster
+
+
+@pytest.fixture
+def cluster():
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as made:
+        made.pass_time(1)  # until the group has raised its feature level
+        yield made
+
+
+def start(cluster, clerk, prefix, **options):
+    watch = clerk.watch(prefix, **options)
+    cluster.run(watch.started)
+    return watch
+
+
+def next_change(cluster, watch):
+    change = cluster.run(watch.next())
+    return "resync" if change.resync else change.key
+
+
+def is_recorded(cluster, key):
+    histories = cluster._open_cluster.machine(cluster.leader(100)).shards_with_history()
+    return any(history.records(key) for history in histories.values())
+
+
+@pytest.mark.parametrize("is_old_clerk", [False, True])
+def test_only_an_older_clerk_makes_other_keys_be_recorded(cluster, monkeypatch, is_old_clerk):
+    if is_old_clerk:
+        monkeypatch.setattr(shard_changes, "ReadChanges", lambda *fields: ReadChanges(*fields[:-1]))
+    start(cluster, cluster.clerk(), "config/")
+    assert is_recorded(cluster, "config/a") and is_recorded(cluster, "other") == is_old_clerk
+
+
+def test_a_position_from_a_watch_on_another_prefix_causes_a_resync(cluster):
+    clerk = cluster.clerk()
+    position = start(cluster, clerk, "config/").position
+    cluster.run(clerk.put("jobs/1", ""))
+    assert next_change(cluster, start(cluster, clerk, "jobs/", after=position)) == "resync"
+
+
+def test_a_newer_watch_does_not_make_an_older_one_of_the_same_clerk_resync(cluster):
+    clerk = cluster.clerk()
+    older = start(cluster, clerk, "config/")
+    cluster.run(clerk.put("config/1", ""))
+    cluster.run(clerk.put("config/2", ""))
+    assert next_change(cluster, older) == "config/1"
+    cluster.run(clerk.put("config/3", ""))
+    cluster.run(clerk.put("config/4", ""))
+    newer = start(cluster, clerk, "jobs/")
+    # Watches that resume together share their first request.
+    both = [clerk.watch(prefix, after=each.position) for prefix, each in (("config/", older), ("jobs/", newer))]
+    cluster.run(clerk.put("jobs/1", ""))
+    assert [next_change(cluster, each) for each in both] == ["config/2", "jobs/1"]
+
+
+@pytest.mark.slow
+def test_a_range_is_no_longer_recorded_some_time_after_its_last_watch(cluster):
+    clerk = cluster.clerk()
+    start(cluster, clerk, "").close()
+    lasting = start(cluster, clerk, "config/")
+    waiting = lasting.next()
+    cluster.pass_time(HISTORY_KEPT_SECONDS - 10)
+    assert is_recorded(cluster, "other")
+    cluster.pass_time(140)
+    assert not is_recorded(cluster, "other")
+    cluster.run(clerk.put("config/1", ""))
+    assert cluster.run(waiting).key == "config/1"
+
+
+@pytest.mark.parametrize(("level", "expected"), [(5, "config/1"), (4, "resync")])
+def test_a_watch_follows_its_shard_to_a_new_group(tmp_path, monkeypatch, level, expected):
+    """A group below level 5 would take a selective history for a complete one, so it gets none."""
+
+    def raiser(replica, **named):
+        return LevelRaiser(replica, **named | {"understood": level if named["log_fields"]["gid"] == 101 else 5})
+
+    monkeypatch.setattr(running_member, "LevelRaiser", raiser)
+    with joining_groups(tmp_path, [100, 101], shards=1, members=3) as store:
+        store.join(100)
+        store.wait(2)
+        clerk = store.cluster.clerk("watcher")
+        position = start(store, clerk, "config/").position
+        for key in ("other/1", "config/1", "other/2"):
+            store.run(clerk.put(key, ""))
+        assert not store.machine(100).shards_with_history()[0].records("other/1")
+        store.join(101)
+        store.leave(100)
+        store.wait(3)
+        assert next_change(store, start(store, clerk, "config/", after=position)) == expected
+        assert next_change(store, start(store, clerk, "other/", after=position)) == "resync"
