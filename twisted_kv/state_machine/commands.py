@@ -123,6 +123,8 @@ class Configure(msgspec.Struct, frozen=True, array_like=True, tag="c"):
             taken over its shards.
         revision_floor: the number from which a recovered group continues its revisions and session numbers. Needs
             LOSSES_LEVEL.
+        skips: whether the configuration is applied even if it is not the next one, because no group has had this gid
+            until then. Needs SKIPPING_LEVEL.
     """
 
     cluster: str
@@ -130,6 +132,7 @@ class Configure(msgspec.Struct, frozen=True, array_like=True, tag="c"):
     mine: bool
     is_outdated: bool = False
     revision_floor: int = 0
+    skips: bool = False
 
 
 class AdoptUsers(msgspec.Struct, frozen=True, array_like=True, tag="u"):

@@ -330,6 +330,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
         finished: the requested gid's shards whose sources have deleted their copies. It is empty in a group's poll.
         leaders: (gid, index into the group's endpoints) for each group whose leader has polled recently. These hints
             are not replicated and may be wrong. Only a query for the newest configuration without a gid gets them.
+        unjoined_until: the last configuration before any group first joined with the requested gid.
     """
 
     cluster: str
@@ -349,6 +350,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
     revision_floor: int = 0
     finished: tuple[int, ...] = ()
     leaders: tuple[tuple[int, int], ...] = ()
+    unjoined_until: int = 0
 
 
 class QueryUsers(msgspec.Struct, frozen=True, array_like=True, tag="qu"):

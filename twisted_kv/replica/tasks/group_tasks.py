@@ -46,7 +46,7 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.feature_level import LOSSES_LEVEL, MOVES_LEVEL, ROTATION_LEVEL
+from twisted_kv.state_machine.feature_level import LOSSES_LEVEL, MOVES_LEVEL, ROTATION_LEVEL, SKIPPING_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUsers, HandOver, NextConfiguration, Pull
 from twisted_kv.state_machine.move_commands import Freeze
@@ -177,8 +177,15 @@ class GroupTasks(Tasks):
         await function(task)
 
     async def next_configuration(self, task: NextConfiguration) -> None:
-        """Fetch the next configuration, check whether this gid refers to this group, and append it to the log."""
+        """Fetch the next configuration, check whether this gid refers to this group, and append it to the log.
+
+        A new group skips the configurations from before its gid first joined, since none of them concerns it.
+        """
         answer = await self._poll(task)
+        if skips := answer.unjoined_until > task.num and self._machine.level >= SKIPPING_LEVEL:
+            answer = await self._configuration(answer.unjoined_until, self._gid)
+            if answer.configuration.num > answer.unjoined_until:  # the controllers have been recovered meanwhile
+                raise NotReady
         # A new leader may not have applied its whole log, which can end with a recovery of the group.
         await self._replica.read(Read(()))
         mine = await self._claim.is_mine(answer)
@@ -190,7 +197,7 @@ class GroupTasks(Tasks):
                     raise NotReady  # the claim may have changed meanwhile
         is_outdated = mine and self._machine.needs_claim and not await self._is_newest(task.num)
         floor = answer.revision_floor if self._machine.level >= LOSSES_LEVEL else 0
-        configure = Configure(answer.cluster, answer.configuration, mine, is_outdated, floor)
+        configure = Configure(answer.cluster, answer.configuration, mine, is_outdated, floor, skips)
         reply = await self._replica.submit(GROUP_COMMANDS.encode(configure))
         self._is_contradicted = isinstance(reply, ErrorOutcome)
         if not isinstance(reply, Done):

@@ -106,6 +106,10 @@ class ConfigurationChecker:
         num = configuration.num
         return num < len(self._known) and self._known[num] == configuration
 
+    def has_joined(self, gid: int, num: int) -> bool:
+        """Return whether a gid is in any configuration up to this number."""
+        return any(gid in each.groups for each in self._known if each.num <= num)
+
     def is_valid_view(self, view: Configuration) -> bool:
         """Return whether a group's view of a configuration matches the controllers', except for cancelled moves.
 

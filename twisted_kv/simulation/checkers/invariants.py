@@ -78,7 +78,9 @@ class InvariantChecker:
         self.excluded: set[str] = set()
         self.configurations = ConfigurationChecker(self.add_violation, self._on_abandoned)
         self.storage = StorageChecker(self.add_violation, kind_of)
-        self.migrations = MigrationChecker(self.add_violation, self.configurations.is_valid_view)
+        self.migrations = MigrationChecker(
+            self.add_violation, self.configurations.is_valid_view, self.configurations.has_joined
+        )
         self.permissions = PermissionChecker(self.add_violation)
         self._invariants: dict[tuple[int, int], IInvariants] = {}
         self._leaders: dict[tuple[int, int], str] = {}

@@ -71,15 +71,22 @@ class MigrationChecker:
     Args:
         report: called with the checker's name and the text of each violation.
         is_made: returns whether the controllers have created a given configuration.
+        has_joined: returns whether a gid is in any configuration up to a given number.
 
     Attributes:
         model: checks the results of client operations.
     """
 
-    def __init__(self, report: ReportViolation, is_made: Callable[[Configuration], bool]) -> None:
+    def __init__(
+        self,
+        report: ReportViolation,
+        is_made: Callable[[Configuration], bool],
+        has_joined: Callable[[int, int], bool] = lambda gid, num: True,
+    ) -> None:
         self.model = ReferenceModel(report)
         self._report = report
         self._is_made = is_made
+        self._has_joined = has_joined
         self._groups: dict[int, _GroupHistory] = {}
         # The gid and number of each configuration that a group applied before it could receive a selective history.
         self._too_old_for_ranges: set[tuple[int, int]] = set()
@@ -242,7 +249,8 @@ class MigrationChecker:
                     if (gid, value.num) in self._too_old_for_ranges:
                         self.model.excuse_selective_history(value.shard, value.num, machine)
                     self.model.check_copy(value.shard, machine, name)
-        if current != before and not (isinstance(value, Configure) and current.num == before.num + 1):
+        is_next = current.num == before.num + 1 or (current.num > before.num and not self._has_joined(gid, current.num))
+        if current != before and not (isinstance(value, Configure) and is_next):
             self._report(MIGRATION_ORDER, f"{name} goes from configuration {before.num} to {current.num} with {value}")
 
     def _on_configuration(

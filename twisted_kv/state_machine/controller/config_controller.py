@@ -181,6 +181,7 @@ class ControllerMachine:
             lacks_arrival=lacks_arrival,
             revision_floor=self._losses.revision_floor if self.level >= LOSSES_LEVEL else 0,
             finished=self._losses.finished(configuration, query.gid) if query.gid and query.users is None else (),
+            unjoined_until=self._first_joined.get(query.gid, newest + 1) - 1 if query.gid else 0,
         )
 
     def tasks(self) -> Sequence[InitCluster]:
@@ -209,7 +210,8 @@ class ControllerMachine:
         self._moves = moves.Moves(self._claims, self._store)
         self._losses = loss_records.LossRecords(self._store)
         self.hosts = hosts.HostTable(self._store)
-        self.ever_joined: set[int] = set()
+        self._first_joined: dict[int, int] = {}
+        self.ever_joined = self._first_joined.keys()
         self._sessions = Sessions()
         self._users = Users()
         self._levels = LevelState(self._store)
@@ -449,7 +451,7 @@ class ControllerMachine:
         if self.level >= MOVES_LEVEL and not configuration.has_owners_of(self._newest):
             configuration = self._moves.settle(self._history, configuration)
         self._history.append(configuration if self._levels.has_begun else with_old_former(configuration))
-        self.ever_joined.update(configuration.groups)
+        self._note_joins(configuration)
         self._store_newest()
         self._on_event(ConfigurationCreated(configuration.num, tuple(configuration.groups)))
 
@@ -540,13 +542,17 @@ class ControllerMachine:
         else:
             raise Malformed(f"a controller has no space {space!r}")
 
+    def _note_joins(self, configuration: Configuration) -> None:
+        for member in configuration.members:
+            self._first_joined.setdefault(member.gid, configuration.num)
+
     def _load_configuration(self, text: str) -> None:
         configuration = _from_json(text, _decode_configuration, "configuration")
         if configuration.num == 0:
             self._history = [configuration]
         elif configuration.num == len(self._history):
             self._history.append(configuration)
-            self.ever_joined.update([member.gid for member in configuration.members])
+            self._note_joins(configuration)
         else:
             raise Malformed(f"configuration {configuration.num} follows {self._newest.num}")
 

@@ -110,7 +110,9 @@ class ShardMoves:
         refused = self._check_history(command)
         if refused is not None:
             return refused
-        if following.num != present.num + 1 or self.find_blocking(following, command.mine):
+        may_skip = command.skips and next(iter(self.shard_table), None) is None
+        is_next = following.num > present.num if may_skip else following.num == present.num + 1
+        if not is_next or self.find_blocking(following, command.mine):
             return IGNORED
         transitions: list[tuple[int, LocalShard | None, int, State]] = []
         for shard, copy, event in self._events_of(following, command.mine):
