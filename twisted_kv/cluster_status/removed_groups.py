@@ -1,7 +1,8 @@
-"""Finds out whether a group that left the configuration is still needed.
+"""Determines whether a group that has left the configuration is still needed.
 
-It is needed while it has the data of shards without an owner, or while another group is copying data from it. Only the
-receiving group reports that, so every group that could need it must respond before it counts as free.
+Such a group is needed while it stores unassigned shards, or while another group is copying shards from it. Only the
+destination reports a pending copy, so the removed group is reported as FREE (no longer needed) only after every possible
+destination has responded.
 """
 
 from __future__ import annotations

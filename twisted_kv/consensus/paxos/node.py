@@ -101,11 +101,12 @@ class PaxosNode(Core[State]):
         proposer.send_proposals(self.state, role)
 
     def _take_unsaved(self) -> tuple[HardState | None, int | None, tuple[Entry, ...]]:
-        """Return what to save: the hard state on a new ballot, and sometimes together with new entries.
+        """Return the hard state if it must be saved, None, and all unsaved entries.
 
-        The commit index in the hard state spares a restarted group from proposing all slots since its last checkpoints
-        again. It is also saved as soon as it reaches the slot that a node needs in order to campaign or to continue
-        alone, because all nodes may restart and one of them may be lost.
+        The hard state is saved when the ballot changes. It is also saved with new entries once the commit index has
+        advanced by COMMIT_SAVE_INTERVAL_SLOTS, so that a restarted group proposes fewer slots again. It is saved
+        immediately when the commit index reaches a slot that this node needs in order to campaign or to continue alone,
+        because all nodes may restart and one of them may be lost.
         """
         state, saved, entries = self.state, self._saved.vote, self.state.slots.take_unsaved()
         has_reached = saved < state.needed.index <= state.commit or saved < state.epoch_start <= state.commit

@@ -22,10 +22,11 @@ MASS_KEYS: Final = 100
 
 
 class DeletedKeys(NamedTuple):
-    """The number of keys that were deleted between ``first`` and ``last``.
+    """A summary of a deletion, with the number of keys that it deleted.
 
-    For a range deletion, ``first`` and ``last`` are both the range's prefix. ``lease`` is the lease whose revocation
-    deleted the keys, or 0. The names of a revoked lease's keys are unknown.
+    Attributes:
+        first, last: the smallest and the largest key that it named. For a range deletion, both are the range's prefix.
+        lease: the lease whose revocation deleted the keys, or 0. The names of a revoked lease's keys are unknown.
     """
 
     number: int

@@ -50,7 +50,7 @@ class LockAges:
         return any(seen.is_coordinator_silent for seen in self.seen.values())
 
     def is_behind_old_lock(self, access: Access) -> bool:
-        """Return whether a call conflicts with a lock that was old at the last update."""
+        """Return whether a call conflicts with a lock that had lasted for ``old_lock_seconds`` at the last check."""
         return bool(self.seen) and self._old.excludes(access)
 
     def update(self, now: float) -> list[tuple[AskHome, SeenLock]]:

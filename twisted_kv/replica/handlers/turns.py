@@ -49,9 +49,11 @@ class TurnHandlers(Handlers):
         return self._machine.servers_num, self._machine.level
 
     async def take(self, request: TakeTurn, caller: str, seconds: float, seconds_left: float) -> Any:
-        """Wait at most ``seconds`` for a turn, or end the turn if ``request.seconds`` is 0.
+        """Handle a request for a turn. ``request.seconds`` is the length of the turn, and 0 ends it.
 
-        ``seconds_left`` is the time until the client stops asking.
+        Args:
+            seconds: how long the request may wait in the lock queue.
+            seconds_left: the time until the client stops asking.
         """
         if referred := self._refer_to_leader():
             return await referred

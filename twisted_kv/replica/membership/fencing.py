@@ -157,7 +157,10 @@ def _was_not_lost(seen: Evidence) -> StopReason | None:
 
 
 def _has_grown(seen: Evidence) -> StopReason | None:
-    """Stop if a copy of this kv-node has become a cluster. Clients would trust both, as the cluster id is the same."""
+    """Return a reason to stop if a copy of this kv-node's data directory has been expanded into a cluster.
+
+    The node and that cluster share a cluster ID, so clients could not tell them apart.
+    """
     for endpoint, _, found in seen.records:
         if seen.members.relation_of(found) is not Relation.OTHER and found.epoch > seen.members.epoch:
             return StopReason(GROWN.format(endpoint), {GROWN_FACT: endpoint})

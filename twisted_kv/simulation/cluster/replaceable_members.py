@@ -99,12 +99,13 @@ class ReplaceableMembers(ClusterState):
         self.forget_group(gid)
 
     def lose_majority(self, gid: int, random: Random, left: Sequence[str] = ()) -> LostMajority | None:
-        """Stop all members of a group, lose most of them permanently, and continue with the rest.
+        """Simulate the permanent loss of a majority: kill all members of a group, and recover it from the rest.
+
+        If the group cannot be recovered, restart all its members and return None.
 
         Args:
-            left: the members that remain, even if others have more data. By default, members that have all data.
-
-        Returns None if the group cannot continue: then all members restart.
+            left: the members whose directories survive, even if they are missing committed entries. By default, these are
+                members that have all committed entries.
         """
         names = self.groups[gid]
         for name in names:

@@ -204,7 +204,10 @@ class ShardMoves:
         self._report_phases(transitions)
 
     def _check_history(self, command: Configure) -> ErrorOutcome | None:
-        """Reject a configuration from another cluster, or from controllers that lost their data and recreated it."""
+        """Return an error if a configuration is from another cluster, or contradicts the applied one.
+
+        A contradiction can arise if the controllers have lost their data and started again.
+        """
         present, following = self.group_state.applied.configuration, command.configuration
         if self.group_state.applied.cluster not in ("", command.cluster):
             return refuse_cluster(self.group_state.applied.cluster, command.cluster)

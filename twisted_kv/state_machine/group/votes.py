@@ -80,7 +80,10 @@ class ShardVotes:
         self._votes[shard] = Vote(vote.tokens, vote.holds, then, otherwise)
 
     def join(self, part: Transaction, shards: Mapping[str, int]) -> Work[Vote]:
-        """Return the combined vote for the whole part. ``shards`` maps each key to its shard."""
+        """Combine the shards' votes into one vote on ``part``, which is this group's share of the transaction.
+
+        ``shards`` maps each key to its shard.
+        """
         votes = self._votes
         holds = all(vote.holds for vote in votes.values())
         then = yield from join_results(part.then if holds else (), shards, {n: each.then for n, each in votes.items()})

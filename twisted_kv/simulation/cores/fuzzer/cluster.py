@@ -366,7 +366,7 @@ class RequestRates(msgspec.Struct):
     """The rate of client requests.
 
     Attributes:
-        commands, reads: the mean number of each that every leader receives per turn.
+        commands, reads: the mean number that each leader receives per tick of the virtual clock.
     """
 
     commands: float = 1.0
