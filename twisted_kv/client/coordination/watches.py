@@ -103,7 +103,7 @@ class KeyWatch:
             raise BadRequest("there can be no key in this range")
         self._bounds = request.bounds
         self._is_outdated = after == ""
-        self._present: PresentKeys | None = None
+        self._present: ResyncState | None = None
         self._found: deque[Change] = deque()
         # The positions of each group's shards, and the pending waits for their changes.
         self._cluster, known, readable = parse_position(after)
@@ -530,9 +530,9 @@ class KeyWatch:
         self._stop_waiting()
         self._positions, self._unwatched = {}, {}
         self._found.clear()
-        self._present = PresentKeys(self._new_scan())
+        self._present = ResyncState(self._new_scan())
 
-    async def _read_present(self, present: PresentKeys, shards: Sequence[int]) -> None:
+    async def _read_present(self, present: ResyncState, shards: Sequence[int]) -> None:
         """Continue a resync: read the changes since the last page of keys, and then the next page."""
         if present.has_begun:
             await self._ask_groups(shards, partial(self._read_meanwhile, present))
@@ -548,7 +548,7 @@ class KeyWatch:
             self._found += present.finish(self._last_position(), self.partial_revisions())
             self._present = None
 
-    async def _read_meanwhile(self, present: PresentKeys, shards: Sequence[int]) -> None:
+    async def _read_meanwhile(self, present: ResyncState, shards: Sequence[int]) -> None:
         """Read the changes that were made in a group's shards during a resync, at least until the last page was read.
 
         That page may have come from a follower that was ahead of the leader in applying the log. This method therefore
@@ -584,7 +584,7 @@ def _receiver(watch: ref[KeyWatch], shards: tuple[int, ...]) -> Receive:
     return receive
 
 
-class PresentKeys:
+class ResyncState:
     """The state of a resync: the keys read so far, and the changes made since.
 
     After each page, the watch requests the changes since the previous page, because the servers' history may not last

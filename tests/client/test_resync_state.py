@@ -10,7 +10,7 @@ import pytest
 from twisted_kv import Change
 from twisted_kv.client.calls import key_scans
 from twisted_kv.client.calls.key_scans import KeyScan
-from twisted_kv.client.coordination.watches import PresentKeys
+from twisted_kv.client.coordination.watches import ResyncState
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.commands import RangePage, ShardChange
 from twisted_kv.state_machine.configuration import shard_of
@@ -34,7 +34,7 @@ def facts(changes: Iterable[Change]) -> list[tuple[Any, ...]]:
 
 
 def test_changes_come_after_the_keys_if_they_are_new_to_the_program() -> None:
-    keys = PresentKeys(KeyScan("entries", "", None, None, False, None))
+    keys = ResyncState(KeyScan("entries", "", None, None, False, None))
     assert facts(keys.take(page("a", "b", "c", rest="f"))) == [
         ("", None, True, False),
         ("a", "old", True, False),
