@@ -188,7 +188,7 @@ class LockQueue:
 
     # ── reservations ───────────────────────────────────────────────────────────────────────────────
 
-    def admit_at_once(self, call: QueuedCall) -> bool:
+    def admit_if_free(self, call: QueuedCall) -> bool:
         """Admit a reservation if nothing conflicts with it. This costs much less than ``run``."""
         is_wanted = any(call.keys.excludes(other.access) for other in self._exclusive_calls())
         call.is_admitted = not is_wanted and self._is_free(call, CallSet())

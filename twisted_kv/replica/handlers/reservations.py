@@ -56,7 +56,7 @@ class Reservations:
             self._queue.reserve(call)
             return succeed(Done())
 
-        if self._queue.admit_at_once(call) or not wait.seconds:
+        if self._queue.admit_if_free(call) or not wait.seconds:
             return answer()
         return self._queue.run([call], wait.seconds, answer, self._queue.settings.limit_lock(wait.seconds_left))
 
