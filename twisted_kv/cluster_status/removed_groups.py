@@ -1,8 +1,8 @@
 """Determines whether a group that has left the configuration is still needed.
 
 Such a group is needed while it stores unassigned shards, or while another group is copying shards from it. Only the
-destination reports a pending copy, so the removed group is reported as FREE (no longer needed) only after every possible
-destination has responded.
+destination reports a pending copy, so the removed group is reported as FREE (no longer needed) only after every
+possible destination has responded.
 """
 
 from __future__ import annotations

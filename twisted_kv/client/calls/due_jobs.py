@@ -67,7 +67,7 @@ class DueJobs:
     async def _check(self, prefix: str, began: float) -> None:
         answered_at: list[float] = []
         try:
-            await self.requeue_due(prefix, began + CHECK_SECONDS, answered_at.append)
+            await self.requeue_abandoned(prefix, began + CHECK_SECONDS, answered_at.append)
         except NotAuthorized:
             self._unreadable[prefix] = None
             if len(self._unreadable) > UNREADABLE_MAX:
@@ -80,7 +80,7 @@ class DueJobs:
         self._next_checks.move_to_end(prefix)
         self._checking.pop(prefix).happen()
 
-    async def requeue_due(
+    async def requeue_abandoned(
         self, prefix: str, deadline: float, on_answer: Callable[[float], None] = lambda _: None
     ) -> None:
         """Move the jobs that are marked as running but have no worker to the end of their queue.

@@ -37,7 +37,7 @@ class OlderQueue:
             if not is_abandoned:
                 break
             router = self._clerk._router
-            await router.due_jobs.requeue_due(self._prefix, router.deadline_after(None))
+            await router.due_jobs.requeue_abandoned(self._prefix, router.deadline_after(None))
         if not waiting:
             return NoJob(revision)
         return await self._begin(waiting[self._draw_number(32) % len(waiting)], lease)

@@ -104,8 +104,8 @@ class ReplaceableMembers(ClusterState):
         If the group cannot be recovered, restart all its members and return None.
 
         Args:
-            left: the members whose directories survive, even if they are missing committed entries. By default, these are
-                members that have all committed entries.
+            left: the members whose directories survive, even if they are missing committed entries. By default, these
+                are members that have all committed entries.
         """
         names = self.groups[gid]
         for name in names:
