@@ -44,6 +44,7 @@ class FloodPlan:
     warmup_seconds: float
     seconds: float
     value_bytes: int
+    workload: str = "put"
 
 
 @dataclass(frozen=True)
@@ -147,6 +148,7 @@ def run_load(
             KEYS,
             plan.value_bytes,
             number,
+            plan.workload,
         )
         loads[f"load-{number}"] = children.start_with_output(
             f"load-{number}", python("benchmarks.loads.flood", task.as_argument())

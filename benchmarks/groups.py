@@ -1,19 +1,22 @@
 """Measures how throughput scales with the number of groups, with each server limited to a fraction of a core.
 
-Each group has its own callers, so all groups have the same load. Every number of groups uses a new cluster; the numbers
-alternate within a round.
+The number of callers grows with the groups, so that each group has the same load. Every number of groups uses a new
+cluster, which runs all workloads in turn. The numbers alternate within a round.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
+from itertools import product
 from pathlib import Path
 from statistics import median
 
 import click
 
 from benchmarks.flood import KEYS, FloodPlan, fill, run_load
+from benchmarks.loads.workloads import WORKLOADS
+from benchmarks.shared.child_processes import Failed
 from benchmarks.shared.command_line import counts
 from benchmarks.shared.cpu_quota import Quotas
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
@@ -23,14 +26,15 @@ from benchmarks.shared.report import Table
 
 @dataclass(frozen=True)
 class Sample:
-    """One number of groups in one round.
+    """One workload with one number of groups, in one round.
 
     Attributes:
-        done: puts per second.
-        clerk_us: CPU time of the load process per put.
+        done: operations per second.
+        clerk_us: CPU time of the load process per operation.
         server_cores: server → used share of a core.
     """
 
+    workload: str
     groups: int
     round: int
     done: float
@@ -41,58 +45,61 @@ class Sample:
     server_cores: dict[str, float]
 
 
-def measure_groups(measurement: Workspace, plan: FloodPlan, groups: int, share: float, number: int) -> Sample:
-    """Measure a number of groups.
+def measure_groups(
+    measurement: Workspace, plans: Sequence[FloodPlan], groups: int, share: float, number: int
+) -> list[Sample]:
+    """Measure each workload with a number of groups.
 
     Raises:
         Failed: a process failed.
     """
     gids = [100 * (1 + place) for place in range(groups)]
     cluster, children, quotas = Cluster(gids), measurement.children, Quotas(share)
+    samples = []
     try:
         cluster.start(children, measurement.servers / f"groups-{groups}-{number}")
         cluster.join(gids)
-        fill(measurement, cluster, plan.value_bytes)
+        fill(measurement, cluster, plans[0].value_bytes)
         quotas.limit({name: pid for name, pid in children.pids().items() if name.startswith("group")})
-        step = run_load(measurement, cluster, plan, callers=plan.callers * groups)
+        for plan in plans:
+            step = run_load(measurement, cluster, plan, callers=plan.callers * groups)
+            (load,) = step.results
+            if not load["done"]:
+                raise Failed(f"no {plan.workload} operation succeeded: {load['first_errors']}")
+            figures = 1e6 * load["cpu_seconds"] / load["done"], load["p50_ms"], load["p99_ms"], load["errors"]
+            samples.append(Sample(plan.workload, groups, number, step.goodput, *figures, step.server_cores))
+            measurement.log(f"round {number + 1}, {groups} groups, {plan.workload}: {step.goodput:,.0f}/s")
     finally:
         children.stop()
         quotas.close()
-    (load,) = step.results
-    return Sample(
-        groups,
-        number,
-        step.goodput,
-        1e6 * load["cpu_seconds"] / load["done"],
-        load["p50_ms"],
-        load["p99_ms"],
-        load["errors"],
-        step.server_cores,
-    )
+    return samples
 
 
 def table(samples: Sequence[Sample]) -> Table:
-    """Return a table with a line for each number of groups: medians of the rounds."""
+    """Return a table with a line for each workload and number of groups: medians of the rounds."""
     head = (
+        "workload",
         "groups",
-        "puts/s: median (min–max)",
-        "relative to the first row",
+        "operations/s: median (min–max)",
+        "relative to the fewest groups",
         "scaling efficiency",
-        "client CPU per put, µs",
+        "client CPU per operation, µs",
         "p50, p99 ms",
         "group servers, % of a core",
         "errors",
     )
     lines = []
     numbers = sorted({each.groups for each in samples})
-    for count in numbers:
-        own = [each for each in samples if each.groups == count]
+    for workload, count in product(dict.fromkeys(each.workload for each in samples), numbers):
+        same = [each for each in samples if each.workload == workload]
+        own = [each for each in same if each.groups == count]
         done = [each.done for each in own]
-        bases = {each.round: each.done for each in samples if each.groups == numbers[0]}
+        bases = {each.round: each.done for each in same if each.groups == numbers[0]}
         times = median(each.done / bases[each.round] for each in own if each.round in bases)
         used = [cores for each in own for name, cores in each.server_cores.items() if name.startswith("group")]
         lines.append(
             (
+                workload,
                 str(count),
                 f"{median(done):,.0f} ({min(done):,.0f}–{max(done):,.0f})",
                 f"{times:.2f}",
@@ -108,6 +115,9 @@ def table(samples: Sequence[Sample]) -> Table:
 
 @click.command()
 @click.option("--groups", default="1,2,4", callback=counts, help="Numbers of groups to compare.")
+@click.option(
+    "--workload", "workloads", multiple=True, type=click.Choice([*WORKLOADS]), help="Can be repeated; default: all."
+)
 @click.option("--rounds", default=3, type=click.IntRange(1))
 @click.option(
     "--share", default=0.08, type=click.FloatRange(0, 1, min_open=True), help="Share of a core for each server."
@@ -119,6 +129,7 @@ def table(samples: Sequence[Sample]) -> Table:
 @out_option
 def command(
     groups: list[int],
+    workloads: Sequence[str],
     rounds: int,
     share: float,
     callers: int,
@@ -131,19 +142,19 @@ def command(
 
     Results go to a directory: groups.txt, groups.md, groups.json, and the logs of all processes.
     """
-    plan = FloodPlan(1, 1, callers, 10.0, warmup, seconds, value)
+    plans = [FloodPlan(1, 1, callers, 10.0, warmup, seconds, value, name) for name in workloads or WORKLOADS]
     samples: list[Sample] = []
 
     def measure(measurement: Workspace) -> None:
         for number in range(rounds):
             for count in groups:
-                samples.append(measure_groups(measurement, plan, count, share, number))
-                measurement.log(f"round {number + 1}, {count} groups: {samples[-1].done:,.0f}/s")
+                samples.extend(measure_groups(measurement, plans, count, share, number))
 
     def get_results() -> Results:
         about = [
             f"each group server is limited to {share:.0%} of a core; {callers} callers per group, one Clerk; "
             f"{KEYS:,} keys with {value}-byte values",
+            *[f"{plan.workload}: {WORKLOADS[plan.workload]}" for plan in plans],
         ]
         return Results(about, [table(samples)], [*map(asdict, samples)])
 

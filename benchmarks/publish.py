@@ -80,7 +80,7 @@ PROGRAMS: Final = (
     Program("fleet", "fleet", "--scenarios start,steady,kill --starting 2 --running 2 --seconds 1", security=""),
     Program(
         "groups",
-        "groups --groups 1,2,4 --rounds 2 --warmup 2 --seconds 5",
+        "groups --groups 1,2,4 --rounds 3 --warmup 2 --seconds 5",
         "--groups 1 --rounds 1 --warmup 0 --seconds 1",
     ),
     Program("many-keys", "many-keys --keys 1000000", "--keys 1000"),

@@ -1,7 +1,7 @@
 """Load beyond the highest throughput: ``python -m benchmarks.loads.flood TASK``.
 
-It puts in a closed loop of some callers or at a fixed rate. It prints ``begin`` and ``end`` of the measurement, and
-finally an OverloadResult as JSON. A refused call is not repeated.
+It puts, or runs another workload, in a closed loop of some callers or at a fixed rate. It prints ``begin`` and ``end``
+of the measurement, and finally an OverloadResult as JSON. A refused call is not repeated.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from typing import Any
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.task import deferLater
 
-from benchmarks.loads.closed_loop import POLL_SECONDS, cpu_seconds, key, run
+from benchmarks.loads.closed_loop import POLL_SECONDS, cpu_seconds, run
 from benchmarks.loads.open_loop import CallLog, OpenLoop
+from benchmarks.loads.workloads import Workload
 from benchmarks.shared.load_task_and_outcome import Argument
 from benchmarks.shared.sample_statistics import percentile
 from twisted_kv import Clerk
@@ -35,6 +36,7 @@ class OverloadTask(Argument):
         connections: Clerks that share the calls.
         timeout_seconds: of each call.
         warmup_seconds: duration of the same load before the measurement.
+        workload: one of ``workloads.WORKLOADS``.
     """
 
     endpoints: tuple[str, ...]
@@ -47,6 +49,7 @@ class OverloadTask(Argument):
     keys: int
     value_bytes: int
     seed: int
+    workload: str = "put"
 
 
 @dataclass
@@ -83,25 +86,25 @@ async def run_overload(reactor: Any, task: OverloadTask) -> str:
     clerks = [Clerk(list(task.endpoints), reactor) for _ in range(task.connections)]
     rng = Random(task.seed)
     value = "v" * task.value_bytes
+    steps = [Workload(clerk, rng, task.keys, value, task.timeout_seconds).step_of(task.workload) for clerk in clerks]
     call_log = CallLog()
     stopped: list[bool] = []
     issued = 0
 
-    def put(number: int, due: float) -> Deferred[Any]:
+    def call(number: int, due: float) -> Deferred[Any]:
         nonlocal issued
         issued += 1
-        name = key(int(rng.random() * task.keys))
-        return call_log.record(due, clerks[number % len(clerks)].put(name, value, timeout=task.timeout_seconds))
+        return call_log.record(due, steps[number % len(steps)]())
 
     def settled() -> bool:
         return issued == len(call_log.latencies_us) + len(call_log.error_latencies_us)
 
     async def caller(number: int) -> None:
         while not stopped:
-            if not await put(number, perf_counter()):
+            if not await call(number, perf_counter()):
                 await deferLater(reactor, AFTER_ERROR_SECONDS)
 
-    open_loop = OpenLoop(reactor, task.rate or 1.0, put)
+    open_loop = OpenLoop(reactor, task.rate or 1.0, call)
     loads = [caller(number) for number in range(task.callers)] if task.callers else [open_loop.run()]
     running = [Deferred.fromCoroutine(load) for load in loads]
     await deferLater(reactor, task.warmup_seconds)

@@ -1,0 +1,20 @@
+"""The workloads of the benchmark of groups do what their descriptions say."""
+
+from random import Random
+
+import pytest
+
+from benchmarks.loads.workloads import WORKLOADS, Workload
+from twisted_kv.testing import SimulatedCluster
+
+
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_a_workload_uses_all_groups_and_leaves_no_job(name):
+    with SimulatedCluster(groups=2, members=1, controllers=1, shards=4) as cluster:
+        clerk, inner = cluster.clerk(), cluster._open_cluster
+        cluster.pass_time(1)
+        step = Workload(clerk, Random(1), 100, "v", 10.0).step_of(name)
+        for _ in range(60):
+            cluster.run(step())
+        assert all(inner.machine(cluster.leader(gid)).status()["writes"] > 2 for gid in cluster.groups)
+        assert not any(cluster.run(clerk.queue("benchmark").counts()).values())
