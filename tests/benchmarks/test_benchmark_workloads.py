@@ -13,8 +13,9 @@ def test_a_workload_uses_all_groups_and_leaves_no_job(name):
     with SimulatedCluster(groups=2, members=1, controllers=1, shards=4) as cluster:
         clerk, inner = cluster.clerk(), cluster._open_cluster
         cluster.pass_time(1)
+        before = {gid: inner.replica(cluster.leader(gid)).applied for gid in cluster.groups}
         step = Workload(clerk, Random(1), 100, "v", 10.0).step_of(name)
         for _ in range(60):
             cluster.run(step())
-        assert all(inner.machine(cluster.leader(gid)).status()["writes"] > 2 for gid in cluster.groups)
-        assert not any(cluster.run(clerk.queue("benchmark").counts()).values())
+        assert all(inner.replica(cluster.leader(gid)).applied > before[gid] + 2 for gid in cluster.groups)
+        assert cluster.run(clerk.queue("benchmark").next(wait=0)) is None

@@ -76,7 +76,14 @@ def test_a_large_transaction_takes_a_turn_after_its_first_conflict(server: Simul
     (a, _), client, clerk, turns = keys_of_groups(server), server.connect(), server.store_of("")._clerk, []
     new_turn = clerk.router.new_turn
     clerk.router.new_turn = lambda *arguments: turns.append(arguments) or new_turn(*arguments)
-    busy = ensureDeferred(repeat(server.connect(), [[f"INCR {a}"]] * 30))
+    other = server.cluster.clerk()
+
+    async def keep_changing() -> None:
+        for _ in range(100):
+            other.increment(f"redis:{a}")
+            await server.cluster.sleep(0.002)
+
+    busy = ensureDeferred(keep_changing())
     server.cluster.pass_time(0.05)
     replies = client.ask_all("MULTI", f"INCR {a}", *[f"INCR job{number}" for number in range(310)], "EXEC")
     assert replies[-1][1:] == [1] * 310 and len(turns) == 1

@@ -154,3 +154,21 @@ def test_commands_that_need_a_failing_group_leave_the_shared_queue(server: Simul
         server.connect().send(f"MSET {{redis:{keys.a}}}{name} 1 {keys.dead} 1")
         client.send(f"MSET {{redis:{keys.a}}} 1 {keys.b} 1")
         assert client.received(seconds) == ["OK"]
+
+
+@pytest.mark.slow
+def test_a_shared_write_is_coordinated_by_a_group_that_all_its_clients_need(server: SimulatedRedis) -> None:
+    keys, first, second = Keys(server), server.connect(), server.connect()
+
+    def count_begun() -> list[int]:
+        machines = [server.cluster._open_cluster.machine(server.cluster.leader(gid)) for gid in server.cluster.groups]
+        return [machine.cross_shard.begun for machine in machines]
+
+    before = count_begun()
+    first.send(f"MSET {keys.dead} 1 {keys.a} 1")
+    second.send(f"MSET {keys.b} 1 {{redis:{keys.a}}} 1")
+    assert first.received() == second.received() == ["OK"]
+    begun = {gid for gid, now, then in zip(server.cluster.groups, count_begun(), before, strict=True) if now > then}
+    owners = server.cluster.run(server.cluster.clerk().configuration()).shards
+    assert begun == {owners[shard_of(f"redis:{keys.a}", SHARDS)]}
+    assert sum(count_begun()) == sum(before) + 1

@@ -137,13 +137,16 @@ def test_steady_expiry_of_other_keys_causes_no_two_phase_commit(bank):
 
 @pytest.mark.parametrize("read", [by_get_many, by_steps])
 def test_keys_that_keep_changing_are_read_by_two_phase_commit(bank, read):
-    cluster, writers = bank.cluster, [bank.cluster.clerk() for _ in range(4)]
+    cluster, writer = bank.cluster, bank.cluster.clerk()
+    cluster.network(delay=(0.005, 0.005))
+    cluster.run(writer.increment(bank.bob, 0))
 
-    async def write(clerk):
+    async def write():
         for _ in range(60):
-            await clerk.increment(bank.bob, 0)
+            cluster.start(writer.increment(bank.bob, 0))
+            await cluster.sleep(0.004)
 
-    writing = gatherResults([cluster.start(write(each)) for each in writers])
+    writing = cluster.start(write())
     cluster.pass_time(0.05)
     assert cluster.run(read(bank.clerk, [bank.ann, bank.bob])) == {bank.ann: "10", bank.bob: "10"}
     assert not writing.called and sum(bank.state_of(gid).begun for gid in cluster.groups) > 0
@@ -169,3 +172,22 @@ def test_a_read_fails_definitely_while_a_group_is_down(bank, read):
     bank.cluster.kill(*bank.cluster.groups[101])
     with pytest.raises(Unavailable):
         bank.cluster.run(read(bank.clerk, [bank.ann, bank.bob]), 20)
+
+
+@pytest.mark.parametrize("read", [by_get_many, by_steps])
+def test_reads_of_a_changing_key_leave_time_for_two_phase_commit(bank, read):
+    cluster, writer = bank.cluster, bank.cluster.clerk()
+    cluster.network(delay=(0.05, 0.05))
+    cluster.run(gatherResults([bank.transfer(bank.ann, bank.bob), writer.increment(bank.bob, 0)]))
+    cluster.run(bank.clerk.increment(bank.bob, 0))
+
+    async def write():
+        for _ in range(60):
+            writer.increment(bank.bob, 0)
+            await cluster.sleep(0.04)
+
+    writing, bank.clerk.router.default_timeout = cluster.start(write()), lambda: 0.65
+    for _ in range(3):
+        assert cluster.run(read(bank.clerk, [bank.ann, bank.bob])) == {bank.ann: "9", bank.bob: "11"}
+    cluster.run(writing)
+    cluster.pass_time(1)

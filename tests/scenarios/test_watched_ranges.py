@@ -99,3 +99,11 @@ def test_a_watch_follows_its_shard_to_a_new_group(tmp_path, monkeypatch, level, 
         store.wait(3)
         assert next_change(store, start(store, clerk, "config/", after=position)) == expected
         assert next_change(store, start(store, clerk, "other/", after=position)) == "resync"
+
+
+def test_a_watch_on_an_unrecorded_prefix_does_not_make_another_one_resync(cluster):
+    clerk = cluster.clerk()
+    position = start(cluster, clerk, "config/").position
+    cluster.run(clerk.put_many({"config/1": "", "jobs/1": ""}))
+    both = [clerk.watch(prefix, after=position) for prefix in ("config/", "jobs/")]
+    assert [next_change(cluster, each) for each in both] == ["config/1", "resync"]

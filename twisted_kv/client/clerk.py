@@ -312,7 +312,7 @@ class Clerk(KeyCalls):
             return {}
         first, transaction, _ = encode_transaction((), [Get(key) for key in keys], (), self._router.value_bytes_max)
         deadline = self._router.deadline_after(timeout)
-        if (values := await read_values(self._router, keys, deadline)) is not None:
+        if (values := await read_values(self._router, self._router.hot_keys, keys, deadline)) is not None:
             return values
         found = (await self._router.read_steps(first, transaction, self._router.seconds_until(deadline))).results
         return {key: Entry(*entry).value for key, entry in zip(keys, found, strict=True) if entry is not None}

@@ -1,13 +1,13 @@
 """Executes the commands of one user through a Clerk.
 
-There is a queue for each group, and one for all commands that need several groups. Commands that need a failing group
-get separate queues, so that they delay no others. The commands that a client sends together go into the same queue, so
-they keep their order.
+There is a queue for each group. Commands that need several groups share a queue if they have a group in common
+(redis/execution/anchors), unless they need a failing group. The commands that a client sends together go into the same
+queue, so they keep their order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any, Final
@@ -17,8 +17,10 @@ from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.client.calls.prefix_deletion import delete_prefixes
 from twisted_kv.client.clerk import Clerk
+from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB, MIB
 from twisted_kv.redis.commands import key_commands, string_commands
+from twisted_kv.redis.execution.anchors import ANCHORED, Anchors
 from twisted_kv.redis.execution.batches import CommandBatch
 from twisted_kv.redis.execution.command_queue import CommandQueue, Queued, QueueName, Replies
 from twisted_kv.redis.execution.jobs import QueuedCommand
@@ -52,6 +54,7 @@ class RedisStore:
         self._now = shared.background.now
         self._reader = KeyReader(clerk, shared)
         self._queues: dict[QueueName, CommandQueue] = {}
+        self._anchors = Anchors(self._clock, self._count_waiting)
         self._aside: set[CommandQueue] = set()
         self._ready: list[CommandQueue] = []
         self._timer: IDelayedCall | None = None
@@ -71,6 +74,7 @@ class RedisStore:
     def close(self) -> Deferred[None]:
         """End all calls."""
         closed = self._clerk.close()
+        self._anchors.flush()
         while self._timer is not None:
             self._timer.cancel()
             self._start_queues()
@@ -95,7 +99,7 @@ class RedisStore:
         queue: CommandQueue | None = None
         if any(job.keys for job in jobs):
             self._shards = await self._reader.count_shards()
-            queue = self._queue_for(jobs, is_shared)
+            queue = await self._queue_for(jobs, is_shared)
         replies = Replies(len(jobs), self._clock.seconds() + CALL_TIMEOUT_SECONDS, self.withdraw_cancelled)
         for place, job in enumerate(jobs):
             self._route(job, replies, place, queue)
@@ -170,7 +174,7 @@ class RedisStore:
         """
         if isinstance(name, int) or batch.is_long:
             return name
-        name = self._name_for(name.union(self._groups_of([*batch.view.used]), batch.contender_groups))
+        name = frozenset(name.union(self._groups_of([*batch.view.used]), batch.contender_groups) - {ANCHORED})
         if len(name) > 1:
             self._contended.update(dict.fromkeys(chain(keys, batch.view.used), name))
             self._contended_until = self._clock.seconds() + CONTENDED_SECONDS
@@ -202,7 +206,7 @@ class RedisStore:
         for queue in ready:
             queue.start()
 
-    def _queue_for(self, jobs: Sequence[QueuedCommand], is_shared: bool) -> CommandQueue | None:
+    async def _queue_for(self, jobs: Sequence[QueuedCommand], is_shared: bool) -> CommandQueue | None:
         """Return one queue for all the jobs, which keeps their order, or None if each goes to its shard's queue."""
         now = self._clock.seconds()
         if now < self._by_shard_until:
@@ -210,21 +214,25 @@ class RedisStore:
         if self._contended and (now > self._contended_until or len(self._contended) > 10 * BATCH_KEYS):
             self._contended.clear()
         keys, groups = [key for job in jobs for key in job.keys], self._clerk.router.leaders_of(range(self._shards))
-        name: QueueName = frozenset(groups) if len(groups) == 1 else self._name_for(self._groups_of(keys))
-        if self._contended:
-            name = next((self._contended[key] for key in keys if key in self._contended), name)
-        return self.queue_of(name, is_shared and len(keys) <= BATCH_KEYS)
+        is_shared = is_shared and len(keys) <= BATCH_KEYS
+        for key in keys if self._contended else ():
+            if key in self._contended:
+                return self.queue_of(self._contended[key], is_shared)
+        if len(groups) == 1:
+            return self.queue_of(frozenset(groups), is_shared)
+        needed = {self._clerk.router.leader_of(shard): shard for shard in shards_of(keys, self._shards)}
+        if len(needed) > 1 and is_shared and not self._is_failing(needed):
+            return self.queue_of(await self._anchors.choose(needed))
+        return self.queue_of(frozenset(needed), is_shared)
 
-    def _name_for(self, needed: frozenset[object]) -> frozenset[object]:
-        """Return the name of the queue for commands that need the groups with these leaders."""
-        if len(needed) == 1:
-            return needed
+    def _is_failing(self, shards: Mapping[LeaderClient | None, int]) -> bool:
+        """Return whether any of these groups, each given with one of its shards, has no leader."""
         # A batch that only writes contacts most of its groups through the listener's own Clerk.
-        routers = self._clerk.router, self._shared.background.clerk().router
-        own, others = (router.leaders_of(range(self._shards)) for router in routers)
-        failing = {leader.gid for leader in chain(own, others) if leader.monitor.is_failing}
-        shared = frozenset([leader for leader in own if leader.gid not in failing] if failing else own)
-        return shared if needed <= shared else needed
+        others = map(self._shared.background.clerk().router.leader_of, shards.values())
+        return None in shards or any(each is not None and each.monitor.is_failing for each in chain(shards, others))
+
+    def _count_waiting(self, name: QueueName) -> int:
+        return self._queues[name].count_waiting() if name in self._queues else 0
 
     def _groups_of(self, keys: Sequence[str]) -> frozenset[object]:
         return frozenset([self._clerk.router.leader_of(shard) for shard in {*shards_of(keys, self._shards)}])

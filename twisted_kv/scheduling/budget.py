@@ -117,6 +117,11 @@ def seconds_needed(work_seconds: float) -> float:
     return JITTER_SECONDS + SAFETY_FACTOR * work_seconds
 
 
+def can_try_reads(rounds: int, round_seconds: float, seconds_left: float) -> bool:
+    """Return whether some rounds of reads across groups leave time for two-phase commit after a conflict."""
+    return seconds_needed((rounds + CROSS_GROUP_WRITES) * round_seconds) < seconds_left
+
+
 def request_seconds(deadline: float, now: float) -> float:
     """Return how long a request may take. No request is sent unless this is positive."""
     return deadline - now - SEND_SECONDS

@@ -14,7 +14,8 @@ steps or conditions, or more than 4 MiB in several shards; shared locks for read
 of Redis' collections, and consumer groups; and the memory limit. Level 3 divides long work, evicts sessions, keeps
 older listeners from erasing consumer groups, and has bulk writes, maintenance and the settings for leaders. Level 4 can
 cancel moves, abandon lost groups, rotate passwords, and conclude transactions without a lock in their coordinating
-group. Level 5 records finished moves and the revision floor in the controllers.
+group. Level 5 records finished moves, the revision floor and the number of groups in the controllers, keeps histories
+only for watched ranges, and lets a new group skip old configurations.
 
 Apart from a few small cases, the code for older versions is in the modules below. Two of them are also used between
 current versions: older_listeners, because a server cannot tell a listener's version, and Redis' older_servers, which
@@ -83,6 +84,10 @@ LOSSES_LEVEL: Final = 5
 """The controllers record finished moves and the revision floor, from which a recovered group continues."""
 GROUPS_LEVEL: Final = 5
 """The table of hosts stores ``--groups``, and the number of replica slots in use."""
+RANGES_LEVEL: Final = 5
+"""A shard's history can record only the ranges that are watched."""
+SKIPPING_LEVEL: Final = 5
+"""A new group skips the configurations from before it joined."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

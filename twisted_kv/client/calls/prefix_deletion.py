@@ -21,6 +21,7 @@ from twisted_kv.client.calls.router import Router
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import KEY_BYTES_MAX
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown
+from twisted_kv.scheduling.budget import poll_seconds
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
@@ -67,7 +68,8 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
             step = deletion_in_shard(prefix or _FIRST_KEY, end_of_prefix(prefix) or _LAST_KEY)
             deadline = router.deadline_after(timeout)
             few, unknown = await _find_occupied(router, leader, prefix, [*keys], deadline)
-            seconds: float | None = router.seconds_until(deadline)  # the read and the first deletions share a timeout
+            # The time that the read has waited for an unresponsive group counts toward the timeout.
+            seconds = timeout if leader is not None and leader.leader_known else router.seconds_until(deadline)
             # Shards that may have many keys go one at a time, so that the group serves other calls in between.
             for shards in filter(None, [few, *[[shard] for shard in unknown]]):
                 deletions = [add(delete_ranges(router, keys[shard], (step,), seconds)) for shard in shards]
@@ -101,7 +103,7 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
 async def _find_occupied(
     router: Router, leader: LeaderClient | None, prefix: str, shards: Sequence[int], deadline: float
 ) -> tuple[Sequence[int], Sequence[int]]:
-    """Return the shards of a group that have a few keys with this prefix, and those that may have any number.
+    """Return the shards of a group that have a few keys with this prefix, and the shards that may have any number.
 
     The read is only an optimization. It gets half of the time, and an error, as from an older server, is ignored.
     """
@@ -109,7 +111,8 @@ async def _find_occupied(
         bounds, names = (prefix, end_of_prefix(prefix)), (router.caller, router.cluster)
         query = SCANS.encode(ReadRange(tuple(shards), *bounds, False, FEW_KEYS, 0, "occupied", *names))
         with suppress(KVError):
-            page, _ = await leader.call(KV_SCAN, query, (router.clock.seconds() + deadline) / 2, is_write=False)
+            until = router.clock.seconds() + poll_seconds(router.seconds_until(deadline))
+            page, _ = await leader.call(KV_SCAN, query, until, is_write=False)
             if isinstance(page, RangePage):
                 return page.values, page.missing
     return (), shards

@@ -244,7 +244,7 @@ class Router(KeyRouter):
         if result is None and self._spans_groups(keys):
             if refused := finish(check_cross_shard_limits(transaction, len(encoded), self.known_shards)):
                 raise by_name(refused.error, refused.text)
-            result = await read_transaction(self, self.reader, transaction, deadline)
+            result = await read_transaction(self, self.hot_keys, self.reader, transaction, deadline)
         while result is None:
             try:
                 result = await self.send_transaction(key, transaction, encoded, self.seconds_until(deadline))

@@ -16,9 +16,10 @@ from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.calls.range_reader import RangeReader
+from twisted_kv.client.calls.turns import HotKeys
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import KVError
-from twisted_kv.scheduling.budget import poll_seconds
+from twisted_kv.scheduling.budget import can_try_reads, poll_seconds
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import READS, SCAN_BYTES_MAX, SCANS, UNCHANGED, Done, Read, ReadSteps
 from twisted_kv.state_machine.commit_commands import BranchResults, Vote
@@ -34,6 +35,8 @@ CHECKS_MAX: Final = 2
 """The number of rounds after the first. Each one also reads again what has changed."""
 PLAIN_KEYS_MAX: Final = 1000
 """More keys are read as a transaction, whose limits and scheduling then apply."""
+_READS: Final = "snapshot reads"
+"""Stands for all these reads in the Clerk's hot keys."""
 
 
 class _NoSnapshot(Exception):
@@ -43,14 +46,16 @@ class _NoSnapshot(Exception):
 class _Part(Protocol):
     """One group's part of a read."""
 
+    keys: Sequence[str]
+
     async def read(self, deadline: float) -> bool:
         """Read the part, and return whether it is unchanged since the previous call."""
 
 
-async def read_values(router: KeyRouter, keys: Sequence[str], deadline: float) -> dict[str, Value] | None:
+async def read_values(router: KeyRouter, hot: HotKeys, keys: Sequence[str], deadline: float) -> dict[str, Value] | None:
     """Return the values of the keys that exist. Also return None if one group has all keys, or they are too many.
 
-    This is a faster form of ``read_transaction``, for valid keys that are not locked or changing.
+    This is a faster form of ``read_transaction``, for valid keys that are not locked.
     """
     if len(keys) > PLAIN_KEYS_MAX:
         return None
@@ -59,42 +64,47 @@ async def read_values(router: KeyRouter, keys: Sequence[str], deadline: float) -
         by_leader.setdefault(router.leader_of(shard), []).append(key)
     values: dict[str, Value] = {}
     parts = [_Keys(router, leader, some, values) for leader, some in by_leader.items() if leader is not None]
-    if len(parts) < max(2, len(by_leader)) or not await _read_until_stable(router, parts, 1, deadline):
+    if len(parts) < max(2, len(by_leader)) or not await _read_until_stable(router, hot, parts, deadline):
         return None
     return {key: values[key] for key in keys if key in values}
 
 
 async def read_transaction(
-    router: KeyRouter, reader: RangeReader, transaction: Transaction, deadline: float
+    router: KeyRouter, hot: HotKeys, reader: RangeReader, transaction: Transaction, deadline: float
 ) -> bytes | None:
     """Return the encoded result of a read-only transaction that is within the limits of cross-shard transactions."""
     keys = [part.key for part in transaction.parts()]
     shards = dict(zip(keys, shards_of(keys, await router.count_shards(deadline)), strict=True))
     leaders = {key: leader for key, shard in shards.items() if (leader := router.leader_of(shard)) is not None}
     parts = {leader: _Steps(router, reader, leader, part) for leader, part in transaction.split(leaders).items()}
-    if len(leaders) < len(shards) or not await _read_until_stable(router, [*parts.values()], CHECKS_MAX, deadline):
+    if len(leaders) < len(shards) or not await _read_until_stable(router, hot, [*parts.values()], deadline):
         return None
     votes = {shards[key]: parts[leader].vote for key, leader in leaders.items()}
     decided = finish(decision((0, 0, 0), transaction, shards, votes, (), FEATURE_LEVEL))
     return None if decided.refusal else decided.result
 
 
-async def _read_until_stable(router: KeyRouter, parts: Sequence[_Part], checks: int, deadline: float) -> bool:
-    """Read the parts, check them up to ``checks`` times, and return whether a check found them all unchanged.
+async def _read_until_stable(router: KeyRouter, hot: HotKeys, parts: Sequence[_Part], deadline: float) -> bool:
+    """Read the parts in rounds, and return whether there was a round in which none had changed.
 
-    The first round leaves time for two-phase commit, because a coordinator may reach a group that this Clerk cannot.
+    This always leaves time for two-phase commit. Keys that keep changing are remembered, and use that immediately.
     """
-
-    async def read_all(until: float) -> bool:
-        return all(await gather([ensureDeferred(part.read(until)) for part in parts]))
-
-    give_up_at = router.clock.seconds() + poll_seconds(deadline - router.clock.seconds())
+    clock, keys = router.clock, [key for part in parts for key in part.keys]
+    seconds = max([router.write_seconds(part.keys[0]) for part in parts])
+    if hot.find(_READS, keys) or not can_try_reads(2, seconds, deadline - clock.seconds()):
+        return False
+    # A coordinator may reach a group that this Clerk cannot.
+    until = clock.seconds() + poll_seconds(deadline - clock.seconds())
     with suppress(_NoSnapshot, KVError):
-        await read_all(give_up_at)
-        for _ in range(checks):
-            if await read_all(deadline):
+        for checks in range(1 + CHECKS_MAX):
+            began = clock.seconds()
+            are_unchanged = await gather([ensureDeferred(part.read(until)) for part in parts])
+            if all(are_unchanged):
                 return True
-            if router.clock.seconds() >= give_up_at:
+            until, now = deadline, clock.seconds()
+            if checks and (checks == CHECKS_MAX or not can_try_reads(1, now - began, deadline - now)):
+                changed = [part for part, is_unchanged in zip(parts, are_unchanged, strict=True) if not is_unchanged]
+                hot.add(_READS, [key for part in changed for key in part.keys], 0.0)
                 break
     return False
 
@@ -105,14 +115,14 @@ class _Keys:
     def __init__(self, router: KeyRouter, leader: LeaderClient, keys: Sequence[str], values: dict[str, Value]) -> None:
         self._router = router
         self._leader = leader
-        self._keys = tuple(keys)
+        self.keys = keys
         self._versions = [0] * len(keys)
         self._values = values
 
     async def read(self, deadline: float) -> bool:
-        query = Read(self._keys, self._router.caller, self._router.cluster, True, False, tuple(self._versions))
+        query = Read(tuple(self.keys), self._router.caller, self._router.cluster, True, False, tuple(self._versions))
         answer, _ = await self._leader.call(KV_READ, READS.encode(query), deadline, is_write=False)
-        if type(answer) is not Outcomes or len(answer.outcomes) != len(self._keys):
+        if type(answer) is not Outcomes or len(answer.outcomes) != len(self.keys):
             raise _NoSnapshot
         is_unchanged = True
         for index, outcome in enumerate(answer.outcomes):
@@ -123,9 +133,9 @@ class _Keys:
                 continue
             if type(found) is int:
                 version = found
-                self._values.pop(self._keys[index], None)
+                self._values.pop(self.keys[index], None)
             else:
-                version, self._values[self._keys[index]] = found[2], found[1]
+                version, self._values[self.keys[index]] = found[2], found[1]
             is_unchanged &= version == self._versions[index]  # an older server returns every entry again
             self._versions[index] = version
         return is_unchanged
@@ -143,7 +153,8 @@ class _Steps:
         self._leader = leader
         self._otherwise_count = len(part.otherwise)
         both = TRANSACTIONS.encode(Transaction(part.when, part.otherwise + part.then, part.otherwise))
-        self._query = ReadSteps(next(part.parts()).key, both, router.caller, router.cluster, True, ())
+        self.keys: Sequence[str] = [each.key for each in part.parts()]
+        self._query = ReadSteps(self.keys[0], both, router.caller, router.cluster, True, ())
         self.vote = Vote((), False, BranchResults(), BranchResults())
 
     async def read(self, deadline: float) -> bool:

@@ -177,14 +177,13 @@ class WatchRequests:
             request = self._new_request(waiting)
         request.join(waiting)
 
-    def add_apart(self, watches: Iterable[Waiting]) -> None:
-        """Ask again for some watches, in requests that only watches at the same positions can join."""
-        requests: dict[tuple[ShardPosition, ...], _Request] = {}
-        for waiting in watches:
-            if (positions := tuple(waiting.known.values())) not in requests:
-                requests[positions] = self._new_request(waiting)
-                requests[positions].is_apart = True
-            requests[positions].join(waiting)
+    def add_apart(self, parts: Iterable[Sequence[Waiting]]) -> None:
+        """Send a request for each of these lists of watches, which no other watch can join."""
+        for watches in parts:
+            request = self._new_request(watches[0])
+            request.is_apart = True
+            for waiting in watches:
+                request.join(waiting)
 
     def _new_request(self, waiting: Waiting) -> _Request:
         request = _Request(self, waiting.known, waiting.expectation)
@@ -345,7 +344,7 @@ class _Request:
 
     def _on_page(self, page: ChangesPage) -> None:
         asked, self._page, self.is_apart = self.positions, None, False
-        if page.lost and self._divide_by_position():
+        if page.lost and self._divide():
             return
         reached = {position.shard: position for position in page.positions}
         changed: dict[KeyRange, list[ShardChange]] = {}
@@ -383,18 +382,21 @@ class _Request:
         if self._waiting:
             self._continue()
 
-    def _divide_by_position(self) -> bool:
-        """Resend a request whose changes were lost as one for each position. Return False if there is only one.
+    def _divide(self) -> bool:
+        """Resend a request whose changes were lost as one for each range and position. Return False if it has only one.
 
-        Servers record a range only since its first watch, so a newer watch may have caused the loss for an older one.
+        Servers record a range only since its first watch, so one watch can cause a loss that the others do not have.
         """
-        watches = [waiting for same in self._waiting.values() for waiting in same]
-        if all(_later(waiting.known, self.positions) == self.positions for waiting in watches):
+        parts: dict[tuple[object, ...], list[Waiting]] = {}
+        for bounds, same in self._waiting.items():
+            for waiting in same:
+                parts.setdefault((bounds, *_later(waiting.known, self.positions).values()), []).append(waiting)
+        if [*parts] == [(next(iter(self._waiting)), *self.positions.values())]:
             return False
         self._owner.forget(self)
         for waiting in self._take_all():
             waiting.known = _later(waiting.known, self.positions)
-        self._owner.add_apart(watches)
+        self._owner.add_apart(parts.values())
         return True
 
     def _continue(self) -> None:

@@ -9,7 +9,7 @@ wait for it.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from itertools import islice
+from itertools import compress, islice
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -20,6 +20,7 @@ from twisted_kv.client.calls.turns import Turn, Wanted
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, ENTRY_BYTES_MAX
 from twisted_kv.errors import BadRequest, GroupFull, KVError, Unavailable, ValueTooLarge
+from twisted_kv.redis.execution.anchors import ANCHORED
 from twisted_kv.redis.execution.channels import PREFIX as CHANNELS
 from twisted_kv.redis.execution.commits import Commit, ViewChanges
 from twisted_kv.redis.execution.full_groups import run_without_growth
@@ -50,13 +51,15 @@ ATTEMPTS_MIN: Final = CONFLICTS_BEFORE_TURN + 2
 """A batch gets this many attempts, however long they take."""
 SHARED_POLL_SECONDS: Final = 0.1
 """The long poll timeout for a write shared by several clients, so that it can be withdrawn and divided."""
+PROBED_SECONDS: Final = 2.0
+"""Before a shared write, a group that has not responded for this long must respond to a read."""
 
 
 class CommandBatch:
     """Runs a batch of commands, one attempt at a time.
 
     Args:
-        groups: the leaders of its queue's groups.
+        groups: the name of its queue, which contains the leaders that all of the commands need.
         serve: serves the blocked clients that wait for keys which a command has filled.
         is_given_up: returns whether the attempt must not be committed, since some of its clients have gone.
 
@@ -230,6 +233,9 @@ class CommandBatch:
             return Commit(view.used, steps, shard_count, bool(self._full), turn, gates)
 
         commit: Commit = await run_one(view, encode)
+        if commit.is_cross_shard and ANCHORED in self._groups:
+            leader_of = self._clerk.router.leader_of
+            commit.key = next((key for at, key in commit.shards.items() if leader_of(at) in self._groups), commit.key)
         if paged:
             await self._shared.sweeper.register(paged)
         if commit.is_cross_shard and self.is_shared:
@@ -264,16 +270,19 @@ class CommandBatch:
                 timer.cancel()
 
     async def _wait_for_other_groups(self, view: View, commit: Commit, shard_count: int) -> None:
-        """Wait until each group of a write has responded to a read.
+        """Wait until each group of a write has responded recently.
 
         This happens before the write, so that the batch can still be split if one of these groups is down.
         """
         leader_of = self._clerk.router.leader_of
         keys = {leader_of(shard): key for shard, key in commit.shards.items()}
-        if len(keys) > 1:
+        if len(keys) > 1 and not all(leader in self._groups for leader in keys):
             for shard in {*shards_of([*view.found.keys() - view.guessed], shard_count)}:
                 keys.pop(leader_of(shard), None)
-            await self._shared.background.clerk().get_many(keys.values())
+            clerk, since = self._shared.background.clerk(), self._clock.seconds() - PROBED_SECONDS
+            leaders = map(clerk.router.leader_of, shards_of([*keys.values()], shard_count))
+            is_silent = [leader is None or leader.monitor.heard_at < since for leader in leaders]
+            await clerk.get_many(compress(keys.values(), is_silent))
 
     async def _take_turn(self, last: View) -> None:
         seconds = turn_seconds(self._attempt_seconds, self._turn_count)

@@ -152,6 +152,10 @@ class CommandQueue:
         self.name = name
         self.is_shared = is_shared
 
+    def count_waiting(self) -> int:
+        """Return how many clients have jobs that are not in a batch yet."""
+        return len({replies for _, replies, _ in self._waiting})
+
     def add(self, job: QueuedCommand, replies: Replies, place: int) -> None:
         """Queue a job whose reply belongs at index ``place``."""
         self._waiting.append((job, replies, place))

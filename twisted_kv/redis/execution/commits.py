@@ -54,6 +54,7 @@ class Commit:
         gates: further conditions, which only groups of LARGE_LEVEL accept.
 
     Attributes:
+        key: a key in the shard that executes or coordinates it.
         shards: one of its keys in each of its shards, by shard.
         is_cross_shard: whether it has keys of several shards.
         is_large: whether it is too large for groups below LARGE_LEVEL.
@@ -76,7 +77,7 @@ class Commit:
         edited = {step.key for step in steps if step.verb == EDIT}
         if edited:  # an edit confirms a guess by itself
             versions = {key: each for key, each in versions.items() if type(each) is int or key not in edited}
-        self._key, self._depth, self._has_conditions, self.has_edits = keys[0], 0, bool(versions), bool(edited)
+        self.key, self._depth, self._has_conditions, self.has_edits = keys[0], 0, bool(versions), bool(edited)
         self.shards = dict(zip(shards_of(keys, shard_count), keys, strict=True))
         self.is_cross_shard, self.is_large = len(self.shards) > 1, False
         if uses_reserve:
@@ -100,7 +101,7 @@ class Commit:
 
     def send(self, clerk: Clerk) -> Deferred[bool]:
         """Send the transaction. Fires with whether all versions matched. The Clerk can withdraw this Deferred."""
-        sent = clerk.router.begin(self._verb, self._key, self._argument, None, None)
+        sent = clerk.router.begin(self._verb, self.key, self._argument, None, None)
         return sent.addCallbacks(self._has_succeeded, _on_refused)
 
     def _has_succeeded(self, encoded: Any) -> bool:

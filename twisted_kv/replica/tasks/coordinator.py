@@ -307,6 +307,8 @@ class Coordinator:
                 await self._lock_all(voting, groups)
                 return
         is_slow = voting.is_slow_in_order(len(gids), self._settings.in_order_seconds_max)
+        # A transaction that locks out of order gets twice the time, to outlast the other side of a deadlock.
+        next_seconds = (1 + is_slow) * self._settings.other_votes_seconds
         asked = unprobed or (gids if is_slow else gids[:1])
         voting.waits_for = {gid: voting.waits_for.get(gid, _SILENT) for gid in asked}
         is_overloaded = bool(suspected) and self._suspect_waiters >= self._settings.suspect_waiters_max
@@ -318,9 +320,9 @@ class Coordinator:
             if unprobed:
                 await self._probe(voting, {gid: voting.step_for(groups[gid]) for gid in unprobed}, is_overloaded)
             elif len(asked) == 1:
-                await self._lock(voting, asked[0], groups[asked[0]], is_slow)
+                await self._lock(voting, asked[0], groups[asked[0]], next_seconds)
             else:
-                locking = [ensureDeferred(self._lock(voting, gid, groups[gid], is_slow)) for gid in asked]
+                locking = [ensureDeferred(self._lock(voting, gid, groups[gid], next_seconds)) for gid in asked]
                 await gather(locking)
         finally:
             self._suspect_waiters -= bool(suspected)
@@ -335,7 +337,7 @@ class Coordinator:
             voting.probed.add(gid)
             del voting.waits_for[gid]
             if outcome.value is not None:  # an older server has locked the part
-                await self._count_vote(voting, outcome.value, is_slow=False)
+                await self._count_vote(voting, outcome.value, self._settings.other_votes_seconds)
         if not voting.waits_for:
             voting.advance(self._clock.seconds(), self._settings.first_vote_seconds)
         elif is_overloaded:
@@ -352,9 +354,9 @@ class Coordinator:
         A redirect makes its client retry immediately, and the retry locks in order.
         """
         began, seconds, key = self._clock.seconds(), 0.0, next(iter(voting.shards))
-        voting.waits_for = dict.fromkeys(groups, _SILENT)
+        voting.waits_for, next_seconds = dict.fromkeys(groups, _SILENT), self._settings.parallel_votes_seconds
         for _ in range(2):
-            asking = [self._request_vote(voting, gid, groups[gid], seconds, False) for gid in groups]
+            asking = [self._request_vote(voting, gid, groups[gid], seconds, next_seconds) for gid in groups]
             for contention in filter(None, map(contention_in, await gather([*map(ensureDeferred, asking)]))):
                 self._contention.remember(key := contention[0])
             groups = {gid: groups[gid] for gid, reason in voting.waits_for.items() if reason == WAITS_FOR_LOCK}
@@ -368,7 +370,7 @@ class Coordinator:
             seconds = self._settings.limit_unordered_wait(self._clock.seconds() - began)
         voting.abort_text = REDIRECT + key
 
-    async def _lock(self, voting: Voting, gid: int, shards: tuple[int, ...], is_slow: bool) -> None:
+    async def _lock(self, voting: Voting, gid: int, shards: tuple[int, ...], next_seconds: float) -> None:
         """Ask one group for its vote, once. A part waits in that group's lock queue only after it has met a lock."""
         began, is_queued = self._clock.seconds(), voting.waits_for[gid] == WAITS_FOR_LOCK
         seconds = lock_wait_seconds(voting.abort_at, began) if is_queued else 0.0
@@ -377,7 +379,7 @@ class Coordinator:
             return
         if is_queued:
             self._contention.watch_deadline(voting)
-        outcome = await self._request_vote(voting, gid, shards, seconds, is_slow)
+        outcome = await self._request_vote(voting, gid, shards, seconds, next_seconds)
         if type(outcome) in (Done, Undecided):
             return
         if (contention := contention_in(outcome)) and self._is_open(voting.id):
@@ -388,7 +390,7 @@ class Coordinator:
             await deferLater(self._clock, self._settings.retry_seconds)
 
     async def _request_vote(
-        self, voting: Voting, gid: int, shards: tuple[int, ...], seconds: float, is_slow: bool
+        self, voting: Voting, gid: int, shards: tuple[int, ...], seconds: float, next_seconds: float
     ) -> Outcome:
         """Lock or reserve one group's part, which may wait for ``seconds``. Record the outcome, and return it."""
         began = self._clock.seconds()
@@ -402,12 +404,12 @@ class Coordinator:
         if type(outcome) is Done and outcome.value is None:
             voting.reserved = shards
             voting.waits_for.pop(gid, None)
-            voting.advance(self._clock.seconds(), (1 + is_slow) * self._settings.other_votes_seconds)
+            voting.advance(self._clock.seconds(), next_seconds)
         elif type(outcome) is Done:
             if not seconds:
                 voting.vote_seconds.append(self._clock.seconds() - began)
             voting.waits_for.pop(gid, None)
-            await self._count_vote(voting, outcome.value, is_slow)
+            await self._count_vote(voting, outcome.value, next_seconds)
         elif type(outcome) is Undecided:  # the group has locked some more keys (replica/handlers/long_parts)
             voting.advance(self._clock.seconds(), self._settings.first_vote_seconds)
         else:
@@ -446,14 +448,13 @@ class Coordinator:
         elif voting.waits_for and self._is_open(voting.id):
             self._run(self._abort, voting, text)
 
-    async def _count_vote(self, voting: Voting, encoded: bytes, is_slow: bool) -> None:
+    async def _count_vote(self, voting: Voting, encoded: bytes, next_seconds: float) -> None:
         """Record a vote, and release its locks if the transaction has already been decided.
 
-        ``is_slow`` means that it locks out of order. It then gets twice the time, to outlast the other side of a
-        deadlock.
+        ``next_seconds`` is the time that the next vote may take.
         """
         vote, id_ = VOTES.decode(encoded), voting.id
-        voting.advance(self._clock.seconds(), (1 + is_slow) * self._settings.other_votes_seconds)
+        voting.advance(self._clock.seconds(), next_seconds)
         voting.votes.update({shard: vote for shard, _ in vote.tokens})
         voting.vote_bytes += len(encoded)
         if not self._is_open(id_):

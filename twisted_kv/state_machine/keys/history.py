@@ -33,7 +33,7 @@ from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter
 from sys import maxsize
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -531,10 +531,10 @@ class History:
         return msgspec.json.encode(header).decode()
 
     def _row_of(self, number: int) -> _Row | None:
-        changes: Any = self._changes.get(number)
+        changes = self._changes.get(number)
         if changes is None or self._revision_of(number) == number:
             return changes
-        return _NumberedRow(self._revision_of(number - 1), self._revision_of(number), changes)
+        return _NumberedRow(self._revision_of(number - 1), self._revision_of(number), cast(Any, changes))
 
     def row_value(self, name: str) -> Value | None:
         """Return the current value of a row, or None if there is no such row."""
