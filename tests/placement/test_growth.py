@@ -222,3 +222,13 @@ def test_groups_are_not_merged_beyond_their_capacity():
     assert "group 1 would have 128 MiB" in plan_groups(cluster.layout(), 1).warnings[0]
     set_groups(cluster, 1)
     assert [step.text[:35] for step in cluster.settle()] == ["--groups is 1, but without group 2,"]
+
+
+@pytest.mark.parametrize("groups", [4, "auto", "max"])
+def test_no_merge_is_announced_while_a_lost_host_cannot_be_replaced(groups):
+    cluster = cluster_of(places=4, groups=4)
+    set_groups(cluster, groups)
+    cluster.lose("h0002")
+    assert {step.action for step in cluster.settle()} == {Action.BLOCKED}
+    status = status_of(cluster)
+    assert status.count == status.wanted == plan_groups(cluster.layout(), groups).after == 4

@@ -171,7 +171,10 @@ class Occupancy:
         configuration, replicas = self.layout.configuration, self.layout.header.settings.replicas
         manual = len(configuration.groups) - len(self.joined)
         # A new group must not have fewer copies than the groups from which it takes its shards.
-        if self._is_partly_hosted or (manual and self.copies < replicas) or not self.hosts:
+        lacks_copies = manual and self.copies < replicas
+        # While a lost host cannot be replaced, the repairs are blocked, and no group joins or leaves.
+        lacks_hosts = len(self.hosts) < (self.copies if self.joined else 1)
+        if self._is_partly_hosted or lacks_copies or lacks_hosts:
             return len(self.joined) + len(self.new)
         allowed = max(1, _groups_allowed(self.hosts, self.copies, slots))
         return min(allowed, max(0, len(configuration.shards) - manual))
