@@ -57,7 +57,7 @@ class Leader(HostRegistry):
         self.machine.apply(0, CONTROLLER_COMMANDS.encode(CreateCluster("c", 4, 100)))
         self.machine.hosts.apply(HostsChange(HostsHeader(tokens=((hash_of("t"), 1e9),)), rows))
         context = HandlerContext(1, 0, lambda: None, LongPolls(clock), Stats(), lambda: "c")
-        member = SimpleNamespace(parts=SimpleNamespace(clock=clock), context=context)
+        member = SimpleNamespace(parts=SimpleNamespace(clock=clock), context=context, peers={1: ""})
         self.clock, self.observer, self.is_outrun = (
             clock,
             ClusterObserver(self.machine, dict, None, clock, clock.seconds),
@@ -321,7 +321,6 @@ def test_groups_are_set_only_when_all_controllers_can_store_them():
 
 def test_a_cluster_with_groups_is_founded_only_when_its_controllers_can_store_them():
     leader = Leader()
-    leader._reject_level = lambda: succeed(leader._try_again())
     founding = PlacementSettings(groups="auto")
     report = HOST_REPORTS.encode(SupervisorReport("a", "secret", ADDRESS, "", 15, 0, (), founding=founding))
     leader.handlers[HOST_REPORT](report)
@@ -329,3 +328,12 @@ def test_a_cluster_with_groups_is_founded_only_when_its_controllers_can_store_th
     leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(GROUPS_LEVEL, "0.5.0")))
     leader.handlers[HOST_REPORT](report)
     assert leader.machine.hosts.header.settings == founding
+
+
+def test_a_cluster_with_an_older_controller_is_adopted_without_groups():
+    leader = Leader()
+    leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(GROUPS_LEVEL - 1, "0.4.0")))
+    leader._member.peers = dict.fromkeys((1, 2, 3), "")
+    report = SupervisorReport("a", "secret", ADDRESS, "", 15, 0, (), founding=PlacementSettings(5, groups=4))
+    leader.handlers[HOST_REPORT](HOST_REPORTS.encode(report))
+    assert [*leader.machine.hosts.hosts] == ["a"] and leader.machine.hosts.header.settings == PlacementSettings(5)

@@ -166,7 +166,10 @@ class HostRegistry(Handlers):
         row = table.hosts.get(report.id)
         self._authenticate(report, row)
         if report.founding and report.founding.groups and not table.hosts and self._machine.level < GROUPS_LEVEL:
-            return await self._reject_level()
+            if len(self._member.peers) == 1:  # it is about to raise the level
+                return self._try_again()
+            # The other controllers may be upgraded only by joining as hosts. "host init" warns about the lost setting.
+            report = replace(report, founding=replace(report.founding, groups=UNSET))
         predecessor = self._find_predecessor(report, row)
         if predecessor is not None and not self._is_silent(predecessor, report):
             return self._try_again(1.0)
