@@ -106,7 +106,10 @@ def _choose_slots(occupancy: Occupancy, reason: str, needs_cores: bool) -> Growt
 
 
 def _choices(occupancy: Occupancy) -> Iterator[tuple[int, int]]:
-    """Yield the (slots per host, groups) to which the cluster could grow, in ascending order, up to twice its size."""
+    """Yield the (slots per host, groups) to which the cluster could grow, in ascending order.
+
+    Only the first choice may more than double the groups.
+    """
     groups = current = len(occupancy.joined)
     while groups < occupancy.groups_max:
         slots = occupancy.slots_for(groups + 1)
