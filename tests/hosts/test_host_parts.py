@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from cryptography import x509
 from hypothesis import given
@@ -247,4 +248,9 @@ def test_auto_is_the_default_only_for_a_new_cluster_without_servers(
     monkeypatch.setattr(host_start.HostStart, "save", lambda _, record: saved.append(record))
     HostDirectory(tmp_path).request_init(InitRequest(PlacementSettings(**given), "label"))
     start_of(tmp_path, **options)
-    assert [record.founding.groups for record in saved] == [groups]
+    assert [record.initial_settings.groups for record in saved] == [groups]
+
+
+def test_the_initial_settings_keep_their_stored_name():
+    record = HostRecord("", Assignment("c", FIRST), PlacementSettings(5))
+    assert msgspec.to_builtins(record)["founding"]["replicas"] == 5

@@ -321,19 +321,21 @@ def test_groups_are_set_only_when_all_controllers_can_store_them():
 
 def test_a_cluster_with_groups_is_founded_only_when_its_controllers_can_store_them():
     leader = Leader()
-    founding = PlacementSettings(groups="auto")
-    report = HOST_REPORTS.encode(SupervisorReport("a", "secret", ADDRESS, "", 15, 0, (), founding=founding))
+    initial_settings = PlacementSettings(groups="auto")
+    report = HOST_REPORTS.encode(
+        SupervisorReport("a", "secret", ADDRESS, "", 15, 0, (), initial_settings=initial_settings)
+    )
     leader.handlers[HOST_REPORT](report)
     assert not leader.machine.hosts.hosts
     leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(GROUPS_LEVEL, "0.5.0")))
     leader.handlers[HOST_REPORT](report)
-    assert leader.machine.hosts.header.settings == founding
+    assert leader.machine.hosts.header.settings == initial_settings
 
 
 def test_a_cluster_with_an_older_controller_is_adopted_without_groups():
     leader = Leader()
     leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(GROUPS_LEVEL - 1, "0.4.0")))
     leader._member.peers = dict.fromkeys((1, 2, 3), "")
-    report = SupervisorReport("a", "secret", ADDRESS, "", 15, 0, (), founding=PlacementSettings(5, groups=4))
+    report = SupervisorReport("a", "secret", ADDRESS, "", 15, 0, (), initial_settings=PlacementSettings(5, groups=4))
     leader.handlers[HOST_REPORT](HOST_REPORTS.encode(report))
     assert [*leader.machine.hosts.hosts] == ["a"] and leader.machine.hosts.header.settings == PlacementSettings(5)

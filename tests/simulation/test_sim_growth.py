@@ -32,7 +32,7 @@ class LoadedCluster:
         self.cluster.request_seconds = 0.05  # a leader counts an append as two operations
         first = self.cluster.add_machine("", 15)
         first.found(PlacementSettings(balance_seconds=PERIOD, groups="auto"))
-        assert self.world.run_until(lambda: first.record.founding is None, 60)
+        assert self.world.run_until(lambda: first.record.initial_settings is None, 60)
         parts = self._client_parts("admin")
         self.admin = HostAdmin(ControllerClerk(*parts), parts[3], parts[1], 30)
         token = self.wait(self.admin.make_token("token", 1e6, b""))

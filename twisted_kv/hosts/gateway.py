@@ -155,7 +155,7 @@ class HostGateway:
         try:
             request = ENROLL_REQUESTS.decode(body)
             # Anyone can send this request. It is accepted only with a token or the secret of a known host.
-            report = HOST_REPORTS.encode(replace(request.report, founding=None, users=None, waits=False))
+            report = HOST_REPORTS.encode(replace(request.report, initial_settings=None, users=None, waits=False))
             answer = await self._call_leader(
                 self._supervisor.controllers, protocol.HOST_REPORT, report, FORWARD_SECONDS
             )

@@ -235,7 +235,8 @@ class HostStart:
             )
         # Adopted servers belong to an existing cluster, and --servers asks for a certain number of members.
         is_auto = not (request.settings.groups or self._found) and self._settings.servers is None
-        record = replace(record, founding=replace(request.settings, groups="auto") if is_auto else request.settings)
+        settings = replace(request.settings, groups="auto") if is_auto else request.settings
+        record = replace(record, initial_settings=settings)
         if (certificates := self.certificates_of(record)) is not None:
             certificates.found(record.row, request.label, Path(request.authority) if request.authority else None)
         self.save(record)

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from typing import Any, Final, TypeVar
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 
 from twisted_kv.admin.backup_targets import ObjectTarget, parse_target
 from twisted_kv.cluster_status.report import BackupStatus, GroupsStatus
@@ -60,7 +60,7 @@ class SupervisorReport(Struct, frozen=True, array_like=True):
         version: the version of the row that the host follows.
         memory_bytes, disk_bytes: the free memory and disk space.
         token: the secret of a token, with which an unknown host may join.
-        founding: the settings, if the host founds the cluster. Only the first host can join in this way.
+        initial_settings: the settings, if the host creates the cluster. Only the first host can join in this way.
         users: the version of the host's user table, or None if it wants none. A newer table is returned.
         waits: whether the response may be delayed until the row changes.
         revoked_count: the length of ``revoked`` in its assignment; the answer is not delayed if that has changed.
@@ -77,7 +77,7 @@ class SupervisorReport(Struct, frozen=True, array_like=True):
     disk_bytes: int = 0
     cluster: str = ""
     token: str = ""
-    founding: PlacementSettings | None = None
+    initial_settings: PlacementSettings | None = field(default=None, name="founding")
     users: int | None = None
     waits: bool = False
     revoked_count: int | None = None

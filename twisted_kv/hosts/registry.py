@@ -165,11 +165,12 @@ class HostRegistry(Handlers):
         table = self._machine.hosts
         row = table.hosts.get(report.id)
         self._authenticate(report, row)
-        if report.founding and report.founding.groups and not table.hosts and self._machine.level < GROUPS_LEVEL:
+        settings = report.initial_settings
+        if settings and settings.groups and not table.hosts and self._machine.level < GROUPS_LEVEL:
             if len(self._member.peers) == 1:  # it is about to raise the level
                 return self._try_again()
             # The other controllers may be upgraded only by joining as hosts. "host init" warns about the lost setting.
-            report = replace(report, founding=replace(report.founding, groups=UNSET))
+            report = replace(report, initial_settings=replace(settings, groups=UNSET))
         predecessor = self._find_predecessor(report, row)
         if predecessor is not None and not self._is_silent(predecessor, report):
             return self._try_again(1.0)
@@ -203,7 +204,7 @@ class HostRegistry(Handlers):
             if not hmac.compare_digest(row.secret_hash, hash_of(report.secret)):
                 raise NotAuthorized("the secret of this host is wrong: empty its directory, and start it with --join")
         elif not report.token:
-            if report.founding is None or table.hosts:
+            if report.initial_settings is None or table.hosts:
                 raise NotAuthorized("the cluster does not know this host: start it with --join and a token")
         elif (ends_at := dict(table.header.tokens).get(hash_of(report.token))) is None:
             raise NotAuthorized(
@@ -255,8 +256,8 @@ class HostRegistry(Handlers):
             before = row
         else:
             text, before = f"{name} has joined", HostRow(report.id, hash_of(report.secret), report.address)
-            if report.founding is not None and not self._machine.hosts.hosts:
-                header = replace(header, settings=report.founding)
+            if report.initial_settings is not None and not self._machine.hosts.hosts:
+                header = replace(header, settings=report.initial_settings)
             if predecessor is not None:
                 dropped = (predecessor.id,)
             if predecessor is not None and predecessor.state != "removed":

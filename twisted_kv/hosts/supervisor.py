@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import asdict, replace
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
@@ -62,14 +62,14 @@ class HostRecord(Struct, frozen=True):
     Attributes:
         secret: authenticates the host's ID to the controllers.
         assignment: the latest assignment. Its row has the address, zone and slots from the host's own options.
-        founding: the settings of a new cluster, until its controller has stored them.
+        initial_settings: the settings of a new cluster, until its controller has stored them.
         first_options: the options with which that controller creates the cluster.
         options: the host's options at its last start, by name, except those in its row.
     """
 
     secret: str
     assignment: Assignment
-    founding: PlacementSettings | None = None
+    initial_settings: PlacementSettings | None = field(default=None, name="founding")
     first_options: dict[str, int] = {}
     options: dict[str, Any] = {}
 
@@ -300,7 +300,7 @@ class Supervisor:
                 servers.append(ServerReport(*server.id, server.slot, server.consensus, state.is_listening, state.error))
         facts = row.id, record.secret, row.address, row.zone, row.places, row.version, tuple(servers)
         return SupervisorReport(
-            *facts, *self._servers.free_bytes(), record.assignment.cluster, self._token, record.founding
+            *facts, *self._servers.free_bytes(), record.assignment.cluster, self._token, record.initial_settings
         )
 
     def _next_gateway(self) -> str:
@@ -344,7 +344,7 @@ class Supervisor:
             listed = {server.id for server in row.servers}
             row = replace(row, servers=(*row.servers, *[each for each in own.needed_servers if each.id not in listed]))
         self._replace_record(
-            replace(self.record, assignment=replace(assignment, row=row), founding=None, first_options={})
+            replace(self.record, assignment=replace(assignment, row=row), initial_settings=None, first_options={})
         )
         if self._warning_seconds != WARNING_SECONDS:
             self.log.info("This host reports to the controllers again", event="report_succeeded")

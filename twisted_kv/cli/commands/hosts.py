@@ -192,7 +192,7 @@ def _ask_to_found(directory: HostDirectory, request: InitRequest, seconds: float
         time.sleep(POLL_SECONDS)
     directory.request_init(request)
     try:
-        while (record := directory.load()) is None or record.founding is not None:
+        while (record := directory.load()) is None or record.initial_settings is not None:
             if not directory.is_in_use:
                 raise CommandRefused("the host has stopped before the cluster was founded: its log says why")
             if time.monotonic() >= deadline:

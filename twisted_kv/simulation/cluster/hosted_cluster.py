@@ -165,7 +165,7 @@ class SimulatedMachine:
         """Start the host as the first one of a cluster."""
         record = self._new_record()
         row = record.row.with_server(CONTROLLERS, 1, settings.consensus, founds=True)
-        self.record = replace(record.with_row(servers=row.servers), founding=settings)
+        self.record = replace(record.with_row(servers=row.servers), initial_settings=settings)
         self.start(None)
 
     def start(self, token: JoinToken | None) -> None:

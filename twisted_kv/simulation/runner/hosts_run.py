@@ -159,7 +159,8 @@ class HostsRun:
         settings = msgspec.structs.replace(settings, groups=self._groups)
         self.cluster.request_seconds = self._request_seconds
         self.cluster.add_machine(self._zones[0], self._places).found(settings)
-        self._wait_until(lambda: self.cluster.machines["h1"].record.founding is None, "the cluster is not founded")  # type: ignore[union-attr]
+        first = self.cluster.machines["h1"]
+        self._wait_until(lambda: first.record.initial_settings is None, "the cluster is not founded")  # type: ignore[union-attr]
         self._token = self._await(lambda: self._admin().make_token("token", 1e6, b""))
         self._await(
             lambda: self._admin().change_settings(backup_target="/backups", backup_seconds=BACKUP_INTERVAL_SECONDS)
