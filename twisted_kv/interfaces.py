@@ -307,7 +307,7 @@ class ICheckpoint(Protocol):
         """Add sorted runs of rows that were copied from another data store, oldest first."""
 
     def drop(self, shard: int, num: int) -> None:
-        """Delete all rows of a shard copy, except those that are written after this."""
+        """Delete all rows of a shard copy, except the rows that are written after this."""
 
     def commit(self, index: int, term: int) -> None:
         """Commit durably, as the state at (index, term)."""

@@ -10,7 +10,7 @@ for another REFUSED_SECONDS. Logins beyond an address's limit wait instead of fa
 may start together.
 
 If the server recognizes a user's previous password, it rejects the login but does not count it as a failure. Such a
-login is not a guess, and programs that still use the old password would otherwise lock out those that use the new one.
+login is not a guess, and programs that still use the old password would otherwise lock out the users of the new one.
 
 Accounts are never locked, because an attacker could then lock out their owner. Clients behind a proxy share one
 address.

@@ -54,7 +54,7 @@ class IHolder(Protocol):
 
 
 class Revocations:
-    """Tracks a server's long-running calls and connections (*holders*), and ends those that lose their access."""
+    """Tracks a server's long-running calls and connections (*holders*), and ends any holder that loses access."""
 
     def __init__(self, access: IAccess) -> None:
         self._access = access

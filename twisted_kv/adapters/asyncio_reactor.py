@@ -111,7 +111,7 @@ def _close_reactor(result: Any, reactor: LoopReactor, loop: asyncio.AbstractEven
 def _close_dropped(loop: asyncio.AbstractEventLoop, client: Any, reactor: LoopReactor, process: int) -> None:
     """Close a client that the program has discarded without calling ``close``, once its leases have ended.
 
-    The keys of a lease must stay as long as it is renewed, and those of a released lock must be deleted.
+    The keys of a lease must stay as long as it is renewed, and the keys of a released lock must be deleted.
     Python can call this at any place in any thread, so it must not wait for a lock.
     """
 

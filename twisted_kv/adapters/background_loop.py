@@ -197,7 +197,7 @@ class _ProcessState:
     """What the blocking clients of one process share.
 
     Attributes:
-        log_workers: the log threads, including those of ended loops. ``close`` cannot wait for them, since a handler
+        log_workers: the log threads of running and ended loops. ``close`` cannot wait for them, since a handler
             may call it.
     """
 

@@ -275,7 +275,7 @@ class Backup:
     # ── one group ──────────────────────────────────────────────────────────────────────────────────
 
     async def _read_group(self, snapshot: _GroupSnapshot, endpoint: str, cut: Cut, wanted: Collection[int]) -> None:
-        """Read the rows of a group as of one index, and write those of the wanted shards to files.
+        """Read the rows of a group as of one index, and write the wanted shards' rows to files.
 
         Raises:
             GroupUnreadable: the group could not be read to the end.

@@ -122,7 +122,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.structs.replace(self, format=1).with_digest()
 
     def stored_fields(self) -> dict[str, Any]:
-        """Return the manifest's fields as a dict, without those that its format version lacks."""
+        """Return the manifest's fields as a dict, without the fields that its format version lacks."""
         fields: dict[str, Any] = msgspec.to_builtins(self)
         for each in (fields, *fields["shards"]) if self.format == 1 else ():
             for name in _NOT_IN_FORMAT_1:

@@ -79,7 +79,7 @@ def parse_target(text: str) -> Target:
 
 
 def own_files(names: Iterable[str]) -> list[str]:
-    """Return those of the names that belong to a backup, with the manifest first. Only these are ever deleted."""
+    """Return the names that belong to a backup, with the manifest first. Only these are ever deleted."""
     return sorted(filter(_OWN_FILE.fullmatch, names), key=lambda name: (name != MANIFEST, name))
 
 

@@ -1,8 +1,8 @@
 """Creates the archive of ``debug bundle``: status, events, configurations and versions, without any stored data.
 
 Status and events are filtered field by field. Numbers are always copied. Strings and lists are copied only from fields
-that are known to contain no key, value or secret. Other fields, such as those of newer servers, are left out and listed
-in the manifest.
+that are known to contain no key, value or secret. Other fields, such as a newer server's fields, are left out and
+listed in the manifest.
 
 The files' names, order and timestamps are fixed, so that equal contents give equal archives.
 """

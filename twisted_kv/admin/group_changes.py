@@ -407,7 +407,7 @@ async def verify_endpoints(
 
 
 async def complete_endpoints(admin: ControllerClerk, endpoints: Sequence[str], identity: str) -> list[str]:
-    """Return the given endpoints of a group, plus those of any voters that were not given.
+    """Return the given endpoints of a group, plus the endpoints of any voters that were not given.
 
     Unresponsive voters are included too, because clients must be able to find them later.
 

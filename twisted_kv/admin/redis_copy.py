@@ -137,7 +137,7 @@ class RedisCopy:
         return [*dict.fromkeys(masters)]
 
     def _copy_strings(self, keys: list[bytes]) -> list[bytes]:
-        """Copy those of the keys that hold small strings, using few commands.
+        """Copy the keys that hold small strings, using few commands.
 
         Return the keys that still have to be copied, which is all of them if a write failed.
         """

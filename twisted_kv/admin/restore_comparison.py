@@ -1,4 +1,4 @@
-"""Compares the keys of a backup with those of a cluster, for ``restore`` and for ``restore --check``."""
+"""Compares a backup's keys with a cluster's keys, for ``restore`` and for ``restore --check``."""
 
 from __future__ import annotations
 

@@ -481,7 +481,7 @@ def _agrees(file: Path, server: LayoutServer) -> bool:
 
 
 def format_steps(layout: ClusterLayout, new_groups: Sequence[int] | None = None) -> str:
-    """Return the commands that start the servers and join the groups: all, or only those of ``new_groups``."""
+    """Return the commands that start the servers and join the groups, for all groups or only ``new_groups``."""
     groups = {gid: layout.groups[gid] for gid in (layout.groups if new_groups is None else new_groups)}
     if not groups:
         return "# The description has no new group.\n"

@@ -146,11 +146,11 @@ class Section:
         self._title = title
 
     def command(self, name: str | None = None, **named: Any) -> Callable[[Callable[..., Any]], click.Command]:
-        """Add a command; the arguments are those of ``click.Group.command``."""
+        """Add a command. This takes the same arguments as ``click.Group.command``."""
         return lambda function: self.add(click.command(name, Subcommand, **named)(function))
 
     def group(self, name: str | None = None, **named: Any) -> Callable[[Callable[..., Any]], click.Group]:
-        """Add a group of commands; the arguments are those of ``click.Group.group``."""
+        """Add a group of commands. This takes the same arguments as ``click.Group.group``."""
 
         def added(function: Callable[..., Any]) -> click.Group:
             group: click.Group = click.group(name, SubcommandGroup, **named)(function)

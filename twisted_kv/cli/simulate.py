@@ -253,7 +253,7 @@ def write_summary(tally: Tally, seconds: float) -> None:
 
 
 def write_campaign(file: Path, plan: str | None) -> int:
-    """Show all recorded runs, or those of one plan; return the exit status for the last program version among them."""
+    """Show all recorded runs, or one plan's runs. Return the exit status for the last program version among them."""
     try:
         found = by_program(read(file))
     except CampaignError as error:

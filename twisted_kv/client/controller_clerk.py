@@ -224,7 +224,7 @@ class ControllerClerk:
 
     @property
     def controllers(self) -> tuple[str, ...]:
-        """The endpoints given to this Clerk, and those of all controllers, which it learns from their answers."""
+        """The endpoints given to this Clerk, and the controller endpoints that it learns from responses."""
         return self.leader_client.endpoints
 
     def owner(self, gid: int, *, claimed_by: Collection[str] = (), timeout: float | None = None) -> Deferred[Owner]:

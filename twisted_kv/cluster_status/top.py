@@ -63,7 +63,7 @@ def frame(seen: StatusSample, sort: str) -> dict[str, Any]:
 def group_line(name: GroupName, members: Members, seen: StatusSample) -> Line:
     """Return a group's row, including a row for each of its ``members`` in the given order."""
     lines = [_member_line(member, members, seen) for member in members]
-    # All members have the same keys: show those of one member.
+    # All members have the same keys, so show one member's keys.
     shown = lines[members.index(representative_member(members))] if members else {}
     listed = None if name == "controller" else seen.report.config.groups.get(name)
     return {

@@ -1,4 +1,4 @@
-"""Reads and changes a space through the Clerks of this server. Errors are those of a Clerk."""
+"""Reads and changes a space through the Clerks of this server. It raises the same errors as a Clerk."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ _STORED: Final = {option.name for option in options_of("host")} - {*_OF_ONE_STAR
 def host_settings(given: Mapping[str, Any], config: Mapping[str, Any], file: str = "") -> Settings:
     """Return a host's settings, using the options of its last start as defaults.
 
-    The arguments and errors are those of ``settings_from``.
+    The arguments and errors are the same as for ``settings_from``.
     """
     chosen = {**config, **given}
     forgotten = {name for name in _STORED if chosen.get(name) == FORGET}

@@ -288,7 +288,7 @@ class ClusterObserver:
 
 
 class Handovers:
-    """Tracks the leadership transfers that one controller has ordered, and detects those that fail.
+    """Tracks the leadership transfers that one controller has ordered, and detects failed transfers.
 
     A group accepts no writes during a transfer. A host that does not take over, or immediately loses leadership again,
     is therefore not asked again for a time that grows with each failure.

@@ -1,4 +1,4 @@
-"""Runs the servers of a host as child processes, and restarts those that end or hang.
+"""Runs the servers of a host as child processes, and restarts any server that exits or hangs.
 
 Each child (server/hosted) reads its options as a line of JSON on its standard input, at startup and whenever they
 change. It exits when that pipe closes, so it does not outlive a host that was killed. It writes its log events and its

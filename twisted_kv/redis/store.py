@@ -114,7 +114,7 @@ class RedisStore:
         await delete_prefixes(self._clerk, prefixes)
 
     async def count(self, prefix: str) -> int:
-        """Return the number of keys with a prefix, including those that have just expired."""
+        """Return the number of keys with a prefix, including keys that have just expired."""
         if not await self._shared.sweeper.has_keys(prefix):
             return await self._clerk.count(prefix)
         start: str | None = ""

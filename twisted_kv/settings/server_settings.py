@@ -71,7 +71,7 @@ class BadSettings(ValueError):
 
 @dataclass(frozen=True)
 class Settings:
-    """Settings of one process. A kv-node derives those of its controller and its group from them.
+    """Settings of one process. A kv-node derives the settings of its controller and its group from them.
 
     Attributes:
         kind: "controller", "group", "node" or "host".

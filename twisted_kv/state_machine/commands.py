@@ -398,7 +398,7 @@ class RestoreReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OtherRange(msgspec.Struct, frozen=True, array_like=True):
-    """An additional range in a ReadRange, with the same fields. Empty ``shards`` means those of the ReadRange."""
+    """An additional range in a ReadRange, with the same fields. Empty ``shards`` means the ReadRange's shards."""
 
     start: str
     end: str | None

@@ -28,7 +28,7 @@ SHARED_ADDRESS_ADVICE: Final = (
 
 
 def is_other_cluster(own: str, named: str) -> bool:
-    """Return whether two ids are those of different clusters; "" stands for an id that is not known yet.
+    """Return whether two IDs belong to different clusters; "" stands for an id that is not known yet.
 
     >>> is_other_cluster("a", "b"), is_other_cluster("a", ""), is_other_cluster("", "b")
     (True, False, False)

@@ -13,7 +13,7 @@ _ENTRY_BYTES_MAX: Final = 128
 
 
 def memory_size(value: Value) -> int:
-    """Return the bytes that a key or a value needs in memory, beyond those of an empty one.
+    """Return the bytes that a key or a value needs in memory, beyond the size of an empty one.
 
     Python stores every character of a string with the width of the widest one, and also caches its UTF-8 form.
 

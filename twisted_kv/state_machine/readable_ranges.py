@@ -1,4 +1,4 @@
-"""Compares a caller's read permissions with those that its watches expect.
+"""Compares a caller's read permissions with the permissions that its watches expect.
 
 A server leaves out the changes that the caller may not read, so a watch is complete only while the readable part of its
 range stays the same. Each page of changes therefore lists the prefixes that were readable, and each request contains an

@@ -44,7 +44,7 @@ LEVEL_0_STEPS_MAX: Final = 128
 LEVEL_1_STEPS_MAX: Final = 1000
 LEVEL_1_CROSS_SHARD_BYTES_MAX: Final = 4 * MIB
 PARTS_MAX: Final = 4 * STEPS_MAX
-"""The limit on all conditions and steps together, including those of nested transactions."""
+"""The limit on all conditions and steps together, including the contents of nested transactions."""
 DEPTH_MAX: Final = 8
 
 _TELLING_VERBS: Final = frozenset(
@@ -168,7 +168,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     otherwise: _Steps = ()
 
     def parts(self) -> Iterator[Condition | Step]:
-        """Yield all conditions and steps, including those of nested transactions."""
+        """Yield all conditions and steps, including the contents of nested transactions."""
         yield from self.when
         for step in (*self.then, *self.otherwise):
             if step.steps is not None:

@@ -1,4 +1,4 @@
-"""Accepts connections, limits their number, and closes those that are idle, stuck or not authenticated in time.
+"""Accepts connections, limits their number, and closes idle, stuck or still unauthenticated connections.
 
 When the limit is reached, a new connection evicts an existing one, chosen in this order:
 

@@ -1,7 +1,7 @@
 """Changes that administrators can make in the console: move a shard, remove a group or a host, or change servers.
 
 A plan is made by the same function as in the controller. A change is made only if the configuration, or the servers of
-the group, are still those of the plan. All calls go through a ControllerClerk for the administrator: the controller
+the group, still match the plan. All calls go through a ControllerClerk for the administrator: the controller
 checks and records them.
 """
 

@@ -148,7 +148,7 @@ def steps_to_fail(prefix: str, name: str, value: Any, facts: FailedJob, ttl: flo
 class StoredJobs:
     """The jobs of the partition with a given prefix. ``timeout`` applies to each request.
 
-    IDs are looked up among those that were added while the queue had ``size`` partitions.
+    IDs are looked up among the jobs that were added while the queue had ``size`` partitions.
     """
 
     def __init__(self, clerk: KeyCalls, prefix: str, timeout: float | None = None, size: int = 1) -> None:

@@ -58,7 +58,7 @@ class WatchAnswer:
         positions: the positions after these changes, for the shards that the group serves.
         revisions: the current revisions of these shards, as in ChangesPage.
         lost, missing, readable: as in ChangesPage.
-        is_unexpected: whether the user's permissions differ from those that any watch in the same request expects.
+        is_unexpected: whether the user's permissions differ from the expectation of any watch in the same request.
         converted: the changes as Change objects, cached by the first watch that converts them.
     """
 

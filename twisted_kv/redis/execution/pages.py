@@ -41,7 +41,7 @@ class PageChanges:
         self._number = secrets.randbits(8 * NUMBER_BYTES - 1)
         self.written: dict[str, TreeNode] = {}
         self.deleted: list[str] = []
-        # After RENAME or COPY, the pages are those of another key, and all of them are copied.
+        # After RENAME or COPY, the pages belong to another key, and all of them are copied.
         before = old.roots if old is not None and item.pages and old.pages == item.pages else ()
         self.is_copy = not before
         self._prefix = item.pages if before else prefix_of_pages(key) + secrets.token_hex(GENERATION_LENGTH // 2)

@@ -41,7 +41,7 @@ class BatchWrite:
 
 
 class RecentWrites:
-    """Remembers the latest writes of batches, and finds those that conflict with another batch.
+    """Remembers the latest writes of batches, and finds the writes that conflict with another batch.
 
     Attributes:
         stall_seconds: the current stall timeout (see STALL_SECONDS).

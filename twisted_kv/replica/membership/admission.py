@@ -190,7 +190,7 @@ class Admission:
         node = self._parts.node
         if self._may_found and (node,) == self._founds_with[:1] and len(self._waiting) == len(self._peers):
             identity = f"{self._parts.random.getrandbits(128):032x}"
-            # Without endpoints: each member has its own, which may be those of proxies.
+            # Without endpoints: each member has its own, which may be the endpoints of proxies.
             voters = {**self._waiting, node: self._record.incarnation}
             replicas = PAIR if len(voters) == PAIR and self._parts.kind == "group" else 0
             self._accept(Membership(formed_members(voters, {}, identity, replicas)))

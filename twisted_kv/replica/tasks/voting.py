@@ -25,7 +25,7 @@ class Voting:
         shards: the shard of each key.
         extra_seconds: the time added to each timeout for the transaction's size and for ``--round-trip-ms``.
         written: the keys that the transaction may write. This is filled in only for a small transaction.
-        blind: those of the ``written`` keys that have no equality condition (see ``blind_writes``).
+        blind: the ``written`` keys that have no equality condition (see ``blind_writes``).
         concludes: whether the coordinating group reserves its own keys in memory and executes its steps with the
             decision (Conclude), instead of logging a lock.
         may_ask_all: whether the groups may still be asked in parallel. Only a small transaction's first attempt may.

@@ -1,7 +1,7 @@
 """A simple model of the groups' behavior, with a session table and a map of values for each shard.
 
 The model executes every command again in log order, wherever the shard is at that time, and compares results and stored
-values with those of the group. It therefore detects data that a group lost or invented when a shard moved, and wrong
+values with the group's values. It therefore detects data that a group lost or invented when a shard moved, and wrong
 responses to retries, late requests and forgotten sessions. It also computes the shard of a key independently.
 
 Source: Raft thesis §6.3. The model limits the number of stored results, not their size; no simulation reaches the limit
@@ -369,7 +369,7 @@ class ReferenceModel:
             self._compare_history(shard, machine, name)
 
     def _compare_keys(self, shard: int, names: Sequence[str], machine: Any, name: str) -> None:
-        """Compare some keys with those that a group has stored, and the revision of their shard."""
+        """Compare some keys with a group's stored keys, and the revision of their shard."""
         keys = self._shard(shard).keys
         entries: list[Outcome] = []
         while len(entries) < len(names):  # large values truncate an answer

@@ -39,7 +39,7 @@ class Shape(msgspec.Struct, frozen=True):
         single_writer_clients: clients that are the only writer of their keys.
         random_clients: clients that use shared keys.
         keys: number of shared keys.
-        full_mix: whether to use all operations, not only those of the public Raft courses.
+        full_mix: whether to use all operations, not only the operations of the public Raft courses.
         timeouts: the timeouts in seconds, assigned to clients and administrators in rotation. Short ones cause unknown
             outcomes.
         seconds: virtual duration of the faults.

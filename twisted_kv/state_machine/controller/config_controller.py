@@ -493,7 +493,7 @@ class ControllerMachine:
         self._changed[MACHINE_SHARD, 0, space, name] = value
 
     def _rows(self) -> Iterator[tuple[str, str, str]]:
-        """Yield space, name and value of all rows except those of sessions."""
+        """Yield space, name and value of all rows except the session rows."""
         for number in sorted(self._records):
             yield AUDIT_SPACE, _number_name(number), self._records[number]
         yield from self._claims.rows()

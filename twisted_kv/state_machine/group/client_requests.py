@@ -243,7 +243,7 @@ class ClientRequests:
         return tuple(outcomes)
 
     def scan(self, query: Scan) -> Work[Scanned | WrongGroup]:
-        """Return a shard's next keys in ascending order, omitting those that the caller may not read."""
+        """Return a shard's next keys in ascending order, omitting keys that the caller may not read."""
         copy = self.shard_table.serving.get(query.shard)
         if copy is None:
             return self._wrong_group(query.shard)
@@ -257,7 +257,7 @@ class ClientRequests:
         return LOCKED if is_locked else page
 
     def read_range(self, query: ReadRange) -> Work[RangePage]:
-        """Return keys from several shards in order, omitting those that the caller may not read."""
+        """Return keys from several shards in order, omitting keys that the caller may not read."""
         users, shards = self.group_state.users, len(self.group_state.applied.configuration.shards)
         if query.what == "sizes":
             page = read_sizes(query, self.shard_table, shards, users.readable(query.caller))

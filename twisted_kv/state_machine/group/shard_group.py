@@ -360,7 +360,7 @@ class GroupMachine:
 
     @property
     def copies(self) -> list[LocalShard]:
-        """All the shard copies that the group stores, including those that are arriving or leaving."""
+        """All the shard copies that the group stores, including copies that are arriving or leaving."""
         return list(self.shard_table)
 
     @property

@@ -69,7 +69,7 @@ class StoredTable(Protocol):
     """A table in a shard, such as its leases or its history, that is stored as named rows in a separate space."""
 
     def __len__(self) -> int:
-        """Return the number of rows, without those that describe the table itself."""
+        """Return the number of rows, without the rows that describe the table itself."""
 
     def set_listener(self, listener: Callable[[str], None] | None) -> None:
         """Call ``listener`` with the name of each row that changes from now on."""

@@ -164,7 +164,7 @@ class LastChunkReceived(msgspec.Struct, frozen=True):
 
 
 class Frozen(msgspec.Struct, frozen=True):
-    """The move is committed, so the source stops serving the shard for good.
+    """The move is committed, so the source permanently stops serving the shard.
 
     If ``destination`` is given, it may replace a destination that was abandoned.
     """

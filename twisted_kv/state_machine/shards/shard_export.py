@@ -1,4 +1,4 @@
-"""Reads a moving shard for its destination, in chunks: first all rows, then those that changed meanwhile.
+"""Reads a moving shard for its destination, in chunks: first all rows, then the rows that changed meanwhile.
 
 Each row is sent with its value at the time when it is read (docs/internals/moving-shards.md).
 """

@@ -87,7 +87,7 @@ def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) 
         - ``arriving``: for each shard of which rows were received, ``shard``, ``from`` (gid), ``bytes`` received and
           ``total_bytes``, which may grow;
         - ``pending``: at most PENDING_TOLD_MAX entries: copies that are not simply served, then pending drops
-          with phase "owed", where ``num`` and ``gid`` are those of the source group;
+          with phase "owed", where ``num`` and ``gid`` refer to the source group;
         - ``pending_untold``: number of omitted entries.
 
     Args:

@@ -5,7 +5,7 @@ import { post } from "./requests.js";
 
 const HEADS = [["name", "key"], ["num", "size"], ["num", "revision"], ["num", "expires in"], ["num wide", "lease"]];
 const KEY_BYTES_MAX = 4096;
-// Control characters, and those that are invisible or change the direction of the text around them.
+// Control characters, and characters that are invisible or change the direction of the text around them.
 const CONTROLS = /([\p{Cc}\p{Cf}\p{Zl}\p{Zp}]+)/u;
 let shown = { prefix: "", next: null, count: 0 };
 let requests = 0;

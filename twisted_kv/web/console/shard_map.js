@@ -51,7 +51,7 @@ function draw(before) {
     setText(cell, figures ? formatShort(figures[shard]) : sign(gid));
     const part = figures && maximum && figures[shard] ? (0.15 + 0.85 * Math.sqrt(figures[shard] / maximum)).toFixed(2) : "0";
     if (cell.style.getPropertyValue("--part") !== part) cell.style.setProperty("--part", part);
-    // Without numbers, which change every second: those of the selected shard are below the map.
+    // Without numbers, which change every second: the selected shard's numbers are below the map.
     setAttribute(cell, "aria-label", `shard ${shard}, ${ownerName(gid)}${coming ? ", moving" : ""}`);
   });
 }

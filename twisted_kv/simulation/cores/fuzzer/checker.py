@@ -90,7 +90,7 @@ class CoreClusterChecker:
             self._report(EQUAL_DIGESTS, f"{member.name} has {state}, another member {known}")
 
     def on_acknowledged(self, member: CheckedMember, entry: Entry, commands: tuple[bytes, ...]) -> None:
-        """Check that the acknowledged commands are those of the applied entry."""
+        """Check that the acknowledged commands match the commands of the applied entry."""
         if commands != entry.commands:
             self._report(DURABLE, f"{member.name} acknowledges {commands}, and has applied {entry}")
         self.done += len(commands)

@@ -355,7 +355,7 @@ class RandomFaults:
                 : one_of(self._random, (0, 0, (len(cluster.members) - 1) // 2 - 1))
             ]
             self._isolate([leader.number, *minority])
-            # With small entries, each command makes its log longer than those of the others.
+            # With small entries, each command makes its log longer than the other members' logs.
             for _ in range(one_of(self._random, (0, 3, 10))):
                 leader.propose(b"tail")
             cluster.process_readys(leader)
