@@ -88,7 +88,7 @@ class ChildProcesses:
     ) -> None:
         self._memory = ProcessMemory(memory_max)
         self._has_listeners = has_listeners
-        self._has_controller = False
+        self._has_controller = self._is_pooled = False
         self._shares: dict[str, int] = {}
         self._resident: dict[str, int] = {}
         self._directory = directory
@@ -149,18 +149,18 @@ class ChildProcesses:
     def memory_share(self, server: ServerRow, row: HostRow, is_pooled: bool) -> int:
         """Return the memory limit for a group member in the current row."""
         names = [each.name for each in row.needed_servers if each.gid]
-        self._has_controller = len(names) < len(row.needed_servers)
-        claims = self._claims(names)
-        if is_pooled:
-            claims = {name: pooled_claim(claim, self._resident.get(name, 0)) for name, claim in claims.items()}
-        self._shares = divide(self._members_bytes(), claims, self._shares, is_pooled)
+        self._has_controller, self._is_pooled = len(names) < len(row.needed_servers), is_pooled
+        self._shares = divide(self._members_bytes(), self._claims(names), self._shares, is_pooled)
         return self._shares[server.name]
 
     def _members_bytes(self) -> int:
         return memory_for_groups(self._memory.shared_limit(), self._has_controller, self._has_listeners)
 
     def _claims(self, names: Iterable[str]) -> dict[str, int]:
-        return {name: self._children[name].claim_bytes if name in self._children else 0 for name in names}
+        claims = {name: self._children[name].claim_bytes if name in self._children else 0 for name in names}
+        if not self._is_pooled:
+            return claims
+        return {name: pooled_claim(claim, self._resident.get(name, 0)) for name, claim in claims.items()}
 
     def close(self, seconds: float) -> Deferred[None]:
         """Stop all servers, killing any that still run after ``seconds``. Each transfers its leadership first."""
