@@ -290,6 +290,25 @@ def test_a_group_that_is_down_does_not_stop_the_others(cluster: SimulatedCluster
 
 
 @slow
+def test_idle_workers_share_one_watcher_while_the_first_partition_is_down(cluster: SimulatedCluster) -> None:
+    queue, done, clerks = cluster.clerk().queue("q", partitions=8), list[str](), [cluster.clerk() for _ in range(12)]
+    cluster.run(queue.count())
+    workers = [cluster.start(work(clerk.queue("q"), done)) for clerk in clerks]
+    cluster.pass_time(1)
+    cluster.kill(*servers_of(cluster, 0))
+    queue.count().addErrback(lambda _: None)  # shows the producer that the group is down
+    cluster.pass_time(7)
+    with ExitStack() as stack:
+        verbs = [stack.enter_context(requests_of(clerk)) for clerk in clerks]
+        for _ in range(20):
+            cluster.run(queue.put(""))
+            cluster.pass_time(0.1)
+    assert len(done) == 20
+    assert sum(map(len, verbs)) / len(done) < 30
+    end(workers)
+
+
+@slow
 def test_a_stuck_transaction_does_not_stop_a_partition(cluster: SimulatedCluster) -> None:
     clerk = cluster.clerk()
     owners = cluster.run(clerk.configuration()).shards

@@ -1,8 +1,8 @@
 """How the idle workers of a partitioned queue wait for jobs.
 
-They compete for the queue's idle lock. Its holder, the *watcher*, watches every section (partition_search). When jobs
-appear, it wakes other workers by writing partition numbers into their lock keys. It takes a job itself only if no other
-worker does, because the next watcher has to make requests to every group.
+They compete for the idle lock of the first partition that is not down. Its holder, the *watcher*, watches every section
+(partition_search). When jobs appear, it wakes other workers by writing partition numbers into their lock keys. It takes
+a job itself only if no other worker does, because the next watcher has to make requests to every group.
 """
 
 from __future__ import annotations
@@ -99,16 +99,17 @@ class IdleWorker:
         self._search = search
         self._queue = search.queue
         self._clock = requests.clock
-        self._lock = _WatcherLock(clerk, requests, f"{self._queue.prefix(0)}idle/", ttl)
+        # Workers may disagree about which groups are down. The queue then has several watchers, which is harmless.
+        self._lock_partition = next((each for each in range(search.layout.size) if not self._queue.is_down(each)), 0)
+        self._lock = _WatcherLock(clerk, requests, f"{self._queue.prefix(self._lock_partition)}idle/", ttl)
 
     async def wait(self) -> None:
-        """Wait until a job may be available. While the lock's group is down, every idle worker is a watcher."""
-        if not self._queue.is_down(0):
-            try:
-                await self._lock.acquire()
-            except _Woken as woken:
-                self.partitions = [woken.partition % self._search.layout.size]
-                return
+        """Wait until a job may be available."""
+        try:
+            await self._lock.acquire()
+        except _Woken as woken:
+            self.partitions = [woken.partition % self._search.layout.size]
+            return
         sections = [section for section in self._search.sections() if not self._queue.is_down(section[0])]
         watching = first_of([ensureDeferred(self._watch(section)) for section in sections])
         await watching.addBoth(_after, self._lock.release)
@@ -158,6 +159,6 @@ class IdleWorker:
 
     async def _offer(self, jobs: Mapping[int, int]) -> bool:
         with suppress(KVError, TimeoutError):
-            if self._lock.token:
-                return await ensureDeferred(self._lock.wake(jobs)).addTimeout(self._search.patience(0), self._clock)
+            seconds = self._search.patience(self._lock_partition)
+            return await ensureDeferred(self._lock.wake(jobs)).addTimeout(seconds, self._clock)
         return False

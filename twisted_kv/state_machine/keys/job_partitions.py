@@ -7,7 +7,7 @@ name. These keys are added:
  partitions   in every partition: the *layout*, which lists each partition count that the queue has had
  id-N/ID      replaces ``id/ID`` for a job that was added while the queue had N partitions
  raising      in partition 0: exists while a client raises the count, so that the others wait for it
- idle/…       in partition 0: the idle lock. It replaces ``turn/…``, whose holder watches only partition 0
+ idle/…       in the first partition that is not down: the idle lock, which replaces ``turn/…``
 ===========  ===========================================================================================
 
 >>> name = partition_name("mail", 3)
