@@ -309,6 +309,21 @@ def test_idle_workers_share_one_watcher_while_the_first_partition_is_down(cluste
 
 
 @slow
+@pytest.mark.parametrize(("round_trip", "timeout"), [(0.3, 1), (0.9, 5)])
+def test_an_empty_queue_is_no_outage_on_a_slow_link(round_trip: float, timeout: float) -> None:
+    with SimulatedCluster(seed=1, groups=8, members=1, controllers=1, shards=32) as cluster:
+        cluster.pass_time(1)
+        clerk = plain_clerk(cluster)
+        queue = clerk.queue("q", partitions=32)
+        cluster.run(gatherResults([queue.put("") for _ in range(32)]))
+        cluster.run(drain(queue))
+        clerk.timeout = timeout
+        cluster.network(delay=(round_trip / 2, round_trip / 2))
+        for wait in (0, 2):
+            assert cluster.run(queue.next(wait=wait)) is None
+
+
+@slow
 def test_a_stuck_transaction_does_not_stop_a_partition(cluster: SimulatedCluster) -> None:
     clerk = cluster.clerk()
     owners = cluster.run(clerk.configuration()).shards

@@ -17,7 +17,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.coordination.idle_workers import IdleWorker
 from twisted_kv.client.coordination.locks import REPEAT_SECONDS, first_of
-from twisted_kv.client.coordination.partition_search import PATIENCE_SECONDS, PartitionSearch, Section
+from twisted_kv.client.coordination.partition_search import PATIENCE_SECONDS, PartitionSearch, Section, Survey
 from twisted_kv.errors import Closed, LeaseLost, OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.keys.jobs import NoJob
@@ -102,37 +102,53 @@ class PartitionWorker(Generic[J]):
     async def _seek(self, confirms: bool) -> None:
         search = self._search
         while not self._is_over:
-            if self._clock.seconds() >= self._deadline:
+            self._note_surveys()
+            has_waited = self._clock.seconds() >= self._ends_at
+            is_late = self._clock.seconds() >= self._deadline
+            # A pending take may have got the last job, which a survey then does not count.
+            if has_waited and not (self._unconfirmed or self._takes) and (is_late or not search.has_credits):
+                return
+            if is_late:
                 raise Unavailable(f"some partitions of the queue {self._queue.name!r} do not answer: try again")
             if self._must_pause:
                 self._must_pause = False
                 await self._wait(REPEAT_SECONDS, self._pause(REPEAT_SECONDS))
             elif search.has_credits:
                 await self._take(search.use_credit())
-            elif self._clock.seconds() >= self._ends_at and not self._unconfirmed:
-                return
+            elif has_waited and confirms:
+                await self._confirm()
             elif await self._look_nearby() or self._is_over:
                 continue
             elif self._clock.seconds() < self._ends_at:
                 await self._wait_for_jobs()
             elif not confirms:
                 return
-            else:
-                await self._confirm()
 
     def _restart_confirmation(self) -> None:
         # A partition is confirmed to be empty by a take, or by a survey that is newer than this number.
         self._unconfirmed = set(range(self._search.layout.size))
         self._earlier_surveys = self._search.survey_count
+        self._surveys: dict[Survey, None] = {}
+
+    def _note_surveys(self) -> None:
+        """Confirm the partitions that this worker's surveys have found empty, even if the answers were overdue."""
+        for survey in [each for each in self._surveys if each.has_ended]:
+            del self._surveys[survey]
+            self._unconfirmed.difference_update(each for each, count in (survey.jobs or {}).items() if not count)
 
     async def _confirm(self) -> None:
-        """Survey the partitions that are not known to be empty. If some do not answer, keep checking the others."""
+        """Survey the next section, and then all partitions that are not known to be empty.
+
+        If some do not answer, check the others again.
+        """
         sections = self._search.sections()
+        if await self._look([self._search.next_section(sections)]):
+            return
         if await self._look([each for each in sections if not self._unconfirmed.isdisjoint(each)]) or self._is_over:
             return
-        if any(partition in self._takes or self._queue.is_down(partition) for partition in self._unconfirmed):
+        if self._takes or any(map(self._queue.is_down, self._unconfirmed)):
             await self._wait(PATIENCE_SECONDS, self._pause(PATIENCE_SECONDS))
-            self._restart_confirmation()
+            await self._look([each for each in sections if self._unconfirmed.isdisjoint(each)])
 
     async def _look_nearby(self) -> bool:
         """Survey the next sections in turn, and then the section of the last job. Return whether jobs were found."""
@@ -154,14 +170,17 @@ class PartitionWorker(Generic[J]):
             ):
                 break
             await self._wait(max(due) - now, search.survey_ended.wait())
+        self._surveys |= {each: None for each in surveys.values() if each.number > self._earlier_surveys}
         for section, survey in surveys.items():
             if survey.jobs is not None:
-                if survey.number > self._earlier_surveys:
-                    self._unconfirmed.difference_update(each for each, count in survey.jobs.items() if not count)
-            elif survey.error is not None and not is_temporary(survey.error):
+                continue
+            if survey.error is not None and not is_temporary(survey.error):
                 raise survey.error
-            elif not search.has_credits:  # a transaction may have locked some keys, which does not delay a take
-                await self._try(search.shuffled(section))
+            # A transaction may have locked some keys, which delays a survey but not a take.
+            for partition in search.shuffled([each for each in section if each in self._unconfirmed]):
+                if survey.jobs is None and not (self._is_over or search.has_credits) and self._is_usable(section):
+                    await self._take(partition)
+        self._note_surveys()
         return search.has_credits or any(each.has_jobs for each in surveys.values())
 
     def _is_usable(self, partitions: Sequence[int]) -> bool:
