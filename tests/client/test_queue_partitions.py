@@ -309,6 +309,19 @@ def test_idle_workers_share_one_watcher_while_the_first_partition_is_down(cluste
 
 
 @slow
+def test_polling_an_unpartitioned_queue_takes_one_round_trip(cluster: SimulatedCluster) -> None:
+    queue = cluster.clerk().queue("q")
+    assert cluster.run(queue.next(wait=0)) is None
+    cluster.network(delay=(0.05, 0.05))
+    for poll in (queue.count, lambda: queue.next(wait=0)):
+        cluster.pass_time(2)
+        assert not cluster.run(poll(), 0.15)
+    cluster.run(cluster.clerk().queue("q", partitions=8).put("job", id=id_in(5, 8)))
+    cluster.pass_time(1)
+    assert cluster.run(queue.next(wait=0)).value == "job"
+
+
+@slow
 @pytest.mark.parametrize(("round_trip", "timeout"), [(0.3, 1), (0.9, 5)])
 def test_an_empty_queue_is_no_outage_on_a_slow_link(round_trip: float, timeout: float) -> None:
     with SimulatedCluster(seed=1, groups=8, members=1, controllers=1, shards=32) as cluster:

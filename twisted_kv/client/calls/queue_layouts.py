@@ -113,6 +113,7 @@ class KnownQueue:
         layout: the cached layout, which may be outdated. It is UNPARTITIONED until it has been read.
         changed: happens when ``layout`` changes.
         is_readable: False if the user may not read the layout. Such a user can add jobs only to partition 0.
+        was_empty: whether the latest take found no job, while the queue had no partitions.
         search: the state that this Clerk's workers share (client/coordination/partition_search).
     """
 
@@ -121,6 +122,7 @@ class KnownQueue:
         self.layout = UNPARTITIONED
         self.changed = Occurrence()
         self.is_readable = True
+        self.was_empty = False
         self.search: Any = None
         self._router = router
         self._clock = clock = router.clock
@@ -155,9 +157,9 @@ class KnownQueue:
         if not self._is_known or self._takes % REFRESH_TAKES == 0:
             self.refresh_if_older()
 
-    async def refresh(self, age_max: float) -> None:
-        """Read the layout unless that was done at most ``age_max`` seconds ago. Concurrent callers share a request."""
-        oldest, deadline = self._clock.seconds() - age_max, self._router.deadline_after(None)
+    async def refresh(self, oldest: float) -> None:
+        """Read the layout unless that was done since the time ``oldest``. Concurrent callers share a request."""
+        deadline = self._router.deadline_after(None)
         while self._read_at < oldest:
             if not await self._reading.run(self.read, deadline):
                 raise self._no_answer()

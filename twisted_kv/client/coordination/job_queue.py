@@ -428,10 +428,14 @@ class JobQueue:
 
     async def _next_unpartitioned(self, queue: KnownQueue, ends_at: float) -> Job | None:
         """Return the next job, or None if the wait has ended or the layout has changed."""
-        layout = queue.layout
-        if isinstance(found := await self._take(self._prefix), Job):
+        layout, began = queue.layout, self._clock.seconds()
+        if queue.was_empty:  # read the layout during the take, which saves a polling worker a round trip
+            queue.refresh_if_older(LAYOUT_AGE_MAX)
+        found = await self._take(self._prefix)
+        queue.was_empty = isinstance(found, NoJob)
+        if isinstance(found, Job):
             return found
-        await queue.refresh(LAYOUT_AGE_MAX)
+        await queue.refresh(began - LAYOUT_AGE_MAX)
         if queue.layout is not layout or not self._seconds_until(ends_at):
             return None
         jobs: list[Job | None] = []

@@ -26,7 +26,7 @@ from twisted_kv.state_machine.keys.job_partitions import (
     split_partition_name,
 )
 from twisted_kv.state_machine.keys.jobs import queue_of, range_of_kind
-from twisted_kv.state_machine.transactions import Transaction
+from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
 
 T = TypeVar("T")
 
@@ -66,6 +66,13 @@ class StoredQueue:
 
     async def count(self) -> int:
         """Return the number of jobs that have not failed. It is 0 only if all partitions were empty together."""
+        if self._wanted == self._queue.layout.size == 1:  # an unpartitioned queue needs only one request
+            prefix = self._queue.prefix(0)
+            steps = counting(range_of_kind(prefix, "value")), Step(READ_STEP, self._queue.layout_key(0))
+            with suppress(NotAuthorized):  # the user may be allowed to read only the jobs
+                (total, _), layout = (await self._clerk._router.read_steps(prefix, Transaction((), steps))).results
+                if layout is None:
+                    return int(total)
         prefixes = [*map(self._queue.prefix, range((await self._layout()).size))]
         with self._queue.explaining_denial():
             total = sum(await gather([self._clerk.count(f"{prefix}value/") for prefix in prefixes]))
