@@ -87,7 +87,7 @@ def test_the_completions_of_a_line(command_line: CommandLine, monkeypatch: pytes
         return [line.partition(",")[2] for line in out.decode().split()]
 
     assert completed("twisted-kv st", 1) == ["status"]
-    assert completed("twisted-kv plan ", 2) == ["join", "leave", "member", "move"]
+    assert completed("twisted-kv plan ", 2) == ["groups", "join", "leave", "member", "move"]
     assert completed("twisted-kv top --in", 2) == ["--interval"]
     assert completed("twisted-kv top --sort l", 3) == ["lag"]
 

@@ -59,7 +59,7 @@ from twisted_kv.cli.commands.data import DATA
 from twisted_kv.cli.options import ConnectionOptions, FileParameter, PathParameter, pass_connection_options
 from twisted_kv.client.calls.transactions import queue_prefix
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.cluster_status.number_ranges import counted, format_ranges
 from twisted_kv.errors import CommandRefused, GroupFull, NotAuthorized
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.keys.job_partitions import other_partitions_prefix
@@ -368,10 +368,10 @@ def verify_backup_command(options: ConnectionOptions, target: str) -> int:
     ):
         for done in accumulate(archive.verify()):
             on_progress(done)
-        users = len(archive.read_users())
+        users = counted(len(archive.read_users()), "user")
     write_manifest(archive.manifest, options.as_json)
     if not options.as_json:
-        render.write_line(f"the backup of {archive.manifest.begun} is complete and undamaged; it has {users} users")
+        render.write_line(f"the backup of {archive.manifest.begun} is complete and undamaged; it has {users}")
         render.write_line(f"it ended at {archive.manifest.ended}")
     return ExitStatus.DONE
 

@@ -32,8 +32,7 @@ from twisted_kv.replica.handlers.deletion_counts import DeletedKeys, Deletion, m
 from twisted_kv.replica.handlers.deletion_log import DeletionLog
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.long_work import Lane, LongWork, WaitBudget
-from twisted_kv.replica.handlers.write_plan import SHORT, WritePlan, WriteSize, fit_together, plan_write
-from twisted_kv.replica.log import proposals
+from twisted_kv.replica.handlers.write_plan import SHORT, WritePlan, WriteSize, fit_together, has_many_bytes, plan_write
 from twisted_kv.replica.log.fair_queue import WAIT_SECONDS
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.proposals import Hold
@@ -197,7 +196,7 @@ class GroupWrites(Handlers):
                 is_composite = is_composite or operation.verb in _COMPOSITE_VERBS
                 has_delete = has_delete or operation.verb == DELETE
         write = CheckedWrite(command, body, {}, CALLER.get(), {}, has_delete)
-        if poll is None and not is_composite and len(body) <= proposals.LARGE_BYTES:
+        if poll is None and not is_composite and not has_many_bytes(len(body)):
             return self._log_short(write)
         # A large request waits in its first attempt too, since its client would have to send it again.
         budget = poll or WaitBudget(self._clock.seconds() + (WAIT_SECONDS if len(body) > WIRE_PART_BYTES else 0.0))

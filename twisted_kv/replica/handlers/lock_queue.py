@@ -24,7 +24,7 @@ from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.constants import LOCK_POLL_SECONDS
 from twisted_kv.replica.contention_settings import QueueSettings
-from twisted_kv.replica.handlers.conflicts import COPIED_NAMES_MAX, EXCLUSIVE, CallKind, CallSet, QueuedCall
+from twisted_kv.replica.handlers.conflicts import COPIED_NAMES_MAX, EXCLUSIVE, WAITS_FOR, CallKind, CallSet, QueuedCall
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_poll import POLLS_MAX, LongPolls
 from twisted_kv.replica.handlers.turn_index import QueuedTurn, TurnIndex
@@ -379,6 +379,6 @@ class LockQueue:
         """Return whether no lock or turn is in a call's way."""
         if locking.delays(call) or (call.kind is CallKind.RESERVATION and self._is_paused()):
             return False
-        if self.turns.heads and call.kind is not CallKind.READ and any(self.turns.delaying(call)):
+        if self.turns.heads and CallKind.TURN in WAITS_FOR[call.kind] and any(self.turns.delaying(call)):
             return False
         return not self._cross_shard.is_locked(call.access, call.shards, call.locks_for)

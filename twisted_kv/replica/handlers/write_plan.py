@@ -1,4 +1,7 @@
-"""Classifies a write by the work that it causes. Only this module decides whether a write is long."""
+"""Classifies a write by the work that it causes. A leader decides only here whether a write is long.
+
+The thresholds are ``extents.LONG_KEYS`` and ``proposals.LARGE_BYTES``.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +48,11 @@ class WritePlan(NamedTuple):
 SHORT = WritePlan()
 
 
+def has_many_bytes(size: int) -> bool:
+    """Return whether this many bytes make a write long. Otherwise, writes of single keys need no plan."""
+    return size > proposals.LARGE_BYTES
+
+
 def plan_write(size: WriteSize, is_cross_group: bool, is_shard_held: bool) -> WritePlan:
     """Decide whether an operation is long, and if so, in which lane it needs a permit (long_work).
 
@@ -56,7 +64,7 @@ def plan_write(size: WriteSize, is_cross_group: bool, is_shard_held: bool) -> Wr
     >>> [plan_write(WriteSize(9000, steps=600), is_cross_group, False).keys for is_cross_group in (False, True)]
     [0, 600]
     """
-    keys, is_large = max(size.steps, size.keys), size.bytes > proposals.LARGE_BYTES
+    keys, is_large = max(size.steps, size.keys), has_many_bytes(size.bytes)
     if is_long(keys) or (size.steps and is_cross_group):
         return WritePlan(Lane.KEYS, keys, max(keys, lane_keys()) if is_large else keys, is_long(size.keys))
     if not is_large:
