@@ -308,6 +308,12 @@ def test_idle_workers_share_one_watcher_while_the_first_partition_is_down(cluste
     end(workers)
 
 
+@pytest.mark.parametrize("length", [4078, 4082])
+def test_a_name_without_room_for_the_layout_key_is_an_empty_queue(cluster: SimulatedCluster, length: int) -> None:
+    queue = cluster.clerk().queue("q" * length)
+    assert (cluster.run(queue.count()), cluster.run(queue.next(wait=0))) == (0, None)
+
+
 @slow
 def test_polling_an_unpartitioned_queue_takes_one_round_trip(cluster: SimulatedCluster) -> None:
     queue = cluster.clerk().queue("q")

@@ -54,6 +54,10 @@ class Caller:
     def queue(self) -> Any:
         return self.clerk.queue(self.name, ttl=TTL)
 
+    @cached_property
+    def partitioned(self) -> Any:
+        return self.clerk.queue(self.name, ttl=TTL, partitions=2)
+
 
 # The latest end of a call, given when it began and when the servers stopped.
 
@@ -117,6 +121,10 @@ def own_once(c: Caller) -> Any:
 
 def waiting_job(c: Caller) -> Any:
     return c.other.queue(c.name).put("work", id="job")
+
+
+def other_partitions(c: Caller) -> Any:
+    return c.other.queue(c.name, partitions=2).count()
 
 
 async def own_job(c: Caller) -> Any:
@@ -243,12 +251,17 @@ ROWS = {
     "JobQueue.cancel": Row(lambda c, t: c.queue.cancel("job", timeout=t), waiting_job, each_request),
     "JobQueue.clear": Row(lambda c, t: c.queue.clear(timeout=t), waiting_job, each_request),
     "JobQueue.count": Row(lambda c: c.queue.count()),
+    "JobQueue.count partitioned": Row(lambda c: c.queue.count(), other_partitions),
+    "JobQueue.count new partitions": Row(lambda c: c.partitioned.count()),
+    "JobQueue.counts partitioned": Row(lambda c, t: c.queue.counts(timeout=t), other_partitions),
     "JobQueue.counts": Row(lambda c, t: c.queue.counts(timeout=t)),
     "JobQueue.jobs": Row(lambda c, t: c.queue.jobs(timeout=t), waiting_job, each_request),
     "JobQueue.next": Row(lambda c: c.queue.next(wait=0), waiting_job, each_request),
     "JobQueue.next empty": Row(lambda c: c.queue.next(wait=WAIT), limit=after_wait),
+    "JobQueue.next partitioned": Row(lambda c: c.queue.next(wait=WAIT), other_partitions, after_wait),
     "JobQueue.next second worker": Row(lambda c: c.queue.next(wait=WAIT), idle_worker, after_wait),
     "JobQueue.put": Row(lambda c, t: c.queue.put("work", timeout=t)),
+    "JobQueue.put partitioned": Row(lambda c, t: c.queue.put("work", id="job", timeout=t), other_partitions),
     "JobQueue.retry": Row(lambda c, t: c.queue.retry("job", timeout=t), failed_job, each_request),
     "JobQueue.retry_all": Row(lambda c, t: c.queue.retry_all(timeout=t), failed_job, each_request),
     "KeyIterator.__anext__": Row(lambda c, t: anext(c.clerk.keys(c.tag, timeout=t)), tagged_keys),

@@ -20,7 +20,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.batching.pending_calls import READ
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import Delete, Is, Put, queue_prefix
-from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Unavailable
+from twisted_kv.errors import BadRequest, KeyTooLong, KVError, NotAuthorized, Unavailable
 from twisted_kv.scheduling.budget import poll_seconds
 from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.scheduling.waiting import gather
@@ -171,6 +171,8 @@ class KnownQueue:
             value = await self._read_copy(0, timeout)
         except NotAuthorized:
             self.is_readable = False
+        except KeyTooLong:
+            pass  # a queue with such a long name has no layout
         else:
             self.is_readable = True
             if self.layout is before:  # otherwise, the value may be older than the cached one
@@ -332,7 +334,7 @@ class KnownQueue:
         return True
 
     def next_partition(self, size: int) -> int:
-        """Return the partition for jobs without an ID. Partitions take turns, and those that are down are skipped."""
+        """Return the partition for jobs without an ID. Partitions take turns, unless their group is down."""
         if size == 1:
             return 0
         last = self._router.random.getrandbits(16) if self._last_partition is None else self._last_partition

@@ -8,6 +8,7 @@ take turns, and credits are limited, so a partition with many jobs cannot starve
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -40,12 +41,14 @@ class Survey:
     Attributes:
         number: increases with each survey that a Clerk starts.
         overdue_at: when workers stop waiting for it.
+        ended_at: when its answer or error arrived.
         jobs: the number of jobs that a worker can take, by partition. None until the answer, and after an error.
     """
 
     def __init__(self, number: int, overdue_at: float) -> None:
         self.number = number
         self.overdue_at = overdue_at
+        self.ended_at = inf
         self.jobs: dict[int, int] | None = None
         self.error: KVError | None = None
 
@@ -151,6 +154,7 @@ class PartitionSearch:
             }
             for partition in self.shuffled([partition for partition, count in survey.jobs.items() if count]):
                 self._credits[partition] = min(survey.jobs[partition], CREDITS_MAX)
+        survey.ended_at = self._router.clock.seconds()
         del self._surveys[section]
         self.survey_ended.happen()
 

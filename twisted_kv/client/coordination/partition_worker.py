@@ -99,16 +99,19 @@ class PartitionWorker(Generic[J]):
     def _is_over(self) -> bool:
         return self._job is not None or self._error is not None or self._queue.search is not self._search
 
+    @property
+    def _is_late(self) -> bool:
+        return self._clock.seconds() >= self._deadline
+
     async def _seek(self, confirms: bool) -> None:
         search = self._search
         while not self._is_over:
             self._note_surveys()
             has_waited = self._clock.seconds() >= self._ends_at
-            is_late = self._clock.seconds() >= self._deadline
             # A pending take may have got the last job, which a survey then does not count.
-            if has_waited and not (self._unconfirmed or self._takes) and (is_late or not search.has_credits):
+            if has_waited and not (self._unconfirmed or self._takes) and (self._is_late or not search.has_credits):
                 return
-            if is_late:
+            if self._is_late:
                 raise Unavailable(f"some partitions of the queue {self._queue.name!r} do not answer: try again")
             if self._must_pause:
                 self._must_pause = False
@@ -134,7 +137,13 @@ class PartitionWorker(Generic[J]):
         """Confirm the partitions that this worker's surveys have found empty, even if the answers were overdue."""
         for survey in [each for each in self._surveys if each.has_ended]:
             del self._surveys[survey]
-            self._unconfirmed.difference_update(each for each, count in (survey.jobs or {}).items() if not count)
+            self._note_empty([each for each, count in (survey.jobs or {}).items() if not count], survey.ended_at)
+
+    def _note_empty(self, partitions: Sequence[int], answered_at: float) -> None:
+        """Confirm that some partitions are empty. Such progress restarts the timeout, so a slow link is no outage."""
+        if not self._unconfirmed.isdisjoint(partitions):
+            self._unconfirmed.difference_update(partitions)
+            self._deadline = max(self._deadline, answered_at + self._router.default_timeout())
 
     async def _confirm(self) -> None:
         """Survey the next section, and then all partitions that are not known to be empty.
@@ -163,14 +172,15 @@ class PartitionWorker(Generic[J]):
         """Survey some sections concurrently. Return whether jobs were found."""
         search = self._search
         surveys = {each: search.survey(each) for each in sections if not self._is_over and self._is_usable(each)}
-        while not (self._is_over or search.has_credits):
+        self._surveys |= {each: None for each in surveys.values() if each.number > self._earlier_surveys}
+        while not (self._is_over or self._is_late or search.has_credits):
             now = self._clock.seconds()
             if not (
                 due := [each.overdue_at for each in surveys.values() if not each.has_ended and each.overdue_at > now]
             ):
                 break
             await self._wait(max(due) - now, search.survey_ended.wait())
-        self._surveys |= {each: None for each in surveys.values() if each.number > self._earlier_surveys}
+            self._note_surveys()
         for section, survey in surveys.items():
             if survey.jobs is not None:
                 continue
@@ -194,7 +204,7 @@ class PartitionWorker(Generic[J]):
                 await self._take(partition)
 
     async def _take(self, partition: int) -> None:
-        if self._is_usable([partition]):
+        if self._is_usable([partition]) and not self._is_late:
             taking = self._takes[partition] = ensureDeferred(self._take_from(self._queue.prefix(partition)))
             taking.addBoth(self._on_taken, partition)
             if partition in self._takes:
@@ -213,7 +223,7 @@ class PartitionWorker(Generic[J]):
             if found.is_locked:  # poll, because an aborted transaction changes no key
                 self._must_pause = True
             else:
-                self._unconfirmed.discard(partition)
+                self._note_empty([partition], self._clock.seconds())
         elif self._job is None:
             self._job, self._search.last_hit = found, partition
         else:
@@ -257,7 +267,8 @@ class PartitionWorker(Generic[J]):
         return ensureDeferred(self._router.pause(seconds))
 
     async def _wait(self, seconds: float, *waits: Deferred[Any]) -> None:
-        """Wait for the first of some Deferreds, for at most ``seconds``. The end of a take also ends the wait."""
+        """Wait for the first of some Deferreds, for at most ``seconds``, or until a take ends or the deadline."""
+        seconds = min(seconds, self._deadline - self._clock.seconds())
         first = first_of([*waits, self._take_ended.wait()])
         with suppress(TimeoutError):
             await (first if seconds == inf else first.addTimeout(max(0.0, seconds), self._clock))

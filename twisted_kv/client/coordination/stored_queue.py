@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import ensureDeferred
 
@@ -13,7 +14,7 @@ from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.calls.new_jobs import checked_id
 from twisted_kv.client.calls.queue_layouts import counting
 from twisted_kv.client.coordination.stored_jobs import GENERATED_ID, JOB_STATES, StoredJob, StoredJobs
-from twisted_kv.errors import BadRequest, KVError, NotAuthorized
+from twisted_kv.errors import BadRequest, KeyTooLong, KVError, NotAuthorized
 from twisted_kv.scheduling.waiting import gather, wait_for_all
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.keys.job_names import JobCounts, sum_of_counts
@@ -29,6 +30,9 @@ from twisted_kv.state_machine.keys.jobs import queue_of, range_of_kind
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
 
 T = TypeVar("T")
+
+_UNREADABLE_LAYOUT: Final = (NotAuthorized, KeyTooLong)
+"""The user may be allowed to read only the jobs, and a long queue name leaves no room for the layout key."""
 
 
 async def count_queues(clerk: KeyCalls, count_max: float, timeout: float | None = None) -> dict[str, JobCounts]:
@@ -54,7 +58,7 @@ class StoredQueue:
     """The jobs of a queue. Each call reads the current layout first.
 
     Args:
-        timeout: applies to each request.
+        timeout: applies to the whole of ``count`` and ``counts``, and to each request of the other calls.
         partitions: the partition count that the program has asked for.
     """
 
@@ -66,33 +70,36 @@ class StoredQueue:
 
     async def count(self) -> int:
         """Return the number of jobs that have not failed. It is 0 only if all partitions were empty together."""
+        router, left = self._clerk._router, self._countdown()
         if self._wanted == self._queue.layout.size == 1:  # an unpartitioned queue needs only one request
             prefix = self._queue.prefix(0)
             steps = counting(range_of_kind(prefix, "value")), Step(READ_STEP, self._queue.layout_key(0))
-            with suppress(NotAuthorized):  # the user may be allowed to read only the jobs
-                (total, _), layout = (await self._clerk._router.read_steps(prefix, Transaction((), steps))).results
+            with suppress(*_UNREADABLE_LAYOUT):
+                (total, _), layout = (await router.read_steps(prefix, Transaction((), steps), left())).results
                 if layout is None:
                     return int(total)
-        prefixes = [*map(self._queue.prefix, range((await self._layout()).size))]
+        prefixes = [*map(self._queue.prefix, range((await self._layout(left())).size))]
         with self._queue.explaining_denial():
-            total = sum(await gather([self._clerk.count(f"{prefix}value/") for prefix in prefixes]))
+            total = sum(await gather([self._clerk.count(f"{prefix}value/", timeout=left()) for prefix in prefixes]))
             if total or len(prefixes) == 1:
                 return total
             # A job may have added its successor to a partition that was already counted.
             read = Transaction((), tuple([counting(range_of_kind(prefix, "value")) for prefix in prefixes]))
-            return sum(count for count, _ in (await self._clerk._router.read_steps(prefixes[0], read)).results)
+            return sum(count for count, _ in (await router.read_steps(prefixes[0], read, left())).results)
 
     async def counts(self) -> JobCounts:
         """Return the number of jobs in each state."""
         return sum_of_counts(await self._counts_by_partition())
 
     async def _counts_by_partition(self) -> list[JobCounts]:
+        left = self._countdown()
         if self._wanted == self._queue.layout.size == 1:  # an unpartitioned queue needs only one request
-            with suppress(NotAuthorized):  # the user may be allowed to read only the jobs
-                counts, (layout,) = await self._partition(0).counts_and_entries([self._queue.layout_key(0)])
+            with suppress(*_UNREADABLE_LAYOUT):
+                counts, (layout,) = await self._partition(0, left()).counts_and_entries([self._queue.layout_key(0)])
                 if layout is None:
                     return [counts]
-        return await self._in_all(await self._layout(), StoredJobs.counts)
+        layout = await self._layout(left())
+        return await self._in_all(layout, StoredJobs.counts, left())
 
     async def count_older_workers(self) -> int:
         """Return the number of idle workers that see only partition 0, if the last call has found other partitions."""
@@ -112,7 +119,8 @@ class StoredQueue:
             for partition, counted in enumerate(counts):
                 # Stopping at the count avoids scanning all delayed jobs, whose keys are among the running ones.
                 wanted = len(found) + getattr(counted, each)
-                await self._partition(partition).collect(each, found, wanted if limit is None else min(wanted, limit))
+                jobs = self._partition(partition, self._timeout)
+                await jobs.collect(each, found, wanted if limit is None else min(wanted, limit))
         return [*found.values()]
 
     async def cancel(self, id: str) -> bool:
@@ -135,22 +143,32 @@ class StoredQueue:
         """Give all partitions the highest partition count that any of them has."""
         await self._queue.repair()
 
-    async def _layout(self) -> QueueLayout:
+    def _countdown(self) -> Callable[[], float]:
+        """Return a function that returns the remaining seconds of a timeout that starts now."""
+        router = self._clerk._router
+        return partial(router.seconds_until, router.deadline_after(self._timeout))
+
+    async def _layout(self, timeout: float | None) -> QueueLayout:
+        router = self._clerk._router
+        deadline = router.deadline_after(timeout)
         if self._wanted > 1:
-            await self._queue.prepare(self._wanted, self._clerk._router.deadline_after(self._timeout))
-        return await self._queue.read(self._timeout)
+            await self._queue.prepare(self._wanted, deadline)
+        return await self._queue.read(router.seconds_until(deadline))
 
-    def _partition(self, partition: int, size: int = 1) -> StoredJobs:
-        return StoredJobs(self._clerk, self._queue.prefix(partition), self._timeout, size)
+    def _partition(self, partition: int, timeout: float | None, size: int = 1) -> StoredJobs:
+        return StoredJobs(self._clerk, self._queue.prefix(partition), timeout, size)
 
-    async def _in_all(self, layout: QueueLayout, call: Callable[[StoredJobs], Coroutine[Any, Any, T]]) -> list[T]:
+    async def _in_all(
+        self, layout: QueueLayout, call: Callable[[StoredJobs], Coroutine[Any, Any, T]], timeout: float | None
+    ) -> list[T]:
+        partitions = [self._partition(each, timeout) for each in range(layout.size)]
         with self._queue.explaining_denial():
-            return await wait_for_all([ensureDeferred(call(self._partition(each))) for each in range(layout.size)])
+            return await wait_for_all([ensureDeferred(call(each)) for each in partitions])
 
     async def _change_all(self, change: Callable[[StoredJobs], Coroutine[Any, Any, int]]) -> int:
-        layout = await self._layout()
+        layout = await self._layout(self._timeout)
         try:
-            return sum(await self._in_all(layout, change))
+            return sum(await self._in_all(layout, change, self._timeout))
         except KVError as error:
             # The other partitions may have been changed.
             error.definite = error.definite and layout.size == 1  # type: ignore[misc]
@@ -158,12 +176,12 @@ class StoredQueue:
 
     async def _change(self, id: str, change: Callable[[StoredJobs, str], Coroutine[Any, Any, bool]]) -> bool:
         """Try a change in each partition that can have the job, beginning with the most likely one."""
-        id, layout = checked_id(id), await self._layout()
+        id, layout = checked_id(id), await self._layout(self._timeout)
         places = [(partition_of_id(id, size), size) for size in reversed(layout.sizes)]
         if GENERATED_ID.fullmatch(id) and 0 < (partition := int(id[-2:], 16) % PARTITIONS_MAX) < layout.size:
             places.insert(0, (partition, layout.size))
         with self._queue.explaining_denial():
-            for place in places:
-                if await change(self._partition(*place), id):
+            for partition, size in places:
+                if await change(self._partition(partition, self._timeout, size), id):
                     return True
         return False
