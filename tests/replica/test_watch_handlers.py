@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -37,6 +38,7 @@ class FakeMachine:
 
     cluster = "ours"
     serving = (1, 2)
+    configuration = SimpleNamespace(shards=(100,) * 4)
     users = Users()
     level = 0
 

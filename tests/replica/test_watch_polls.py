@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from types import SimpleNamespace
 
 import pytest
 from twisted.internet.defer import Deferred, succeed
@@ -27,6 +28,7 @@ class FakeGroup:
         self.beginning = 0
         self.leads, self.level = True, 0
         self.users = Users()
+        self.configuration = SimpleNamespace(shards=(100,) * 4)
         self.read: list[ShardPosition] = []
         self.stopped: list[tuple[int, ...]] = []
         self.polls = WatchPolls(

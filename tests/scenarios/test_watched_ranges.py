@@ -1,13 +1,16 @@
 """Servers record only the watched ranges, and watches are as reliable as with a complete history."""
 
 import pytest
+from twisted.internet.defer import ensureDeferred
 
 from tests.scenarios.joining_groups import joining_groups
 from twisted_kv.client.coordination import shard_changes
 from twisted_kv.replica import running_member
 from twisted_kv.replica.handlers.watch_handlers import HISTORY_KEPT_SECONDS
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
-from twisted_kv.state_machine.commands import ReadChanges
+from twisted_kv.state_machine.commands import FROM_NOW_ON, ReadChanges, ShardPosition
+from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.keys.job_partitions import partition_prefix
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -107,3 +110,47 @@ def test_a_watch_on_an_unrecorded_prefix_does_not_make_another_one_resync(cluste
     cluster.run(clerk.put_many({"config/1": "", "jobs/1": ""}))
     both = [clerk.watch(prefix, after=position) for prefix in ("config/", "jobs/")]
     assert [next_change(cluster, each) for each in both] == ["config/1", "resync"]
+
+
+@pytest.mark.slow
+def test_each_shard_records_only_its_own_partitions_of_a_queue():
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=16) as cluster:
+        cluster.pass_time(1)
+        queues = {name: cluster.clerk().queue(name, partitions=16) for name in "ab"}
+        jobs = [queue.next() for queue in queues.values()]
+        cluster.pass_time(2)
+        histories = cluster._open_cluster.machine(cluster.leader(100)).shards_with_history()
+        for prefix in [partition_prefix(name, partition) for name in queues for partition in range(16)]:
+            assert [each for each in histories if histories[each].records(prefix)] == [shard_of(prefix, 16)]
+        for queue, job in zip(queues.values(), jobs, strict=True):
+            cluster.run(queue.put("work"))
+            assert cluster.run(job, 0.5).value == "work"
+
+
+@pytest.mark.slow
+def test_a_watch_continues_in_a_shard_that_skips_its_range(tmp_path):
+    """Also after the leader has looked for unused ranges, and after the shards have moved."""
+    with joining_groups(tmp_path, [100, 101], shards=2, members=1) as store:
+        store.join(100)
+        store.wait(2)
+        clerk, bounds = store.cluster.clerk("watcher"), ("{a}/", "{a}0")
+        store.run(clerk.put("{a}/0", ""))
+
+        async def follow():
+            positions = {shard: ShardPosition(shard, FROM_NOW_ON) for shard in range(2)}
+            while not (answer := await clerk._watch_requests.next(positions, bounds)).changes:
+                assert not answer.lost
+                if answer.missing:
+                    await clerk._router.find_again(answer.missing, clerk._router.deadline_after(None))
+                positions = positions | answer.positions
+            return [change.key for change in answer.changes], [*answer.lost]
+
+        following = ensureDeferred(follow())
+        store.wait(HISTORY_KEPT_SECONDS + 130)
+        store.join(101)
+        store.leave(100)
+        store.wait(3)
+        histories = store.machine(101).shards_with_history()
+        assert [histories[shard].records("{a}/1") for shard in range(2)] == [False, True]
+        store.run(clerk.put("{a}/1", ""))
+        assert store.run(following) == (["{a}/1"], [])

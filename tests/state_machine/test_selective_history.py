@@ -1,13 +1,20 @@
 """A selective history records only the watched ranges, and never passes for more than it has recorded."""
 
+from itertools import product
 from random import Random
 
 import pytest
 
+from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys import history as history_module
 from twisted_kv.state_machine.keys.history import BEGINNING_ROW, History
 from twisted_kv.state_machine.keys.key_table import KeyTable
-from twisted_kv.state_machine.keys.recorded_ranges import EXACT_RANGES_MAX, RecordedRanges, range_to_record
+from twisted_kv.state_machine.keys.recorded_ranges import (
+    EXACT_RANGES_MAX,
+    RecordedRanges,
+    range_to_record,
+    ranges_by_shard,
+)
 from twisted_kv.state_machine.slices import finish
 
 RANGES = [("a", "b"), ("b", "d"), ("c", "e"), ("", None)]
@@ -15,7 +22,7 @@ RANGES = [("a", "b"), ("b", "d"), ("c", "e"), ("", None)]
 
 def changes_of(history, bounds, revision):
     """Return what a watch from this revision gets, or None if it must resync."""
-    dropped = history.dropped_keys(revision) if history.covers(bounds, (), revision) else None
+    dropped = history.dropped_keys(revision) if history.covers(bounds, None, revision) else None
     if dropped is None or any(is_in(key, bounds) for key in dropped):
         return None
     return [(at, each.key) for at, each in history.after_in_range(revision, "", *bounds) if is_in(each.key, bounds)]
@@ -127,3 +134,18 @@ def test_many_ranges_are_widened_to_their_prefix_and_finally_to_all_keys():
 def test_the_recorded_range_is_short_and_contains_the_watched_one(bounds):
     start, end = range_to_record(bounds)
     assert RecordedRanges(()).extended([(start, end)], 1).covers([bounds]) and len(start) + len(end or "") <= 400
+
+
+def test_a_shard_skips_only_ranges_without_any_of_its_keys(new_seed):
+    """It also records every range that it needs to answer a watch, although recorded ranges are wider."""
+    random, skipped = Random(new_seed), 0
+    keys = sorted("".join(each) for length in range(1, 6) for each in product("ad{}~", repeat=length))
+    for _ in range(2000):
+        first = random.randrange(len(keys) - 40)
+        *inside, end = keys[first : first + random.choice([2, 3, 8, 40])]
+        watched = ranges_by_shard([(inside[0], end)], range(4), 4)
+        recorded = ranges_by_shard([range_to_record((inside[0], end))], range(4), 4)
+        assert all(watched[shard_of(key, 4)] for key in inside), new_seed
+        assert all(RecordedRanges(()).extended(recorded[each], 1).covers(watched[each]) for each in watched), new_seed
+        skipped += not all(watched.values())
+    assert skipped > 20, new_seed

@@ -197,7 +197,8 @@ class KeepHistory(msgspec.Struct, frozen=True, array_like=True, tag="h"):
 
     Result: Done(True). Shards that are not served here are left out.
 
-    If ``ranges`` is given, recording starts for these ranges, or stops for all other keys (RANGES_LEVEL).
+    If ``ranges`` is given, recording starts for these ranges, or stops for all other keys (RANGES_LEVEL). A shard
+    starts to record only the ranges that can contain its keys.
     """
 
     shards: Annotated[tuple[int, ...], msgspec.Meta(max_length=SHARDS_MAX)]

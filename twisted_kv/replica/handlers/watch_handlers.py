@@ -37,7 +37,7 @@ from twisted_kv.state_machine.feature_level import RANGES_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_ranges import merge_ranges
 from twisted_kv.state_machine.keys.range_index import RangeIndex
-from twisted_kv.state_machine.keys.recorded_ranges import ALL_KEYS, range_to_record
+from twisted_kv.state_machine.keys.recorded_ranges import ALL_KEYS, range_to_record, ranges_by_shard
 from twisted_kv.state_machine.readable_ranges import is_expected
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, returning
 from twisted_kv.transport.protocol import KV_WATCH, NotLeading
@@ -64,7 +64,8 @@ class WatchHandlers(Handlers):
         ranges, histories = _ranges_to_record(query, self._machine.level), self._machine.shards_with_history()
         shards = {position.shard for position in query.positions}.intersection(self._machine.serving)
         span = ranges[0][0], ranges[-1][1]
-        starting = [each for each in shards if each not in histories or not histories[each].covers(span, ranges)]
+        own = _by_shard(ranges, shards, self._machine)
+        starting = [each for each in shards if each not in histories or not histories[each].covers(span, own[each])]
         if starting:
             selected = None if ranges == (ALL_KEYS,) else ranges
             started = await self._submit_command(KeepHistory(tuple(sorted(starting)), ranges=selected))
@@ -211,7 +212,8 @@ class WatchPolls:
         """Return a request's answer, or register it as a long poll and return None."""
         query = poll.query
         shards = tuple([position.shard for position in query.positions])
-        self._watched.add(shards, _ranges_to_record(query, self._machine.level), self._clock.seconds())
+        ranges = _ranges_to_record(query, self._machine.level)
+        self._watched.add(_by_shard(ranges, shards, self._machine), self._clock.seconds())
         page = yield from self._read(query)
         if page is None or _has_news(page) or self._count >= POLLS_MAX:
             return page
@@ -394,7 +396,7 @@ class WatchPolls:
         for shards, poll_set in self._poll_sets.items():
             queries = {(poll.ranges, poll.query.is_selective): poll.query for poll in poll_set.polls}.values()
             ranges = {bounds: None for query in queries for bounds in _ranges_to_record(query, level)}
-            self._watched.add(shards, ranges, now)
+            self._watched.add(_by_shard(ranges, shards, self._machine), now)
         for command in self._watched.find_unused(self._machine.shards_with_history(), now):
             if command.ranges is None or level >= RANGES_LEVEL:
                 self._submit(command)
@@ -404,6 +406,12 @@ def _ranges_to_record(query: ReadChanges, level: int) -> tuple[KeyRange, ...]:
     if not query.is_selective or level < RANGES_LEVEL:
         return (ALL_KEYS,)
     return merge_ranges(map(range_to_record, query.ranges or ((query.start, query.end),)))
+
+
+def _by_shard(
+    ranges: Iterable[KeyRange], shards: Iterable[int], machine: GroupMachine
+) -> dict[int, tuple[KeyRange, ...]]:
+    return ranges_by_shard(ranges, shards, len(machine.configuration.shards) or 1)
 
 
 def _ignore_abandoned(failure: Failure) -> None:

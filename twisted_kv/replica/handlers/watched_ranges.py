@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final
 
 from twisted_kv.state_machine.commands import KeepHistory, KeyRange
 from twisted_kv.state_machine.key_ranges import merge_ranges
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.recorded_ranges import ALL_KEYS, EXACT_RANGES_MAX
+
+_NO_KEYS: Final[KeyRange] = ("", "")
+"""Stands for a watch that has no keys in a shard. It still needs the shard's history, to continue from its position."""
 
 
 class WatchedRanges:
@@ -30,12 +34,12 @@ class WatchedRanges:
         """Forget everything."""
         self._shards.clear()
 
-    def add(self, shards: Iterable[int], ranges: Collection[KeyRange], now: float) -> None:
-        """Record a watch. A shard with many watched ranges counts as watched in full."""
-        times = dict.fromkeys(ranges if len(ranges) <= EXACT_RANGES_MAX else [ALL_KEYS], now)
-        for shard in shards:
+    def add(self, shards: Mapping[int, Collection[KeyRange]], now: float) -> None:
+        """Record a watch, given its ranges in each shard. A shard with many ranges counts as watched in full."""
+        for shard, ranges in shards.items():
             watched = self._shards.get(shard) or {ALL_KEYS: now}
-            watched.update(times)
+            for bounds in (ranges or [_NO_KEYS]) if len(ranges) <= EXACT_RANGES_MAX else [ALL_KEYS]:
+                watched[bounds] = now
             self._shards[shard] = watched if len(watched) <= EXACT_RANGES_MAX else {ALL_KEYS: now}
 
     def find_unused(self, histories: Mapping[int, History], now: float) -> Iterator[KeepHistory]:
@@ -47,7 +51,8 @@ class WatchedRanges:
                 shards_of.setdefault(None, []).append(shard)
                 continue
             self._shards[shard] = {bounds: at for bounds, at in watched.items() if now - at < self._range_seconds}
-            if histories[shard].restricted(needed := merge_ranges(self._shards[shard])) is not None:
+            needed = merge_ranges([bounds for bounds in self._shards[shard] if bounds != _NO_KEYS])
+            if histories[shard].restricted(needed) is not None:
                 shards_of.setdefault(needed, []).append(shard)
         for ranges, shards in shards_of.items():
             yield KeepHistory(tuple(shards), False, ranges)

@@ -40,6 +40,7 @@ class ModelHistory:
         kept_since: the revision after which groups must keep all changes, up to their byte limit. None if no history is
             kept.
         recorded: the ranges that a kept history must at least record, each after some revision. None: all keys.
+            Ranges with another shard's tag are included: a shard may skip them, but must not report them as lost.
     """
 
     def __init__(self) -> None:

@@ -6,7 +6,7 @@ decision, and a group never executes a write for a shard that it has lost meanwh
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain
 from typing import Final
@@ -24,6 +24,7 @@ from twisted_kv.state_machine.commands import (
     Done,
     ErrorOutcome,
     EvictSessions,
+    KeyRange,
     Open,
     Operation,
     Outcome,
@@ -52,6 +53,7 @@ from twisted_kv.state_machine.keys.footprints import Footprint, footprint_of
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
+from twisted_kv.state_machine.keys.recorded_ranges import ranges_by_shard
 from twisted_kv.state_machine.keys.records import entry_of
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS, PUT, WRITE_BULK
@@ -328,6 +330,8 @@ class ClientRequests:
         missing: list[int] = []
         revisions: list[int] = []
         left = ROWS_CHUNK_BYTES
+        shards, count = [each.shard for each in query.positions], len(self.group_state.applied.configuration.shards)
+        own = ranges_by_shard(query.ranges or ((query.start, query.end),), shards, count or 1)
         for position in query.positions:
             copy = self.shard_table.serving.get(position.shard)
             if copy is None:
@@ -336,7 +340,7 @@ class ClientRequests:
             keys = copy.unchecked.keys
             if position.revision == FROM_NOW_ON:
                 position = ShardPosition(position.shard, keys.revision + 1)
-            elif (yield from _is_lost(query, keys.history, position.revision, is_visible)):
+            elif (yield from _is_lost(query, own[position.shard], keys.history, position.revision, is_visible)):
                 lost.append(position.shard)
                 continue
             if left > 0:
@@ -425,9 +429,14 @@ def _is_watched(query: ReadChanges, key: str, is_visible: Callable[[str], bool] 
     return is_visible is None or is_visible(key)
 
 
-def _is_lost(query: ReadChanges, history: History, since: int, is_visible: Callable[[str], bool] | None) -> Work[bool]:
-    """Return whether a watch from the revision ``since`` may miss changes that were not recorded, or were dropped."""
-    dropped = history.dropped_keys(since) if history.covers((query.start, query.end), query.ranges, since) else None
+def _is_lost(
+    query: ReadChanges, own: Sequence[KeyRange], history: History, since: int, is_visible: Callable[[str], bool] | None
+) -> Work[bool]:
+    """Return whether a watch from the revision ``since`` may miss changes that were not recorded, or were dropped.
+
+    ``own`` lists the watched ranges that can contain keys of the history's shard.
+    """
+    dropped = history.dropped_keys(since) if history.covers((query.start, query.end), own, since) else None
     for key in dropped or ():
         if _is_watched(query, key, is_visible):
             return True

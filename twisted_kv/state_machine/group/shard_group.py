@@ -22,6 +22,7 @@ from twisted_kv.state_machine.commands import (
     ErrorOutcome,
     EvictSessions,
     KeepHistory,
+    KeyRange,
     Open,
     Outcome,
     PageAt,
@@ -53,6 +54,7 @@ from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
+from twisted_kv.state_machine.keys.recorded_ranges import ranges_by_shard
 from twisted_kv.state_machine.large_dict import free_some
 from twisted_kv.state_machine.leader_tasks import Task
 from twisted_kv.state_machine.members import RECOVERIES_SPACE, Recoveries
@@ -526,11 +528,15 @@ class GroupMachine:
         return returning(INCOMPLETE) if command is None else self._handle(GROUP_COMMANDS.decode(command))
 
     def _keep_history(self, command: KeepHistory) -> Work[Done]:
+        own: Mapping[int, tuple[KeyRange, ...]] = {}
+        if command.is_kept and command.ranges is not None:
+            own = ranges_by_shard(command.ranges, command.shards, len(self.configuration.shards) or 1)
         for shard in command.shards:
             copy = self.shard_table.serving.get(shard)
             if copy is not None:
-                yield from copy.contents.keep_history(command.is_kept, command.ranges)
-                yield STEP_WORK * len(command.ranges or ())
+                ranges = own.get(shard, command.ranges)
+                yield from copy.contents.keep_history(command.is_kept, ranges)
+                yield STEP_WORK * len(ranges or ())
         return APPLIED
 
     def _raise_revisions(self, command: RaiseRevisions) -> Done:

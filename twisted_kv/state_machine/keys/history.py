@@ -222,14 +222,14 @@ class History:
         """Return whether the changes to a key are recorded."""
         return self.is_kept and (self.ranges is None or key in self.ranges)
 
-    def covers(self, bounds: KeyRange, parts: Sequence[KeyRange] = (), revision: int | None = None) -> bool:
+    def covers(self, bounds: KeyRange, parts: Sequence[KeyRange] | None = None, revision: int | None = None) -> bool:
         """Return whether a range, or just these parts of it, has been recorded from a revision on, or is now.
 
         The oldest changes may have been dropped nevertheless (see ``dropped_keys``).
         """
         if self.ranges is None:
             return self.is_kept
-        return self.ranges.covers([bounds], revision) or (bool(parts) and self.ranges.covers(parts, revision))
+        return self.ranges.covers([bounds], revision) or (parts is not None and self.ranges.covers(parts, revision))
 
     def oldest_revision(self, bounds: KeyRange) -> int | None:
         """Return the oldest revision at which a range can be read, or None if it is not recorded."""
@@ -381,7 +381,7 @@ class History:
         The view is cached, and keeps the old values itself, so it stays usable when the history drops those changes.
         The exception is when a large revision is dropped before the view has processed it.
         """
-        if not self.covers((start, end), (), revision + 1):
+        if not self.covers((start, end), None, revision + 1):
             return None
         past = next((each for each in self._past_ranges if each.contains(revision, start, end)), None)
         if past is None:

@@ -2,6 +2,7 @@
 
 A range is added when a watch first asks for it, and remembers since when it has been recorded. A watch from an earlier
 position must resync. The number of ranges is bounded: once there are many, a new one is widened to cover its neighbors.
+A shard skips the ranges whose keys all have another shard's tag.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Final, NamedTuple
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.key_prefixes import whole_levels
 from twisted_kv.state_machine.key_ranges import common_prefix, end_of_prefix, merge_ranges, range_of
-from twisted_kv.state_machine.key_shards import has_whole_tag
+from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
 
 ALL_KEYS: Final[KeyRange] = ("", None)
 EXACT_RANGES_MAX: Final = 16
@@ -104,6 +105,24 @@ def range_to_record(bounds: KeyRange) -> KeyRange:
     if has_whole_tag(prefix):
         return _range_of_prefix(prefix[: prefix.index("}", prefix.index("{")) + 1])
     return _range_of_prefix(prefix) if is_long else bounds
+
+
+def ranges_by_shard(ranges: Iterable[KeyRange], shards: Iterable[int], count: int) -> dict[int, tuple[KeyRange, ...]]:
+    """Return the ranges that can contain keys of each shard, out of ``count`` shards. This is a rule of the log.
+
+    >>> ranges_by_shard([("{a}/", "{a}0"), ("{a}", "{b}")], [0, 1], 2)
+    {0: (('{a}', '{b}'),), 1: (('{a}', '{b}'), ('{a}/', '{a}0'))}
+    """
+    shared: list[KeyRange] = []
+    tagged: dict[int, list[KeyRange]] = {}
+    for start, end in ranges:
+        head = start[: start.find("}", start.find("{") + 1) + 1]
+        if end is not None and has_whole_tag(head) and end <= head[:-1] + "~":
+            tagged.setdefault(shard_of(head, count), []).append((start, end))
+        else:
+            shared.append((start, end))
+    everywhere = tuple(shared)
+    return {shard: (*everywhere, *tagged[shard]) if shard in tagged else everywhere for shard in shards}
 
 
 def _shortened(end: str) -> str | None:
