@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import secrets
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import islice
 
@@ -23,6 +24,7 @@ COLLECTION = {f"field{number}": FIELD for number in range(200)}
 """Large enough for pages, which have no time to live. A much larger one would displace the whole history that moves
 with its shard, so the watch of the run would resync."""
 WATCHES_PER_STEP = 20
+FILLING_THREADS = 20
 HASH_COST = 16
 """The usual cost takes 16 MiB, which the application's heap keeps or returns unpredictably, like a leak."""
 
@@ -73,9 +75,14 @@ class Churn:
 
     def fill_audit_log(self) -> None:
         """Fill the controllers' audit log."""
-        for _ in range(RECORDS_MAX // 2):
-            self._add_user("filler")
-            self._admin.remove_user("filler")
+
+        def add_and_remove(number: int) -> None:
+            for _ in range(RECORDS_MAX // 2 // FILLING_THREADS):
+                self._add_user(f"filler{number}")
+                self._admin.remove_user(f"filler{number}")
+
+        with ThreadPoolExecutor(FILLING_THREADS) as pool:
+            [*pool.map(add_and_remove, range(FILLING_THREADS))]
 
     def expire_collection(self, number: int) -> None:
         """Write a collection that expires without being read again."""
