@@ -16,6 +16,9 @@ from twisted_kv.memory.process_memory import ProcessMemory
 COLLECT_SECONDS: Final = 60.0
 COLLECT_SHARE: Final = 0.0002
 """The fraction of time spent collecting. Collections block the reactor, so a server with many objects has fewer."""
+GARBAGE_OBJECTS_MAX: Final = 10_000
+"""A server that makes much garbage collects whenever it has about this many objects, within BUSY_COLLECT_SHARE."""
+BUSY_COLLECT_SHARE: Final = 0.002
 TRIMMED_BYTES_MAX: Final = 128 * MIB
 """Only a process up to this size returns the gaps in its heap to the system.
 
@@ -45,6 +48,16 @@ def freeze_gc() -> None:
     gc.set_threshold(_YOUNG_OBJECTS_MAX)
 
 
+def pause_seconds(collection_seconds: float, objects_per_second: float) -> float:
+    """Return the time until the next collection, given the duration of the last one and the rate of garbage.
+
+    >>> [round(pause_seconds(0.1, rate)) for rate in (0, 50, 10_000)]
+    [500, 200, 50]
+    """
+    needed_share = collection_seconds * objects_per_second / GARBAGE_OBJECTS_MAX
+    return collection_seconds / min(max(needed_share, COLLECT_SHARE), BUSY_COLLECT_SHARE)
+
+
 class Collector:
     """Collects all garbage from time to time.
 
@@ -54,14 +67,15 @@ class Collector:
     """
 
     def __init__(self) -> None:
-        self._pause_seconds = 0.0
+        self._pause_seconds = self._waited_seconds = 0.0
 
     def tick(self) -> None:
         """Collect garbage if it is due. Call this every COLLECT_SECONDS."""
-        self._pause_seconds -= COLLECT_SECONDS
-        if self._pause_seconds <= 0:
+        self._waited_seconds += COLLECT_SECONDS
+        if self._waited_seconds >= self._pause_seconds:
             began = thread_time()
-            gc.collect()
-            self._pause_seconds = (thread_time() - began) / COLLECT_SHARE
+            found = gc.collect()
+            self._pause_seconds = pause_seconds(thread_time() - began, found / self._waited_seconds)
+            self._waited_seconds = 0.0
         if ProcessMemory().private_bytes("self") <= TRIMMED_BYTES_MAX:
             return_free_memory()
