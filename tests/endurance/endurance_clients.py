@@ -232,7 +232,6 @@ def main(rate: float, fills: int, host_directory: str) -> None:
         for fill in (churn.fill_key_cache, churn.fill_cursors, churn.fill_audit_log):
             insist(fill)
     record("caches")
-    # The watch also makes all shards keep their histories throughout the run.
     with admin, clerk, clerk.watch(WatchedKeys.PREFIX) as watch:
         watched = WatchedKeys(watch, clerk.put)
         etcd, redis = Etcd([address for address, _ in kv_hosts.HOSTS], kv_hosts.PASSWORD), kv_hosts.connect()

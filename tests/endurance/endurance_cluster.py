@@ -28,8 +28,7 @@ HOSTS, LASTING, OTHERS = (1, 2, 3), 1, (2, 3)
 LOG_BYTES_MAX = 2**20
 """The log is so short that each quarter of a run has many checkpoints."""
 HISTORY_BYTES = 4 * 2**20
-"""The history of watches is always at this limit. Otherwise its size would follow the calls and the restarts. The
-busiest shard's share must outlast a fault, or the watch of the run would resync."""
+"""The busiest shard's share of the history must outlast a fault, or the watch of the run would resync."""
 SHUFFLED_SHARDS = 6
 MOVE_SECONDS = 0.2
 """Moving a shard back before it has arrived would only cancel its move."""

@@ -23,6 +23,7 @@ from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired, Raise
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, empty_configuration
 from twisted_kv.state_machine.controller import loss_records, moves
 from twisted_kv.state_machine.controller.config_changes import apply_change, readdress
+from twisted_kv.state_machine.controller.config_history import ConfigurationHistory
 from twisted_kv.state_machine.controller.user_changes import apply_user_change
 from twisted_kv.state_machine.controller.view_service import end_epoch
 from twisted_kv.state_machine.controller_commands import (
@@ -188,8 +189,10 @@ class ControllerMachine:
         return () if self._cluster else (InitCluster(),)
 
     def take_changes(self) -> Changes:
+        for num in self._new_nums:
+            self._store(CONFIGURATION_SPACE, _number_name(num), _to_json(self._history[num]))
         rows = self._changed
-        self._changed = {}
+        self._changed, self._new_nums = {}, []
         for name, value in self._sessions.take_changes().items():
             rows[MACHINE_SHARD, 0, SESSION_SPACE, name] = value
         return Changes(dropped=[], rows=ChangedRows.from_rows(rows))
@@ -205,7 +208,8 @@ class ControllerMachine:
 
     def clear(self) -> None:
         self._cluster = ""
-        self._history = [empty_configuration()]
+        self._history = ConfigurationHistory(empty_configuration())
+        self._new_nums: list[int] = []
         self._claims = Claims(self._store)
         self._moves = moves.Moves(self._claims, self._store)
         self._losses = loss_records.LossRecords(self._store)
@@ -297,7 +301,7 @@ class ControllerMachine:
                 "BadRequest", f"no cluster can have {command.shards} shards, {command.value_bytes_max} bytes"
             )
         self._cluster = command.cluster
-        self._history = [empty_configuration(command.shards, command.value_bytes_max)]
+        self._history = ConfigurationHistory(empty_configuration(command.shards, command.value_bytes_max))
         self._store(CLUSTER_SPACE, "id", command.cluster)
         self._store_newest()
         return Done(self._cluster)
@@ -487,7 +491,7 @@ class ControllerMachine:
         return None
 
     def _store_newest(self) -> None:
-        self._store(CONFIGURATION_SPACE, _number_name(self._newest.num), _to_json(self._newest))
+        self._new_nums.append(self._newest.num)  # its row is much larger, so take_changes makes it
 
     def _store(self, space: str, name: str, value: str | None) -> None:
         self._changed[MACHINE_SHARD, 0, space, name] = value
@@ -549,7 +553,7 @@ class ControllerMachine:
     def _load_configuration(self, text: str) -> None:
         configuration = _from_json(text, _decode_configuration, "configuration")
         if configuration.num == 0:
-            self._history = [configuration]
+            self._history = ConfigurationHistory(configuration)
         elif configuration.num == len(self._history):
             self._history.append(configuration)
             self._note_joins(configuration)

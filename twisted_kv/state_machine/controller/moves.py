@@ -71,10 +71,12 @@ class Moves:
         configuration, arrived = history[num], self._hidden_until(member)
         if arrived <= num:
             return configuration
-        known = history[: arrived + 1]
+        known = history[arrived]
         shards, holders, sources = [*configuration.shards], [*configuration.holders], [*configuration.sources]
         for shard, (holder, source) in enumerate(zip(configuration.holders, configuration.sources, strict=True)):
-            if holder and source and holder.gid == member.gid and holder not in _owners(known, shard, holder.num):
+            if not (holder and source and holder.gid == member.gid):
+                continue
+            if holder not in _owners(history, known, shard, holder.num):
                 shards[shard], holders[shard], sources[shard] = source.gid, source, history[source.num].sources[shard]
         return replace(configuration, shards=tuple(shards), holders=tuple(holders), sources=tuple(sources))
 
@@ -109,13 +111,13 @@ class Moves:
         """Commit a move unless it was cancelled; return whether its source may hand the shard over."""
         if not 0 <= move.shard < len(history[-1].shards):
             return False
-        owners = [*_owners(history, move.shard, down_to=move.source_num)]
+        owners = [*_owners(history, history[-1], move.shard, down_to=move.source_num)]
         kept = [owner.num for owner in owners if self._identity(owner) != LOST]
         if kept[-2:] != [move.destination.num, move.source_num] or move.destination not in owners:
             return False
-        earlier = [each.holders[move.shard] for each in history[move.source_num + 1 : move.destination.num]]
+        earlier = (history[num].holders[move.shard] for num in range(move.source_num + 1, move.destination.num))
         unseen = max(move.source_num, self._hidden_until(move.destination))
-        cancelled = [each for each in earlier if each is not None and each.num > unseen]
+        cancelled = (each for each in earlier if each is not None and each.num > unseen)
         if move.is_unconfirmed and any(each.gid == move.destination.gid for each in cancelled):
             return False  # the request may belong to a cancelled move to the same group
         self._mark(str(move.shard), move.destination.num)
@@ -174,9 +176,9 @@ def _name_of(member: GroupEntry | ShardOwner | Arrive) -> str:
     return f"{member.gid}.{member.joined}"
 
 
-def _owners(history: Sequence[Configuration], shard: int, down_to: int) -> Iterator[ShardOwner]:
-    """Yield a shard's holders from the newest back to configuration ``down_to``, skipping canceled moves."""
-    owner = history[-1].holders[shard]
+def _owners(history: Sequence[Configuration], first: Configuration, shard: int, down_to: int) -> Iterator[ShardOwner]:
+    """Yield a shard's holders from ``first`` back to configuration ``down_to``, skipping canceled moves."""
+    owner = first.holders[shard]
     while owner is not None and owner.num >= down_to:
         yield owner
         owner = history[owner.num].sources[shard]
