@@ -156,19 +156,60 @@ def test_commands_that_need_a_failing_group_leave_the_shared_queue(server: Simul
         assert client.received(seconds) == ["OK"]
 
 
+def write_together(keys: Keys, first: Connection, second: Connection) -> None:
+    """Send two writes that have only the group of ``keys.a`` in common."""
+    first.send(f"MSET {keys.dead} 1 {keys.a} 1")
+    second.send(f"MSET {keys.b} 1 {{redis:{keys.a}}} 1")
+
+
+def cause_conflict(server: SimulatedRedis, keys: Keys, first: Connection, second: Connection) -> None:
+    """Make a batch with the keys of ``write_together`` fail, by changing a key that it has read."""
+    cluster, other = server.cluster, server.cluster.clerk()
+    write_together(keys, first, second)
+    assert first.received() == second.received() == ["OK"]
+    cluster.run(other.increment(f"redis:{keys.a}"))
+    first.send(f"INCR {keys.dead}", f"INCR {keys.a}")
+    second.send(f"INCR {keys.b}", f"INCR {{redis:{keys.a}}}")
+    for _ in range(5):
+        cluster.run(other.increment(f"redis:{keys.a}"))
+    assert len(first.received()) == len(second.received(0)) == 2
+    assert f"redis:{keys.b}" in server.stores[""]._contended
+
+
 @pytest.mark.slow
-def test_a_shared_write_is_coordinated_by_a_group_that_all_its_clients_need(server: SimulatedRedis) -> None:
+@pytest.mark.parametrize("after_conflict", [False, True])
+def test_a_shared_write_is_coordinated_by_a_group_that_all_its_clients_need(
+    server: SimulatedRedis, after_conflict: bool
+) -> None:
     keys, first, second = Keys(server), server.connect(), server.connect()
+    if after_conflict:
+        cause_conflict(server, keys, first, second)
 
     def count_begun() -> list[int]:
         machines = [server.cluster._open_cluster.machine(server.cluster.leader(gid)) for gid in server.cluster.groups]
         return [machine.cross_shard.begun for machine in machines]
 
     before = count_begun()
-    first.send(f"MSET {keys.dead} 1 {keys.a} 1")
-    second.send(f"MSET {keys.b} 1 {{redis:{keys.a}}} 1")
+    write_together(keys, first, second)
     assert first.received() == second.received() == ["OK"]
     begun = {gid for gid, now, then in zip(server.cluster.groups, count_begun(), before, strict=True) if now > then}
     owners = server.cluster.run(server.cluster.clerk().configuration()).shards
     assert begun == {owners[shard_of(f"redis:{keys.a}", SHARDS)]}
     assert sum(count_begun()) == sum(before) + 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+@pytest.mark.parametrize("after_conflict", [False, True])
+def test_a_group_that_has_just_failed_delays_no_client_that_shared_its_writes(
+    server: SimulatedRedis, fault: str, after_conflict: bool
+) -> None:
+    cluster, keys, stuck, client = server.cluster, Keys(server), server.connect(), server.connect()
+    if after_conflict:
+        cause_conflict(server, keys, stuck, client)
+    for _ in range(2):
+        write_together(keys, stuck, client)
+        assert stuck.received() == client.received() == ["OK"]
+    getattr(cluster, fault)(*cluster.groups[keys._gid])
+    write_together(keys, stuck, client)
+    assert client.received(0.3) == ["OK"] and stuck.received(0) == []

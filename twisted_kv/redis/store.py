@@ -38,6 +38,9 @@ SHARED_BYTES_MAX: Final = 64 * KIB
 MSET_BYTES_MAX: Final = 14 * MIB
 """A larger MSET is divided, since it would not fit into a transaction."""
 
+_Needed = Mapping[LeaderClient | None, int]
+"""The leaders of the groups that some commands need, each with one of its shards."""
+
 
 class RedisStore:
     """Executes one user's commands on keys in their stored form. Methods raise the errors of a Clerk.
@@ -97,10 +100,13 @@ class RedisStore:
         if not jobs:
             return []
         queue: CommandQueue | None = None
-        if any(job.keys for job in jobs):
+        needed: _Needed = {}
+        if keys := [key for job in jobs for key in job.keys]:
             self._shards = await self._reader.count_shards()
-            queue = await self._queue_for(jobs, is_shared)
+            needed = self._find_needed(keys)
+            queue = await self._queue_for(keys, needed, is_shared)
         replies = Replies(len(jobs), self._clock.seconds() + CALL_TIMEOUT_SECONDS, self.withdraw_cancelled)
+        replies.groups = needed
         for place, job in enumerate(jobs):
             self._route(job, replies, place, queue)
         return await replies.done
@@ -206,27 +212,29 @@ class RedisStore:
         for queue in ready:
             queue.start()
 
-    async def _queue_for(self, jobs: Sequence[QueuedCommand], is_shared: bool) -> CommandQueue | None:
-        """Return one queue for all the jobs, which keeps their order, or None if each goes to its shard's queue."""
+    def _find_needed(self, keys: Sequence[str]) -> _Needed:
+        router = self._clerk.router
+        if len(groups := router.leaders_of(range(self._shards))) == 1:
+            return {leader: shards[0] for leader, shards in groups.items()}
+        return {router.leader_of(shard): shard for shard in shards_of(keys, self._shards)}
+
+    async def _queue_for(self, keys: Sequence[str], needed: _Needed, is_shared: bool) -> CommandQueue | None:
+        """Return one queue for a client's jobs, which keeps their order, or None if each goes to its shard's queue."""
         now = self._clock.seconds()
         if now < self._by_shard_until:
             return None
         if self._contended and (now > self._contended_until or len(self._contended) > 10 * BATCH_KEYS):
             self._contended.clear()
-        keys, groups = [key for job in jobs for key in job.keys], self._clerk.router.leaders_of(range(self._shards))
         is_shared = is_shared and len(keys) <= BATCH_KEYS
         for key in keys if self._contended else ():
             if key in self._contended:
                 return self.queue_of(self._contended[key], is_shared)
-        if len(groups) == 1:
-            return self.queue_of(frozenset(groups), is_shared)
-        needed = {self._clerk.router.leader_of(shard): shard for shard in shards_of(keys, self._shards)}
         if len(needed) > 1 and is_shared and not self._is_failing(needed):
             return self.queue_of(await self._anchors.choose(needed))
         return self.queue_of(frozenset(needed), is_shared)
 
-    def _is_failing(self, shards: Mapping[LeaderClient | None, int]) -> bool:
-        """Return whether any of these groups, each given with one of its shards, has no leader."""
+    def _is_failing(self, shards: _Needed) -> bool:
+        """Return whether any of these groups has no leader."""
         # A batch that only writes contacts most of its groups through the listener's own Clerk.
         others = map(self._shared.background.clerk().router.leader_of, shards.values())
         return None in shards or any(each is not None and each.monitor.is_failing for each in chain(shards, others))

@@ -8,8 +8,9 @@ wait for it.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from itertools import compress, islice
+from itertools import chain, islice
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -20,7 +21,6 @@ from twisted_kv.client.calls.turns import Turn, Wanted
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, ENTRY_BYTES_MAX
 from twisted_kv.errors import BadRequest, GroupFull, KVError, Unavailable, ValueTooLarge
-from twisted_kv.redis.execution.anchors import ANCHORED
 from twisted_kv.redis.execution.channels import PREFIX as CHANNELS
 from twisted_kv.redis.execution.commits import Commit, ViewChanges
 from twisted_kv.redis.execution.full_groups import run_without_growth
@@ -51,15 +51,14 @@ ATTEMPTS_MIN: Final = CONFLICTS_BEFORE_TURN + 2
 """A batch gets this many attempts, however long they take."""
 SHARED_POLL_SECONDS: Final = 0.1
 """The long poll timeout for a write shared by several clients, so that it can be withdrawn and divided."""
-PROBED_SECONDS: Final = 2.0
-"""Before a shared write, a group that has not responded for this long must respond to a read."""
 
 
 class CommandBatch:
     """Runs a batch of commands, one attempt at a time.
 
     Args:
-        groups: the name of its queue, which contains the leaders that all of the commands need.
+        groups: the name of its queue.
+        groups_of_clients: returns, for each client, the leaders of the groups that its commands need.
         serve: serves the blocked clients that wait for keys which a command has filled.
         is_given_up: returns whether the attempt must not be committed, since some of its clients have gone.
 
@@ -80,6 +79,7 @@ class CommandBatch:
         shared: SharedParts,
         writes: RecentWrites,
         groups: Collection[object],
+        groups_of_clients: Callable[[], Sequence[Collection[object]]],
         serve: Callable[[View], Any] | None,
         is_given_up: Callable[[], bool],
     ) -> None:
@@ -88,6 +88,7 @@ class CommandBatch:
         self._shared = shared
         self._writes = writes
         self._groups = groups
+        self._groups_of_clients = groups_of_clients
         self._serve = serve
         self._is_given_up = is_given_up
         self._clock = shared.background.clock
@@ -233,13 +234,10 @@ class CommandBatch:
             return Commit(view.used, steps, shard_count, bool(self._full), turn, gates)
 
         commit: Commit = await run_one(view, encode)
-        if commit.is_cross_shard and ANCHORED in self._groups:
-            leader_of = self._clerk.router.leader_of
-            commit.key = next((key for at, key in commit.shards.items() if leader_of(at) in self._groups), commit.key)
         if paged:
             await self._shared.sweeper.register(paged)
         if commit.is_cross_shard and self.is_shared:
-            await self._wait_for_other_groups(view, commit, shard_count)
+            await self._prepare_shared(view, commit, shard_count)
         # A contender may have written a key before it was read here. So in the end only the store decides.
         yields = bool(view.used) and self.conflicts < CONFLICTS_BEFORE_TURN and not self.is_long
         if yields and await self._writes.has_lost(view.used.keys(), self._attempt_began):
@@ -269,20 +267,22 @@ class CommandBatch:
             if timer is not None and timer.active():
                 timer.cancel()
 
-    async def _wait_for_other_groups(self, view: View, commit: Commit, shard_count: int) -> None:
-        """Wait until each group of a write has responded recently.
+    async def _prepare_shared(self, view: View, commit: Commit, shard_count: int) -> None:
+        """Protect the clients of a shared write from the failure of groups that they do not need.
 
-        This happens before the write, so that the batch can still be split if one of these groups is down.
+        The group that most clients need coordinates the write. Each group that only some of them need must first
+        respond to a read, because the batch can no longer be split once it is sent.
         """
-        leader_of = self._clerk.router.leader_of
+        leader_of, clients = self._clerk.router.leader_of, self._groups_of_clients()
         keys = {leader_of(shard): key for shard, key in commit.shards.items()}
-        if len(keys) > 1 and not all(leader in self._groups for leader in keys):
-            for shard in {*shards_of([*view.found.keys() - view.guessed], shard_count)}:
-                keys.pop(leader_of(shard), None)
-            clerk, since = self._shared.background.clerk(), self._clock.seconds() - PROBED_SECONDS
-            leaders = map(clerk.router.leader_of, shards_of([*keys.values()], shard_count))
-            is_silent = [leader is None or leader.monitor.heard_at < since for leader in leaders]
-            await clerk.get_many(compress(keys.values(), is_silent))
+        if len(keys) < 2:
+            return
+        counts = Counter(chain(*clients))
+        if clients:
+            commit.key = keys[max(keys, key=counts.__getitem__)]
+        skipped = {leader for leader, count in counts.items() if count == len(clients)}
+        skipped.update(map(leader_of, {*shards_of([*view.found.keys() - view.guessed], shard_count)}))
+        await self._shared.background.clerk().get_many([key for leader, key in keys.items() if leader not in skipped])
 
     async def _take_turn(self, last: View) -> None:
         seconds = turn_seconds(self._attempt_seconds, self._turn_count)

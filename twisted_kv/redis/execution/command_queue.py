@@ -11,7 +11,7 @@ shared queue.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
@@ -55,6 +55,7 @@ class Replies:
         done: fires with the list when it is complete.
         deadline: the clock time before which the jobs must start.
         moves: how often the jobs have moved to another queue after a conflict.
+        groups: the leaders of the groups that the jobs need.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Replies:
         self._on_cancelled = on_cancelled
         self._is_cancelled = self._is_begun = False
         self.moves = 0
+        self.groups: Collection[object] = ()
         self._whole = whole
         self.deadline = deadline
         self.done: Deferred[list[Reply]] = FastDeferred(self._cancel)
@@ -168,9 +170,9 @@ class CommandQueue:
         self._take_jobs(self._clock.seconds())
         self._reader.begin_iteration()
         serve = self._serve if self._shared.waiters.by_key and self._serves_waiters else None
-        groups = () if isinstance(self.name, int) else self.name
+        groups, writes = () if isinstance(self.name, int) else self.name, self._store.writes
         self._batch = batch = CommandBatch(
-            self._clerk, self._reader, self._shared, self._store.writes, groups, serve, self._is_given_up
+            self._clerk, self._reader, self._shared, writes, groups, self._groups_of_clients, serve, self._is_given_up
         )
         batch.view.is_shared = self.is_shared
         ensureDeferred(self._execute(batch))
@@ -188,6 +190,9 @@ class CommandQueue:
             batch.committing.cancel()
         else:
             batch.withdraw()
+
+    def _groups_of_clients(self) -> list[Collection[object]]:
+        return [each.groups for each in {replies.whole for _, replies, _ in self._jobs}]
 
     def _is_given_up(self) -> bool:
         assert self._batch is not None
