@@ -7,9 +7,9 @@ from twisted.internet.defer import gatherResults
 
 from tests.scenarios.bank_cluster import opened_bank
 from tests.scenarios.test_hot_keys import run_callers
-from twisted_kv import Increment
+from twisted_kv import Increment, KVError
 from twisted_kv.replica.tasks.contention import Contention
-from twisted_kv.transport.protocol import SHARD_FINISH
+from twisted_kv.transport.protocol import SHARD_FINISH, SHARD_LOCK
 
 pytestmark = pytest.mark.slow
 LATENCY = 0.01
@@ -85,3 +85,25 @@ def test_constant_conflicts_cost_little_throughput(bank, monkeypatch):
     in_parallel = count_commits()
     monkeypatch.setattr(Contention, "was_contended", lambda *_: True)
     assert in_parallel > 0.85 * count_commits()
+
+
+def test_a_group_that_is_down_blocks_the_other_keys_for_one_vote_timeout(bank):
+    bank.cluster.pause(*bank.cluster.groups[102])
+    add(bank.clerks[0], bank.keys[:3]).addErrback(lambda failure: failure.trap(KVError))
+    bank.wait_until(lambda: bank.is_locked(101))
+    assert seconds_of(bank, bank.clerks[1].put(bank.keys[1], "1")) < 1.2
+
+
+def test_a_group_that_is_too_slow_for_parallel_votes_gets_more_time_in_order(bank):
+    """The group with the lowest gid is then asked first, while the transaction blocks no other keys."""
+    hub, slow = bank.cluster._open_cluster.hub, bank.cluster.leader(100)
+    send = hub.send_request
+
+    def send_late(request):
+        is_late = request.verb == SHARD_LOCK and request.target == slow
+        bank.cluster.clock.callLater(1.4 * is_late, send, request)
+
+    hub.send_request = send_late
+    bank.cluster.run(add(bank.clerks[0], bank.keys[2::-1]))
+    assert 1.4 < seconds_of(bank, add(bank.clerks[0], bank.keys[2::-1])) < 1.7
+    assert values(bank) == [2, 2, 2, 0, 0, 0]

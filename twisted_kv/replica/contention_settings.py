@@ -57,7 +57,6 @@ class CoordinatorSettings:
         first_vote_seconds: a transaction is aborted if no group has voted or reported progress after this time.
         other_votes_seconds: a transaction is also aborted if the next vote does not arrive within this time, because a
             group may be down, and a shard move can cause a deadlock.
-        parallel_votes_seconds: that limit if all groups are asked in parallel, so that the slowest one votes last.
         unordered_votes: a transaction that has locks out of order waits for a lock for this many times the duration of
             its votes. That is enough for another transaction to finish, unless the two are in a deadlock.
         contended_seconds: after a key was found locked, the transactions on it lock in order for this long.
@@ -76,7 +75,6 @@ class CoordinatorSettings:
     retry_seconds: float = 0.05
     first_vote_seconds: float = 2.0
     other_votes_seconds: float = 1.0
-    parallel_votes_seconds: float = 1.7
     unordered_votes: int = 3
     contended_seconds: float = 1.0
     in_order_seconds_max: float = 1.5
@@ -88,8 +86,7 @@ class CoordinatorSettings:
     hot_factor: int = 3
 
     def __post_init__(self) -> None:
-        assert self.check_seconds < self.other_votes_seconds <= self.parallel_votes_seconds
-        assert self.parallel_votes_seconds + self.check_seconds < self.first_vote_seconds, "the longest time for a lock"
+        assert self.check_seconds < self.other_votes_seconds <= self.first_vote_seconds
         assert self.retry_seconds < lock_wait_seconds(self.other_votes_seconds, 0), "a later part must be able to wait"
         assert self.suspect_waiters_max < LEVEL_3_OPEN_MAX and self.queued_max < OPEN_MAX, "others need capacity too"
         assert 1 < self.active_max < OVERLOAD_MIN, "the lock must never be idle, nor overloaded by one coordinator"

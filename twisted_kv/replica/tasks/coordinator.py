@@ -351,10 +351,11 @@ class Coordinator:
 
         A transaction that waits for one group while it has locks in a later one may be in a deadlock. It cannot return
         those locks, because another leader might still use their votes. So it waits only briefly, and is then aborted.
-        A redirect makes its client retry immediately, and the retry locks in order.
+        A redirect makes its client retry immediately, and the retry locks in order. So does the retry after a group
+        was too slow, because that group is then suspected.
         """
         began, seconds, key = self._clock.seconds(), 0.0, next(iter(voting.shards))
-        voting.waits_for, next_seconds = dict.fromkeys(groups, _SILENT), self._settings.parallel_votes_seconds
+        voting.waits_for, next_seconds = dict.fromkeys(groups, _SILENT), self._settings.other_votes_seconds
         for _ in range(2):
             asking = [self._request_vote(voting, gid, groups[gid], seconds, next_seconds) for gid in groups]
             for contention in filter(None, map(contention_in, await gather([*map(ensureDeferred, asking)]))):
