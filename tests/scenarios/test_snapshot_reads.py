@@ -191,3 +191,12 @@ def test_reads_of_a_changing_key_leave_time_for_two_phase_commit(bank, read):
         assert cluster.run(read(bank.clerk, [bank.ann, bank.bob])) == {bank.ann: "9", bank.bob: "11"}
     cluster.run(writing)
     cluster.pass_time(1)
+
+
+@pytest.mark.parametrize("read", [by_get_many, by_steps])
+def test_a_timeout_that_is_too_short_for_two_phase_commit_is_used_for_the_rounds(bank, read):
+    bank.cluster.network(delay=(0.05, 0.05))
+    bank.cluster.run(bank.clerk.put_many(dict.fromkeys(bank.accounts, "1")))
+    before, bank.clerk.router.default_timeout = count_entries(bank), lambda: 0.3
+    assert bank.cluster.run(read(bank.clerk, bank.accounts)) == dict.fromkeys(bank.accounts, "1")
+    assert count_entries(bank) == before

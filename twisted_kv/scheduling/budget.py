@@ -118,7 +118,15 @@ def seconds_needed(work_seconds: float) -> float:
 
 
 def can_try_reads(rounds: int, round_seconds: float, seconds_left: float) -> bool:
-    """Return whether some rounds of reads across groups leave time for two-phase commit after a conflict."""
+    """Return whether to spend time on rounds of reads across groups, which need two-phase commit after a conflict.
+
+    They must leave time for it, unless it would not end in time even without them.
+
+    >>> [can_try_reads(2, 0.2, seconds_left) for seconds_left in (0.6, 1.0, 2.0)]
+    [True, False, True]
+    """
+    if seconds_left < JITTER_SECONDS + CROSS_GROUP_WRITES * round_seconds:
+        return True
     return seconds_needed((rounds + CROSS_GROUP_WRITES) * round_seconds) < seconds_left
 
 

@@ -87,7 +87,7 @@ async def read_transaction(
 async def _read_until_stable(router: KeyRouter, hot: HotKeys, parts: Sequence[_Part], deadline: float) -> bool:
     """Read the parts in rounds, and return whether there was a round in which none had changed.
 
-    This always leaves time for two-phase commit. Keys that keep changing are remembered, and use that immediately.
+    Keys that keep changing are remembered, and use two-phase commit immediately.
     """
     clock, keys = router.clock, [key for part in parts for key in part.keys]
     seconds = max([router.write_seconds(part.keys[0]) for part in parts])
