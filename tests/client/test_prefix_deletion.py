@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.client.sent_requests import requests_of
-from twisted_kv import NotAuthorized, Put
+from twisted_kv import KVError, NotAuthorized, Put
 from twisted_kv.client.calls import prefix_deletion
 from twisted_kv.codec import Malformed
 from twisted_kv.replica.handlers import group_handlers
@@ -112,3 +112,20 @@ def test_a_key_that_a_committed_transaction_has_yet_to_create_is_deleted(cluster
     assert cluster.run(deleting) == 2
     cluster.run(writing)
     assert cluster.run(other.count()) == 0
+
+
+def test_the_read_counts_toward_the_timeout_of_an_unresponsive_group(cluster: SimulatedCluster) -> None:
+    clerk = store(cluster, 40)
+    cluster.pause(*cluster.groups[100])
+    began = cluster.now
+    with pytest.raises(KVError):
+        cluster.run(clerk.delete_prefix("a/", timeout=0.5))
+    assert cluster.now - began < 0.52
+
+
+@pytest.mark.parametrize("round_trip", [0.2, 0.3, 0.4])
+def test_the_read_takes_no_time_from_the_deletions_on_a_slow_link(cluster: SimulatedCluster, round_trip: float) -> None:
+    clerk = store(cluster, 40)
+    cluster.network(delay=(round_trip / 2, round_trip / 2))
+    cluster.run(clerk.put_many({key_in(cluster, gid): "" for gid in (100, 101)}))
+    assert cluster.run(clerk.delete_prefix("a/", timeout=0.5)) == 40

@@ -8,11 +8,10 @@ group reports nothing.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Mapping, Sequence
-from contextlib import suppress
 from itertools import count
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.key_scans import KeyScan
@@ -66,10 +65,11 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
     async def delete_in_group(leader: LeaderClient | None, parts: Mapping[str, dict[int, str]]) -> None:
         for prefix, keys in parts.items():
             step = deletion_in_shard(prefix or _FIRST_KEY, end_of_prefix(prefix) or _LAST_KEY)
-            deadline = router.deadline_after(timeout)
+            began, deadline = router.clock.seconds(), router.deadline_after(timeout)
             few, unknown = await _find_occupied(router, leader, prefix, [*keys], deadline)
-            # The time that the read has waited for an unresponsive group counts toward the timeout.
-            seconds = timeout if leader is not None and leader.leader_known else router.seconds_until(deadline)
+            if leader is not None and leader.leader_known:  # the timeout counts from the leader's last response
+                deadline += max(0.0, leader.monitor.heard_at - began)
+            seconds: float | None = router.seconds_until(deadline)
             # Shards that may have many keys go one at a time, so that the group serves other calls in between.
             for shards in filter(None, [few, *[[shard] for shard in unknown]]):
                 deletions = [add(delete_ranges(router, keys[shard], (step,), seconds)) for shard in shards]
@@ -105,17 +105,31 @@ async def _find_occupied(
 ) -> tuple[Sequence[int], Sequence[int]]:
     """Return the shards of a group that have a few keys with this prefix, and the shards that may have any number.
 
-    The read is only an optimization. It gets half of the time, and an error, as from an older server, is ignored.
+    The read is only an optimization. An error, as from an older server, is ignored. If the group has no leader after
+    half of the time, the read is canceled, because the shards may be in another group.
     """
-    if leader is not None and not has_whole_tag(prefix) and router.known_shards > 1:
-        bounds, names = (prefix, end_of_prefix(prefix)), (router.caller, router.cluster)
-        query = SCANS.encode(ReadRange(tuple(shards), *bounds, False, FEW_KEYS, 0, "occupied", *names))
-        with suppress(KVError):
-            until = router.clock.seconds() + poll_seconds(router.seconds_until(deadline))
-            page, _ = await leader.call(KV_SCAN, query, until, is_write=False)
-            if isinstance(page, RangePage):
-                return page.values, page.missing
-    return (), shards
+    if leader is None or has_whole_tag(prefix) or router.known_shards <= 1:
+        return (), shards
+    bounds, names = (prefix, end_of_prefix(prefix)), (router.caller, router.cluster)
+    query = SCANS.encode(ReadRange(tuple(shards), *bounds, False, FEW_KEYS, 0, "occupied", *names))
+    reading = ensureDeferred(leader.call(KV_SCAN, query, deadline, is_write=False))
+    timer, is_given_up = Timer(router.clock), False
+
+    def give_up_without_leader() -> None:
+        nonlocal is_given_up
+        if is_given_up := not leader.leader_known:
+            reading.cancel()
+
+    timer.start(poll_seconds(router.seconds_until(deadline)), give_up_without_leader)
+    try:
+        page, _ = await reading
+    except (KVError, CancelledError) as error:
+        if isinstance(error, CancelledError) and not is_given_up:
+            raise
+        page = None
+    finally:
+        timer.stop()
+    return (page.values, page.missing) if isinstance(page, RangePage) else ((), shards)
 
 
 async def delete_ranges(router: Router, key: str, steps: tuple[Step, ...], timeout: float | None) -> tuple[int, ...]:
