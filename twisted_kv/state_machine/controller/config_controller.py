@@ -104,6 +104,7 @@ class ControllerMachine:
     def __init__(self, on_event: Callable[[ConfigurationCreated], None] = lambda _: None) -> None:
         self._on_event = on_event
         self._changed: dict[tuple[int, int, str, str], Value | None] = {}
+        self._new_nums: list[int] = []
         self.clear()
 
     def apply(self, index: int, command: bytes) -> Configured | Done | ErrorOutcome | Expired | SetMembers:
@@ -209,7 +210,7 @@ class ControllerMachine:
     def clear(self) -> None:
         self._cluster = ""
         self._history = ConfigurationHistory(empty_configuration())
-        self._new_nums: list[int] = []
+        self._new_nums = []
         self._claims = Claims(self._store)
         self._moves = moves.Moves(self._claims, self._store)
         self._losses = loss_records.LossRecords(self._store)
