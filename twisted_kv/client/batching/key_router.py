@@ -340,12 +340,15 @@ class KeyRouter:
         """Return how long a write to a key's group takes, or 0 if there is no estimate.
 
         Without a recent write to that group, this is the time of its last read, or of the slowest write to another.
+        A Clerk that has long waited for an overloaded key has neither, and uses part of its old estimate. With 0, it
+        would get the key when it has no time left to use it. With all of it, one slow write could make it starve.
         """
         shards = self._group_of_shard
         group = shards[shard_of(key, len(shards))] if shards else None
         if group is not None and (seconds := group.writes.request_time.seconds or group.reads.request_time.seconds):
             return seconds
-        return max([each.writes.request_time.seconds for each in self._groups.values()], default=0.0)
+        elsewhere = max([each.writes.request_time.seconds for each in self._groups.values()], default=0.0)
+        return elsewhere or (0.0 if group is None else group.writes.request_time.aged_seconds)
 
     def on_aborted(self, call: Call, abort: Abort, write_seconds: float) -> None:
         delay = self.aborts.prepare_retry(call, abort, self.clock.seconds(), write_seconds)

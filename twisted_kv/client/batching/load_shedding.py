@@ -7,6 +7,7 @@ outcomes of its writes unknown. No call is rejected while the queue is short or 
 from __future__ import annotations
 
 from collections import deque
+from math import ldexp
 from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
@@ -46,6 +47,11 @@ class RequestTime:
     def seconds(self) -> float:
         """The duration, or 0 if no request has ended recently."""
         return self._seconds if self._clock.seconds() < self._measured_at + VALID_SECONDS else 0.0
+
+    @property
+    def aged_seconds(self) -> float:
+        """The duration, halved for every VALID_SECONDS that have passed since it was measured."""
+        return ldexp(self._seconds, -int(max(0.0, self._clock.seconds() - self._measured_at) // VALID_SECONDS))
 
     @property
     def backlog_seconds(self) -> float:
