@@ -13,7 +13,7 @@ from twisted_kv import Clerk, Increment
 
 PARTITIONS: Final = 64
 WORKLOADS: Final = {
-    "put": "a put",
+    "put": "a write of a random key",
     "transaction": "a transaction that increments two random keys",
     "job": f"a job is added, taken and finished, in one queue with {PARTITIONS} partitions",
     "mix": "60% gets, 20% puts, 8% reads of five keys, 4% transactions, 4% jobs, 2% locks and 2% puts with a scan",
