@@ -120,7 +120,7 @@ def test_a_restarted_controller_has_the_same_history():
     )
     controllers.chronicle.check_history(booted, "ctl-0")
     assert controllers.checker.violations == []
-    booted._history[0] = empty_configuration(3)
+    booted._history = [empty_configuration(3), *booted.history[1:]]
     controllers.chronicle.check_history(booted, "ctl-0")
     assert controllers.found == [CONFIGURATIONS]
 
@@ -188,7 +188,7 @@ def test_the_numbers_of_shards_need_the_fewest_moves():
 def test_a_changed_history_is_detected():
     controllers = Controllers()
     controllers.change(Join(groups(1, 2)))
-    history = controllers.machines[1]._history
+    history = controllers.machines[1]._history = [*controllers.machines[1].history]
     history[1] = msgspec.structs.replace(history[1], shards=(2,) * SHARDS)
     controllers.apply(OpenAdminSession(bytes([1] * 16)))
     assert controllers.found == [CONFIGURATIONS]
