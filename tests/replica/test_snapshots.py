@@ -9,7 +9,6 @@ from twisted.internet.task import Clock, deferLater
 
 from tests.replica.replica_fakes import InlineDisk
 from tests.support.row_helpers import write_rows
-from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.snapshots import SNAPSHOT_SECONDS_MAX, SNAPSHOTS_MAX, Snapshots
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.rows import Row, RowKey
@@ -165,7 +164,7 @@ def test_a_snapshot_that_is_opened_during_a_stop_is_closed(env, monkeypatch):
     answer = snapshots.handle_rows(ROWS_REQUEST.encode(RowsRequest(7, 0, None, 1000)))
     snapshots.stop()
     disk.work()
-    answer.addErrback(lambda failure: failure.trap(Overloaded))
+    assert ROWS_ANSWER.decode(answer.result).snapshot == 0
     assert clock.getDelayedCalls() == []
     with pytest.raises(sqlite3.ProgrammingError, match="closed"):
         opened.rows(None, 1000)

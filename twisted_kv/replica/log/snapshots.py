@@ -135,7 +135,10 @@ class Snapshots:
             return EXPIRED
         if not _is_valid(at):
             return EXPIRED
-        number = request.snapshot or await self._begin()
+        try:
+            number = request.snapshot or await self._begin()
+        except Overloaded:  # the replica has stopped
+            return EXPIRED
         opened = self._open.get(number)
         if opened is None:
             return EXPIRED
