@@ -267,7 +267,7 @@ class TakeTurn(msgspec.Struct, frozen=True, array_like=True):
         age: seconds since the call began. The oldest call gets the next turn.
         delays_locks: whether the locks of two-phase commit wait too.
         read, written: what the attempt reads, and what it writes. Others may share a turn on a key that it only reads.
-        read_ranges, written_ranges: the ranges that the attempt scans. Those that it also writes to are in
+        read_ranges, written_ranges: the ranges that the attempt scans. If it also writes to one, that is in
             ``written_ranges``.
     """
 

@@ -71,7 +71,7 @@ class TurnIndex:
     """The turns in one lock queue.
 
     Attributes:
-        heads: the number of an attempt → its turns that are not parked. Those of different attempts never conflict.
+        heads: the number of an attempt → its turns that are not parked. Different attempts' heads never conflict.
         keys: the accesses of all heads.
     """
 

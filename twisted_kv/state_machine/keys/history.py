@@ -179,7 +179,7 @@ class History:
         self._changes: dict[int, _Revision] = {}
         self._keys: dict[int, tuple[str, ...] | _Measured] = {}
         self.ranges: RecordedRanges | None = None
-        # The revision of each number, from the one before the oldest. Those that equal their numbers may be missing.
+        # The revision of each number, from the one before the oldest. Revisions equal to their number may be missing.
         self._revisions: dict[int, int] = {}
         self._restricted_at = -1
         # While rows are loaded: the number that the history must reach.
