@@ -31,3 +31,10 @@ def test_plans_determine_the_shape_of_a_run():
     for shape in shapes(plan_of_five):
         settings, drift = shape.knobs.settings, shape.knobs.drift
         assert settings.heartbeat_ticks / (1 - drift) < settings.election_ticks / (1 + drift)
+
+
+def test_a_new_member_can_replay_the_log_in_a_bounded_number_of_messages():
+    shapes = [draw_shape(World(seed).random_for("shape"), PLANS["recoveries"]) for seed in range(100)]
+    tiny = [shape for shape in shapes if shape.knobs.settings.append_bytes_max <= 300]
+    assert max(shape.log_bytes_max for shape in tiny) == 150_000
+    assert max(shape.log_bytes_max for shape in shapes) == 1 << 20

@@ -29,6 +29,10 @@ FRAGMENT_BYTES_MIN: Final = LARGE_VALUE_CHARACTERS[1] * FRAGMENT_BYTES // COMMAN
 The largest value then has as many fragments as a real server's largest command.
 """
 
+LOG_MESSAGES_MAX: Final = 500
+"""The longest log of a run that adds members, in messages. With the default settings, a log fills 32."""
+SMALL_ENTRY_BYTES: Final = 100
+
 
 class Shape(msgspec.Struct, frozen=True):
     """The parameters of a run that are drawn from its seed, apart from the faults.
@@ -147,6 +151,8 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
         # With lost deletions, the linearizability check would take too long.
         simple = {"full_mix": False, "conditional": 0.0, "coordination": not shape.old_directories}
         shape = msgspec.structs.replace(shape, single_writer_clients=0, **simple)
+    if hints.replacements or hints.recoveries:
+        shape = _with_replayable_log(shape)
     if hints.mistakes:
         shape = _with_mistake(random, shape, one_of(random, hints.mistakes))
     if shape.wire:
@@ -162,6 +168,16 @@ def draw_shape(random: Random, plan: Plan) -> Shape:
 def draw_consensus(random: Random, wanted: str, gids: Iterable[int]) -> Mapping[int, str]:
     """Return the consensus core of the controllers and of each group."""
     return {gid: one_of(random, tuple(CORE_KINDS)) if wanted == MIXED else wanted for gid in gids}
+
+
+def _with_replayable_log(shape: Shape) -> Shape:
+    """Limit the log to ``LOG_MESSAGES_MAX`` messages.
+
+    A new member replays the whole log, one message per round trip. With tiny messages that is no faster than the
+    clients write, so each new member would need twice as long as the previous one until the log is compacted.
+    """
+    message_bytes = max(shape.knobs.settings.append_bytes_max, SMALL_ENTRY_BYTES)
+    return msgspec.structs.replace(shape, log_bytes_max=min(shape.log_bytes_max, LOG_MESSAGES_MAX * message_bytes))
 
 
 def _with_mistake(random: Random, shape: Shape, mistake: str) -> Shape:
