@@ -94,6 +94,18 @@ def test_a_group_that_is_down_blocks_the_other_keys_for_one_vote_timeout(bank):
     assert seconds_of(bank, bank.clerks[1].put(bank.keys[1], "1")) < 1.2
 
 
+@pytest.mark.parametrize("fault", ["pause", "kill"])
+def test_locks_out_of_order_are_released_early_if_an_earlier_group_is_down(bank, fault):
+    getattr(bank.cluster, fault)(*bank.cluster.groups[100])
+    adding = add(bank.clerks[0], bank.keys[2::-1])
+    bank.wait_until(lambda: bank.is_locked(101))
+    assert seconds_of(bank, bank.clerks[1].put(bank.keys[1], "1")) < 0.4
+    for _ in range(40):
+        bank.cluster.pass_time(0.1)
+        assert not bank.is_locked(101)
+    adding.addErrback(lambda failure: failure.trap(KVError))
+
+
 def test_a_group_that_is_too_slow_for_parallel_votes_gets_more_time_in_order(bank):
     """The group with the lowest gid is then asked first, while the transaction blocks no other keys."""
     hub, slow = bank.cluster._open_cluster.hub, bank.cluster.leader(100)

@@ -59,6 +59,7 @@ class CoordinatorSettings:
             group may be down, and a shard move can cause a deadlock.
         unordered_votes: a transaction that has locks out of order waits for a lock for this many times the duration of
             its votes. That is enough for another transaction to finish, unless the two are in a deadlock.
+        unordered_seconds_min: it waits as long for a group that has not answered, but at least this time.
         contended_seconds: after a key was found locked, the transactions on it lock in order for this long.
         in_order_seconds_max: if locking the remaining groups in order would take longer, they are asked together.
         suspect_seconds: how long a group is suspected after it has failed to vote in time. Transactions probe a
@@ -76,6 +77,7 @@ class CoordinatorSettings:
     first_vote_seconds: float = 2.0
     other_votes_seconds: float = 1.0
     unordered_votes: int = 3
+    unordered_seconds_min: float = 0.2
     contended_seconds: float = 1.0
     in_order_seconds_max: float = 1.5
     suspect_seconds: float = 30.0
@@ -86,7 +88,7 @@ class CoordinatorSettings:
     hot_factor: int = 3
 
     def __post_init__(self) -> None:
-        assert self.check_seconds < self.other_votes_seconds <= self.first_vote_seconds
+        assert self.check_seconds < self.unordered_seconds_min < self.other_votes_seconds <= self.first_vote_seconds
         assert self.retry_seconds < lock_wait_seconds(self.other_votes_seconds, 0), "a later part must be able to wait"
         assert self.suspect_waiters_max < LEVEL_3_OPEN_MAX and self.queued_max < OPEN_MAX, "others need capacity too"
         assert 1 < self.active_max < OVERLOAD_MIN, "the lock must never be idle, nor overloaded by one coordinator"

@@ -197,6 +197,8 @@ class Coordinator:
                 self._release(voting)
             elif now >= voting.abort_at:
                 self._run(self._time_out, id_, voting)
+            elif voting.has_asked_all:
+                self._limit_unordered_locks(voting, now)
         old: dict[TransactionId, dict[AskHome, SeenLock]] = {}
         for lock, seen in self._ages.update(now):
             old.setdefault(lock.id, {})[lock] = seen
@@ -351,10 +353,10 @@ class Coordinator:
 
         A transaction that waits for one group while it has locks in a later one may be in a deadlock. It cannot return
         those locks, because another leader might still use their votes. So it waits only briefly, and is then aborted.
-        A redirect makes its client retry immediately, and the retry locks in order. So does the retry after a group
-        was too slow, because that group is then suspected.
+        A redirect makes its client retry immediately, and the retry locks in order.
         """
-        began, seconds, key = self._clock.seconds(), 0.0, next(iter(voting.shards))
+        began, seconds, key = self._clock.seconds(), 0.0, voting.own_key
+        voting.has_asked_all = True
         voting.waits_for, next_seconds = dict.fromkeys(groups, _SILENT), self._settings.other_votes_seconds
         for _ in range(2):
             asking = [self._request_vote(voting, gid, groups[gid], seconds, next_seconds) for gid in groups]
@@ -363,13 +365,29 @@ class Coordinator:
             groups = {gid: groups[gid] for gid, reason in voting.waits_for.items() if reason == WAITS_FOR_LOCK}
             if not groups or not self._is_open(voting.id):
                 return
-            if all(self._sender.gid_of(shard) < min(groups) for shard in voting.votes):
+            if not self._has_locks_after(voting, min(groups)):
                 if self._gid > min(groups):
                     self._end_reservation(voting)
                 voting.waits_for = {}
                 return
             seconds = self._settings.limit_unordered_wait(self._clock.seconds() - began)
         voting.abort_text = REDIRECT + key
+
+    def _limit_unordered_locks(self, voting: Voting, now: float) -> None:
+        """Retry a transaction in order if a group is slow to vote while it has locks in a later one.
+
+        Locking in order would not have blocked those keys. The group is suspected only until that retry can time out,
+        because it may merely have paused.
+        """
+        slow = [gid for gid, reason in voting.waits_for.items() if reason != WAITS_FOR_LOCK]
+        usual_seconds = self._settings.limit_unordered_wait(max(voting.vote_seconds, default=0.0))
+        seconds = max(self._settings.unordered_seconds_min, usual_seconds) + voting.extra_seconds
+        if slow and now >= voting.advanced_at + seconds and self._has_locks_after(voting, min(slow)):
+            self._suspect(slow, self._settings.first_vote_seconds)
+            self._give_up(voting, REDIRECT + voting.own_key)
+
+    def _has_locks_after(self, voting: Voting, gid: int) -> bool:
+        return any(self._sender.gid_of(shard) >= gid for shard in voting.votes)
 
     async def _lock(self, voting: Voting, gid: int, shards: tuple[int, ...], next_seconds: float) -> None:
         """Ask one group for its vote, once. A part waits in that group's lock queue only after it has met a lock."""
@@ -480,10 +498,12 @@ class Coordinator:
     async def _time_out(self, _: TransactionId, voting: Voting) -> None:
         """Abort a transaction that has waited too long for some groups, and mark those groups as suspect."""
         if voting.waits_for:  # else all have voted
-            self._suspected_until.update(
-                dict.fromkeys(voting.waits_for, self._clock.seconds() + self._settings.suspect_seconds)
-            )
+            self._suspect(voting.waits_for, self._settings.suspect_seconds)
             await self._abort(voting)
+
+    def _suspect(self, gids: Iterable[int], seconds: float) -> None:
+        for gid in gids:
+            self._suspected_until[gid] = max(self._suspected_until.get(gid, 0.0), self._clock.seconds() + seconds)
 
     async def _abort(self, voting: Voting, text: str = "") -> None:
         if not text:

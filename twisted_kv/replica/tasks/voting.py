@@ -29,6 +29,7 @@ class Voting:
         concludes: whether the coordinating group reserves its own keys in memory and executes its steps with the
             decision (Conclude), instead of logging a lock.
         may_ask_all: whether the groups may still be asked in parallel. Only a small transaction's first attempt may.
+        has_asked_all: whether they were.
         reserved, reserved_keys: the shards of that reservation, and the number of keys that it visits.
         advanced_at: when it last made progress.
         deadline: the last moment at which an abort still reaches its client in time.
@@ -58,6 +59,7 @@ class Voting:
     blind: Footprint = field(default_factory=Footprint)
     concludes: bool = False
     may_ask_all: bool = False
+    has_asked_all: bool = False
     reserved: tuple[int, ...] = ()
     reserved_keys: int = 0
     advanced_at: float = inf
@@ -81,6 +83,11 @@ class Voting:
     @property
     def tokens(self) -> Tokens:
         return tuple(sorted({token for vote in self.votes.values() for token in vote.tokens}))
+
+    @property
+    def own_key(self) -> str:
+        """A key in the coordinator shard. A redirect to it keeps the same coordinator."""
+        return min(self.shards, key=lambda key: self.shards[key] != self.id[0])
 
     @property
     def holds_keys(self) -> bool:
