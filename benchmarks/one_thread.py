@@ -23,7 +23,7 @@ LOADS: Final = {"put": "put", "get": "get", "lock and release": "lock"}
 
 
 def start_etcd(workspace: Workspace, about: list[str]) -> Iterator[Turn]:
-    """Start three members, which make their own certificates, and their client. Raises Failed."""
+    """Start three members and their client. Raises Failed."""
     try:
         etcd, directory = SecuredEtcd(find_server()), workspace.servers / "etcd"
     except Missing as missing:

@@ -1,6 +1,6 @@
 """One thread with a client of etcd for Python: ``python -m benchmarks.loads.blocking_etcd CERTIFICATES PORT``.
 
-It connects to the leader, as a Clerk does. CERTIFICATES is a file with those of all members.
+It connects to the leader, as a Clerk does. CERTIFICATES is the file with the authority's certificate.
 """
 
 from __future__ import annotations
