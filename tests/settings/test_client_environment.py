@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from twisted_kv import BadRequest, Credentials
-from twisted_kv.blocking import Clerk
-from twisted_kv.settings.client_environment import find_controllers, find_credentials
+from twisted_kv.blocking import Clerk, ControllerClerk
+from twisted_kv.settings.client_environment import CredentialsFile, find_controllers, find_credentials
 from twisted_kv.testing import RealStore
 
 TLS = ["tls:kv1:7001"]
@@ -100,3 +100,18 @@ def test_a_guarantee_that_is_given_up_is_reported_once(kv_store: RealStore, setu
     errors = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stderr
     [line] = [line for line in errors.splitlines() if "given controllers" in line]
     assert line.startswith(beginning)
+
+
+@pytest.mark.slow
+def test_the_credentials_argument_can_be_the_path_of_a_file(tmp_path: Path, kv_store: RealStore) -> None:
+    file = tmp_path / "app.toml"
+    with pytest.raises(BadRequest, match=r"app\.toml cannot be read"):
+        Clerk(credentials=str(file))
+    with RealStore() as other, Clerk(other.endpoint) as direct:
+        direct.put("store", "the file's")
+        file.write_text(CredentialsFile((other.endpoint,)).text)
+        with Clerk(credentials=str(file)) as clerk, ControllerClerk(credentials=file) as admin:
+            assert clerk.get("store") == "the file's", "the file overrides the environment"
+            assert other.endpoint in repr(admin.query())
+        with Clerk(kv_store.endpoint, credentials=file) as clerk:
+            assert clerk.get("store") == "", "the argument overrides the file"

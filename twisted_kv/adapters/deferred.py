@@ -13,7 +13,7 @@ from asyncio import AbstractEventLoop, _get_running_loop
 from collections.abc import Sequence
 from functools import partial
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from twisted.internet.defer import Deferred, DeferredList
@@ -27,7 +27,7 @@ from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.credentials import Credentials, load_security, make_login
 from twisted_kv.errors import BadRequest
 from twisted_kv.scheduling.twisted_internals import has_log_begun
-from twisted_kv.settings.client_environment import find_controllers, find_credentials
+from twisted_kv.settings.client_environment import find_controllers, find_credentials, read_credentials_file
 from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secured
 from twisted_kv.transport.network import PBNetwork
 
@@ -42,8 +42,9 @@ class Clerk(clerk.Clerk):
         controllers: the controllers' Twisted client endpoint strings, as a sequence or a comma-separated string.
             Defaults to the TWISTED_KV_CONTROLLERS environment variable or, if that is not set, a local ``kv-node``.
         reactor: the reactor to use for connections and timeouts. Defaults to the installed reactor.
-        credentials: the credentials for servers that require authentication. With ``tls:`` endpoints, the default comes
-            from the same environment variables that ``twisted-kv`` reads.
+        credentials: the credentials for servers that require authentication, or the path of a credentials file, which
+            also provides the default ``controllers``. With ``tls:`` endpoints, the default comes from the same
+            environment variables that ``twisted-kv`` reads.
         timeout: the default timeout for calls, in seconds.
         follow_any_cluster: whether to keep working if an unrelated cluster takes over all the controllers' addresses.
             By default, calls then fail, unless the new cluster was restored from a backup of the original one.
@@ -73,10 +74,11 @@ class Clerk(clerk.Clerk):
         controllers: Endpoints | None = None,
         reactor: Any = None,
         *,
-        credentials: Credentials | None = None,
+        credentials: Credentials | str | os.PathLike[str] | None = None,
         timeout: float = CALL_TIMEOUT_SECONDS,
         follow_any_cluster: bool = False,
     ) -> None:
+        controllers, credentials = _read_if_path(controllers, credentials)
         parts = _make_parts(controllers, reactor, credentials, timeout)
         super().__init__(*parts)
         self._own_network, self.timeout, self._router.follows_any_cluster = parts[-1], timeout, follow_any_cluster
@@ -101,8 +103,9 @@ class ControllerClerk(controller_clerk.ControllerClerk):
         controllers: the controllers' Twisted client endpoint strings, as a sequence or a comma-separated string.
             Defaults to the TWISTED_KV_CONTROLLERS environment variable or, if that is not set, a local ``kv-node``.
         reactor: the reactor to use for connections and timeouts. Defaults to the installed reactor.
-        credentials: the credentials for servers that require authentication. With ``tls:`` endpoints, the default comes
-            from the same environment variables that ``twisted-kv`` reads.
+        credentials: the credentials for servers that require authentication, or the path of a credentials file, which
+            also provides the default ``controllers``. With ``tls:`` endpoints, the default comes from the same
+            environment variables that ``twisted-kv`` reads.
         timeout: the default timeout for calls, in seconds.
 
     Raises:
@@ -120,9 +123,10 @@ class ControllerClerk(controller_clerk.ControllerClerk):
         controllers: Endpoints | None = None,
         reactor: Any = None,
         *,
-        credentials: Credentials | None = None,
+        credentials: Credentials | str | os.PathLike[str] | None = None,
         timeout: float = CALL_TIMEOUT_SECONDS,
     ) -> None:
+        controllers, credentials = _read_if_path(controllers, credentials)
         parts = _make_parts(controllers, reactor, credentials, timeout)
         super().__init__(*parts, check_endpoint if parts[-1].security is None else check_secured)
         self._own_network, self.timeout = parts[-1], timeout
@@ -154,6 +158,14 @@ def redirect_clients() -> None:
 def _process_name() -> str:
     """Return the host name and the current process ID, since twistd forks after a program has created its Clerks."""
     return f"{platform.node()}:{os.getpid()}"
+
+
+def _read_if_path(controllers: Endpoints | None, credentials: object) -> tuple[Endpoints | None, Credentials | None]:
+    """Return a client's controllers and credentials, reading them from a file if ``credentials`` is a path."""
+    if isinstance(credentials, str | os.PathLike) and (path := os.fspath(credentials)):
+        listed, found = read_credentials_file(path)
+        return listed if controllers is None else controllers, found
+    return controllers, cast("Credentials | None", credentials or None)
 
 
 def _make_parts(

@@ -7,6 +7,7 @@ see what this module copies. The docstrings describe Deferreds, so their words a
 from __future__ import annotations
 
 import inspect
+import os
 from collections.abc import Callable
 from typing import Any, Final, TypedDict, TypeVar
 
@@ -21,7 +22,7 @@ BLOCKS: Final = (("async for ", "for "), ("async with ", "with "), ("await ", ""
 class ClientOptions(TypedDict, total=False):
     """Keyword arguments of every client besides its controllers, as in twisted_kv."""
 
-    credentials: Credentials | None
+    credentials: Credentials | str | os.PathLike[str] | None
     timeout: float
 
 
