@@ -9,6 +9,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import redis
 
 from tests.support.certificates import Certificates
 from twisted_kv.blocking import Clerk
@@ -101,3 +102,15 @@ def test_a_module_reads_the_address_of_the_real_store_at_its_import(tmp_path: Pa
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT), "PYTEST_ADDOPTS": ""}
     environment["TWISTED_KV_CONTROLLERS"] = "tls:127.0.0.1:1"
     subprocess.run(command, cwd=tmp_path, env=environment, timeout=120, check=True)
+
+
+@pytest.mark.slow
+class TestWithOptions:
+    @pytest.fixture
+    def kv_store_options(self) -> dict[str, bool]:
+        return {"redis": True}
+
+    def test_the_fixture_opens_the_requested_port(self, kv_store: RealStore) -> None:
+        with redis.Redis.from_url(kv_store.redis_url) as client, Clerk() as clerk:
+            client.set("colour", "red")
+            assert clerk.count() > 0

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import threading
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import pytest_twisted
+import redis
 from twisted.internet.defer import fail, succeed
 from twisted.python.failure import Failure
 
@@ -187,3 +190,24 @@ def test_leases_locks_and_watches_in_blocks() -> None:
 
     with RealStore() as store:
         asyncio.run(application(twisted_kv.asyncio.Clerk(store.endpoint, timeout=120)))
+
+
+@pytest.mark.slow
+def test_redis_and_etcd_clients_keep_their_addresses_after_a_restart() -> None:
+    def post(path: str, **body: str) -> Any:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(f"{store.etcd_url}/v3/kv/{path}", json.dumps(body).encode(), timeout=120) as response:
+            return json.load(response)
+
+    with RealStore(redis=True, etcd=True) as store:
+        with redis.Redis.from_url(store.redis_url) as client:
+            client.set("colour", "red")
+        post("put", key="YQ==", value="Yg==")
+        store.restart()
+        with redis.Redis.from_url(store.redis_url) as client:
+            assert client.eval("return redis.call('GET', KEYS[1])", 1, "colour") == b"red"
+            client.rpush("list", *range(20_000))
+            assert len(client.lrange("list", 0, -1)) == 20_000, "a long reply is encoded in a thread"
+        assert post("range", key="YQ==")["kvs"][0]["value"] == "Yg=="
+    with RealStore() as store:
+        assert not hasattr(store, "redis_url") and not hasattr(store, "etcd_url")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from fnmatch import fnmatch
 from functools import cache, partial
 from pathlib import Path
@@ -72,30 +72,25 @@ def _names_a_fixture(file: Path) -> bool:
     return False
 
 
+@pytest.fixture(scope="session")
+def kv_store_options() -> dict[str, bool]:
+    """The arguments of the RealStore in ``kv_store`` and ``shared_kv_store``. Override it to open more ports."""
+    return {}
+
+
 @pytest.fixture
-def kv_store() -> Iterator[RealStore]:
+def kv_store(kv_store_options: dict[str, bool]) -> Iterator[RealStore]:
     """A new, empty twisted-kv store. Connect with ``Clerk(kv_store.endpoint)``, or just ``Clerk()``."""
-    with _default_store() as store:
+    from twisted_kv.real_store import default_store
+
+    with default_store(**kv_store_options) as store:
         yield store
 
 
 @pytest.fixture(scope="session")
-def shared_kv_store() -> Iterator[RealStore]:
+def shared_kv_store(kv_store_options: dict[str, bool]) -> Iterator[RealStore]:
     """Like ``kv_store``, but all tests share one store."""
-    with _default_store() as store:
+    from twisted_kv.real_store import default_store
+
+    with default_store(**kv_store_options) as store:
         yield store
-
-
-@contextmanager
-def _default_store() -> Iterator[RealStore]:
-    """Run a store for all Clerks that were given no controllers, including existing ones."""
-    from twisted_kv.adapters.deferred import redirect_clients
-    from twisted_kv.constants import CONTROLLERS_VARIABLE
-    from twisted_kv.real_store import RealStore
-
-    with RealStore() as store:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv(CONTROLLERS_VARIABLE, store.endpoint)
-            redirect_clients()
-            yield store
-        redirect_clients()

@@ -7,7 +7,9 @@ import os
 import shutil
 import tempfile
 import threading
+from collections.abc import Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, Self
 
@@ -15,6 +17,9 @@ from twisted.python.failure import Failure
 
 import twisted_kv
 from twisted_kv.adapters.asyncio_reactor import LoopReactor
+from twisted_kv.adapters.deferred import redirect_clients
+from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.constants import CONTROLLERS_VARIABLE, TESTING_VARIABLE
 from twisted_kv.server.node import client_endpoint, node_server
 from twisted_kv.settings.server_settings import Settings
 
@@ -34,13 +39,31 @@ class RealStore:
     the test's reactor or event loop, so it also works in async tests. With pytest, the ``kv_store`` fixture provides
     one.
 
+    Args:
+        redis, etcd: whether to open a port for Redis or etcd clients.
+
     Attributes:
         endpoint: the endpoint to pass to a Clerk or ControllerClerk.
+        redis_url, etcd_url: the URLs for Redis and etcd clients. Each exists only if its port was requested, because
+            many clients would replace an empty URL with their default address.
     """
 
     endpoint: str
+    redis_url: str
+    etcd_url: str
+    _has_redis = _has_etcd = False  # for subclasses that do not call __init__
+
+    def __init__(self, *, redis: bool = False, etcd: bool = False) -> None:
+        self._has_redis, self._has_etcd = redis, etcd
 
     def __enter__(self) -> Self:
+        self._redis = self._etcd = None
+        if self._has_redis:
+            [port] = free_ports(1)
+            self._redis, self.redis_url = _on_loopback(port), f"redis://127.0.0.1:{port}"
+        if self._has_etcd:
+            [port] = free_ports(1)
+            self._etcd, self.etcd_url = _on_loopback(port), f"http://127.0.0.1:{port}"
         self._directory = tempfile.TemporaryDirectory(prefix="twisted-kv-", dir=memory_directory())
         self._failures: list[Failure] = []
         self._resumed = threading.Event()
@@ -79,7 +102,7 @@ class RealStore:
         self._resumed.set()
 
     def restart(self) -> None:
-        """Restart the store with the same data and endpoint. This closes all connections."""
+        """Restart the store with the same data and addresses. This closes all connections."""
         self._stop()
         self._start(int(self.endpoint.rpartition(":")[2]))
 
@@ -108,7 +131,8 @@ class RealStore:
     async def _serve(self, port: int, ready: Future[str]) -> None:
         self._loop = loop = asyncio.get_running_loop()
         reactor = LoopReactor(loop)
-        settings = Settings("node", Path(self._directory.name, "data"), f"tcp:{port}:interface=127.0.0.1")
+        data = Path(self._directory.name, "data")
+        settings = Settings("node", data, _on_loopback(port), redis=self._redis, etcd=self._etcd)
         server = node_server(settings, reactor, self._failures.append)
         try:
             await server.start().asFuture(loop)
@@ -121,6 +145,30 @@ class RealStore:
         finally:
             await server.stop().asFuture(loop)
             reactor.close()
+
+
+@contextmanager
+def default_store(**options: bool) -> Iterator[RealStore]:
+    """Run a RealStore for all Clerks that were given no controllers, including existing ones and those of subprocesses.
+
+    ``twisted_kv.django`` uses it too, whichever store Django's settings name.
+    """
+    with RealStore(**options) as store:
+        before = {name: os.environ.get(name) for name in (CONTROLLERS_VARIABLE, TESTING_VARIABLE)}
+        try:
+            os.environ.update({CONTROLLERS_VARIABLE: store.endpoint, TESTING_VARIABLE: "1"})
+            redirect_clients()
+            yield store
+        finally:
+            for name, value in before.items():
+                os.environ.pop(name, None)
+                if value is not None:
+                    os.environ[name] = value
+        redirect_clients()
+
+
+def _on_loopback(port: int) -> str:
+    return f"tcp:{port}:interface=127.0.0.1"
 
 
 def memory_directory() -> str | None:
