@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import pickle
 import subprocess
 import sys
+from fractions import Fraction
 
 import pytest
 import pytest_twisted
@@ -129,3 +131,7 @@ def test_two_clerks_have_different_session_ids():
     """Hazard 42."""
     first, second = (twisted_kv.Clerk(["tcp:127.0.0.1:1"], Clock()) for _ in range(2))
     assert first.router._nonce != second.router._nonce
+
+
+def test_class_methods_can_still_be_pickled() -> None:
+    assert twisted_kv.Clerk and pickle.loads(pickle.dumps(Fraction.from_float))(0.5) == Fraction(1, 2)

@@ -10,11 +10,19 @@ does not hash long strings.
 
 from __future__ import annotations
 
+import copyreg
 import struct
 from collections.abc import Callable, Mapping
+from types import MethodType
 from typing import Any, Final, NamedTuple
 
+from twisted.persisted.styles import pickleMethod
 from twisted.spread.banana import SIZE_LIMIT, Banana, BananaError
+
+# Importing Twisted's Banana replaces the way methods are pickled in the whole process. The replacement cannot unpickle
+# class methods, on which objects such as Django's tasks rely.
+if copyreg.dispatch_table.get(MethodType) is pickleMethod:
+    del copyreg.dispatch_table[MethodType]
 
 Expression = Any
 """bytes, int, float, or a list of expressions."""
