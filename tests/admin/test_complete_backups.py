@@ -106,6 +106,23 @@ def test_a_full_temporary_file_is_named_as_the_cause() -> None:
     ends.close()
 
 
+def test_rate_limits_come_back_with_their_users(tmp_path: Path) -> None:
+    with small_cluster() as cluster:
+        admin = cluster.controller_clerk()
+        cluster.pass_time(5)
+        for name in ("ann", "shop"):
+            cluster.run(admin.set_user(name))
+        cluster.run(admin.edit_user("shop", rate=50))
+        cluster.settle()
+        archive = take_backup(cluster, tmp_path / "b")
+        users, rates = archive.read_users(), archive.read_rates()
+        cluster.run(admin.edit_user("shop", rate=0))
+        cluster.run(admin.edit_user("ann", rate=7))
+        assert differing_users(users, cluster.run(admin.users()), rates) == ["ann", "shop"]
+        cluster.run(restore_users(admin, users, True, 5, rates))
+        assert cluster.run(admin.users()).rates == (("shop", 50),)
+
+
 def test_users_come_back_with_their_rights_and_passwords(tmp_path: Path) -> None:
     with small_cluster() as old:
         admin = old.controller_clerk()

@@ -12,6 +12,7 @@ from tests.cli.fake_command_line import CommandLine
 from tests.support.certificates import Certificates
 from twisted_kv.admin import passwords
 from twisted_kv.admin.app_permissions import app_prefixes
+from twisted_kv.redis.execution.channels import PREFIX as CHANNELS
 from twisted_kv.settings.client_environment import CredentialsFile
 from twisted_kv.state_machine.audit import Record, encode_record, record_hash
 from twisted_kv.state_machine.controller_commands import Audited
@@ -167,6 +168,21 @@ def test_an_application_name_that_could_grant_more_is_rejected(command_line: Com
 
 
 @pytest.mark.slow
+def test_an_edit_sends_only_the_changes(command_line: CommandLine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(passwords, "wait_for_servers", lambda *_: succeed(True))
+    words = "--reads=a/", "--redis-prefix=é:", "--redis-db=2", "--remove-app=old", "--remove-writes=b/", "--rate=0"
+    assert command_line.run("user", "edit", "bob", *words) == (0, b"", "")
+    [sent] = [call[2] for call in command_line.calls if call[0] == "edit_user"]
+    redis, old = ("redis:Ã©:", f"{CHANNELS}Ã©:", "{redis:2}"), app_prefixes("old")
+    assert (sent["add_reads"], sent["add_writes"], sent["rate"]) == ((*redis, "a/"), redis, 0)
+    assert (sent["remove_reads"], sent["remove_writes"]) == (old, (*old, "b/"))
+
+
+@pytest.mark.parametrize("words", [[], ["--rate=-1"], ["--rate=fast"], ["--redis-db=99"], ["--remove-app=a/b"]])
+def test_an_invalid_edit_is_a_usage_error(command_line: CommandLine, words: list[str]) -> None:
+    assert command_line.run("user", "edit", "bob", *words)[0] == 2 and not command_line.calls
+
+
 def test_only_a_generated_password_keeps_the_salt(command_line: CommandLine, tmp_path: Path) -> None:
     command_line.answer = Users(1, (User("bob", verifier=Verifier(b"s" * 16, 2, b"", b"")),))
     (tmp_path / "secret").write_text("chosen")

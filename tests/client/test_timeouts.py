@@ -241,6 +241,9 @@ ROWS = {
     "ControllerClerk.readdress": Row(lambda c, t: c.admin.readdress(GID, c.endpoints, timeout=t)),
     "ControllerClerk.remove_user": Row(lambda c, t: c.admin.remove_user(c.name, timeout=t)),
     "ControllerClerk.set_user": Row(lambda c, t: c.admin.set_user(c.name, timeout=t)),
+    "ControllerClerk.edit_user": Row(
+        lambda c, t: c.admin.edit_user("edited", rate=5, timeout=t), lambda c: c.admin.set_user("edited")
+    ),
     "ControllerClerk.users": Row(lambda c, t: c.admin.users(timeout=t)),
     "Job.__aexit__": Row(lambda c: c.it.__aexit__(ValueError, ValueError(), None), own_job),
     "Job.fail": Row(lambda c: c.it.fail("error"), own_job),

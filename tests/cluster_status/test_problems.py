@@ -34,7 +34,7 @@ def test_every_problem_has_a_message() -> None:
         "groups": {
             7: [LEADER | {"role": "stopped"}],
             8: [],
-            6: [LEADER | {"oldest_lock": LOCK, "full": True} | MEMORY],
+            6: [LEADER | {"oldest_lock": LOCK, "full": True, "throttled": {"shop": 50}} | MEMORY],
         },
         "unconfirmed": True,
         "other_controllers": ["tcp:h:1", "tcp:i:1"],
@@ -104,6 +104,8 @@ def test_every_problem_has_a_message() -> None:
         "of 1,024 MiB): delete keys, add a group or a host, or give the servers more memory (--memory-max); "
         "twisted-kv usage shows the largest prefixes",
         "a transaction has locked keys of group 6 (shard 3) for 12 s, and waits for an answer of group 8 (shard 5)",
+        "user shop is throttled to 50 keys per second in group 6: to change that, run twisted-kv user edit shop "
+        "--rate N",
         "node 4 is being added to group 7: it copies the data",
         "node 5 is being added to the controllers: it does not answer",
         "node 6, a spare of group 7, is not ready: 1001 entries behind",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -9,10 +10,39 @@ import pytest
 
 from tests.support.real_hosts import LIMIT_SECONDS, RealHosts
 from tests.support.real_processes import wait_until
+from twisted_kv.blocking import Clerk
 
 pytestmark = [pytest.mark.console, pytest.mark.process]
 
 MARKUP = "<img src=x onerror=alert(1)>"
+
+
+def test_a_throttled_user_is_named_only_after_a_login(console: Any, tmp_path: Path) -> None:
+    with RealHosts(tmp_path) as hosts:
+        hosts.found(host_options=("--web", f"tcp:9100:interface={hosts.address(1)}"))
+        password = hosts.kv("user", "set", "root", "--admin", "--new-secret").split()[-1]
+        hosts.kv("user", "set", "flooder", "--app", "shop", "--out", tmp_path / "shop.toml")
+        hosts.kv("user", "edit", "flooder", "--rate", 20)
+        page = console(f"https://{hosts.address(1)}:9100/console/", ignore_https_errors=True)
+        page.set_default_timeout(1000 * LIMIT_SECONDS)
+        with Clerk(credentials=tmp_path / "shop.toml") as clerk:
+
+            def flood() -> None:
+                for number in range(50):
+                    clerk.put(f"shop/{number}", "", timeout=LIMIT_SECONDS)
+
+            flood()
+            page.wait_for_selector(".group")
+            assert "flooder" not in page.content()
+            page.locator("#enter").click()
+            page.locator("#name").fill("root")
+            page.locator("#secret").fill(password)
+            page.locator("#login-do").click()
+            shown = "flooder (throttled to 20 keys/s per group)"
+            wait_until(lambda: flood() or shown in page.locator("#busy-users").inner_text(), "the user is throttled")
+        metrics = page.request.get(f"https://{hosts.address(1)}:9100/metrics").text()
+        assert re.search(r'twisted_kv_throttled_requests_total\{.*user="flooder".*\} [1-9]', metrics)
+        page.close()  # before its host ends
 
 
 @pytest.mark.may_log("409")

@@ -9,7 +9,7 @@ from twisted.internet.task import Clock, deferLater
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.fair_queue import ALL_SMALL_BYTES, WAIT_SECONDS, FairQueue
-from twisted_kv.scheduling.callers import Share
+from twisted_kv.scheduling.callers import Share, UserShare
 
 
 class Server:
@@ -26,9 +26,9 @@ class Server:
         self.free_at = max(self.free_at, now) + size / self.rate
         return deferLater(self.clock, self.free_at - now + self.delay)
 
-    def add_caller(self, name, size, at_once=1):
+    def add_caller(self, name, size, at_once=1, user=None):
         """Let a caller always have so many requests. It repeats a refused one."""
-        share = Share()
+        share = Share(user)
 
         def send(began):
             self.queue.run(share, size, lambda: self.execute(size)).addCallbacks(done, refused, (began,), {}, (began,))
@@ -49,6 +49,18 @@ class Server:
         end = self.clock.seconds() + seconds
         while self.clock.seconds() < end:
             self.clock.advance(self.clock.getDelayedCalls()[0].getTime() - self.clock.seconds())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [KIB, 20 * KIB])
+def test_a_user_gets_no_more_by_opening_more_connections(size):
+    server, users = Server(rate=2 * MIB), {"many": UserShare(), "one": UserShare()}
+    for _ in range(30):
+        server.add_caller("many", size, at_once=6, user=users["many"])
+    server.add_caller("one", size, at_once=180, user=users["one"])
+    server.run(1 if size == KIB else 10)
+    assert server.executed["one"] > server.executed.total() / 3  # by connections, it would get 1/31
+    assert users["many"].callers <= 30 and users["one"].callers <= 1
 
 
 def test_a_caller_gets_no_more_by_sending_more_or_larger_requests():

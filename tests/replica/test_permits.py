@@ -10,7 +10,7 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers import long_work
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.long_work import PIECES_MAX, Lane, LongWork, WaitBudget, lane_keys
-from twisted_kv.scheduling.callers import Caller
+from twisted_kv.scheduling.callers import Caller, UserUsage
 from twisted_kv.state_machine.group.extents import piece_keys
 
 
@@ -39,6 +39,13 @@ class Leader:
             self.work.end(*permitted)
             self.clock.advance(0)
         return ended
+
+
+def test_users_take_turns_however_many_connections_they_have():
+    leader, many, one = Leader(), UserUsage(), Caller(UserUsage())
+    for caller, name in [(Caller(many), "a1"), (Caller(many), "a2"), (Caller(many), "a3"), (one, "b1"), (one, "b2")]:
+        leader.ask(caller, name)
+    assert leader.order() == ["a1", "a2", "b1", "a3", "b2"]
 
 
 def test_callers_take_turns_however_many_calls_they_have():

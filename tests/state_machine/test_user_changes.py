@@ -1,4 +1,4 @@
-"""Password rotations in the controllers and in a group."""
+"""Password rotations, edits and rate limits in the controllers and in a group."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from twisted_kv.state_machine.commands import AdoptUsers, ErrorOutcome, RaiseLev
 from twisted_kv.state_machine.controller_commands import (
     Claim,
     Configured,
+    EditUser,
     QueryAudit,
     QueryUsers,
     RemoveUser,
     RotateSecret,
     SetUser,
 )
-from twisted_kv.state_machine.feature_level import ROTATION_LEVEL
+from twisted_kv.state_machine.feature_level import RATES_LEVEL, ROTATION_LEVEL
 from twisted_kv.state_machine.users import PreviousSecret, User, Users, Verifier
 
 
@@ -52,7 +53,8 @@ def test_a_rotation_keeps_the_permissions_and_the_old_password(cluster: Cluster)
     assert ends(cluster) == {0: 1060}
     assert "rotate the password of user 'bob'" in cluster.machine.query(QueryAudit(-1, 1)).records[0]
     shown = cluster.machine.query(QueryUsers(salt_of="bob"))
-    assert (shown.previous, shown.users[0].verifier) == ((), Verifier(b"s", 2, b"", b""))
+    assert shown.users[0].verifier == Verifier(b"s", 2, b"", b"")
+    assert shown.previous == (PreviousSecret("bob", Verifier(b"", 0, b"", b""), 1060),)
 
 
 def test_a_later_rotation_can_shorten_a_grace_period_but_not_extend_it(cluster: Cluster) -> None:
@@ -117,6 +119,57 @@ def test_a_group_stores_previous_passwords_only_when_all_members_do(level: int) 
     group.checkpoint()
     group.restart()
     assert group.machine.users == (users if level == ROTATION_LEVEL else Users(2, (BOB,)))
+
+
+def test_an_edit_changes_only_what_it_names(cluster: Cluster) -> None:
+    rotate(cluster, 1, 60)
+    cluster.administer(EditUser("bob", add_reads=("c/1", "c/2", "a/x"), rate=50))
+    cluster.administer(EditUser("bob", add_writes=("b/x",), remove_reads=("c/",), remove_writes=("b/",)))
+    users = cluster.machine.users
+    assert users.users == (User("bob", False, ("a/",), ("b/x",), verifier(1)),)
+    assert (users.rates, ends(cluster)) == ((("bob", 50),), {0: 1060})
+    assert "edit user 'bob': rate limit 50; add reads 'c/1'" in cluster.machine.query(QueryAudit(-2, 1)).records[0]
+    cluster.administer(EditUser("bob", add_reads=("a/",), rate=50))
+    assert cluster.machine.users is users
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        (EditUser("eve", rate=1), "there is no user 'eve'"),
+        (EditUser("bob", rate=-1), "a rate limit is 1 to"),
+        (EditUser("bob", remove_reads=("a/x",), rate=1), "bob reads all of 'a/'"),
+        (EditUser("bob", add_writes=("x" * 257,)), "at most 256 characters"),
+        (EditUser("root", remove_writes=("",)), "is an administrator"),
+    ],
+)
+def test_an_invalid_edit_changes_nothing(cluster: Cluster, change: EditUser, text: str) -> None:
+    cluster.administer(SetUser(User("root", admin=True)))
+    before = cluster.machine.users
+    assert text in cluster.administer(change).text and cluster.machine.users == before
+
+
+def test_a_rate_limit_lasts_until_it_or_its_user_is_removed(cluster: Cluster) -> None:
+    cluster.administer(EditUser("bob", rate=50))
+    assert isinstance(cluster.administer(EditUser("bob", rate=0), "user:bob"), ErrorOutcome)
+    cluster.administer(SetUser(BOB))
+    rotate(cluster, 1, 60)
+    assert cluster.machine.users.after_loss().rate_of("bob") == cluster.machine.query(QueryUsers()).rate_of("bob") == 50
+    cluster.administer(RemoveUser("bob"))
+    cluster.administer(SetUser(BOB))
+    assert cluster.machine.users.rates == ()
+
+
+def test_a_group_stores_rate_limits_only_when_all_members_do() -> None:
+    group, users = Group(1), Users(2, (BOB,), b"", (PreviousSecret("bob", verifier(1), 5.0),), (("bob", 50),))
+    group.apply(RaiseLevel(RATES_LEVEL - 1, "test"))
+    group.apply(AdoptUsers(CLUSTER, users))
+    assert len(msgspec.json.decode(group.machine.users.to_json())) == 5  # as in version 0.4.0
+    group.apply(RaiseLevel(RATES_LEVEL, "test"))
+    group.apply(AdoptUsers(CLUSTER, users))
+    group.checkpoint()
+    group.restart()
+    assert group.machine.users == users
 
 
 def test_a_table_without_previous_passwords_is_stored_as_by_older_versions() -> None:

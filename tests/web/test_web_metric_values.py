@@ -28,7 +28,7 @@ from twisted_kv.cluster_status.report import BackupStatus, GroupsStatus
 from twisted_kv.consensus.types import Role
 from twisted_kv.hosts.messages import HostSummary, Overview, StepSummary
 from twisted_kv.placement.layout import Action
-from twisted_kv.replica.stats import Histogram
+from twisted_kv.replica.stats import Histogram, Throttling
 from twisted_kv.state_machine.hosts import PlacementSettings
 from twisted_kv.transport.protocol import KV_READ, KV_WRITE, ErrorAnswer, NotLeading, Outcomes
 from twisted_kv.web.metric_definitions import METRICS
@@ -224,6 +224,8 @@ def test_every_metric_has_a_value(tmp_path: Path) -> None:
     queues = Mock(read=lambda: {"mail": JobCounts(1, 2, 3, 4, 5.0)}, has_more=False, older_workers={"mail": 1})
     view = replace(view, queues=queues)
     view.member.stats.count_answer(KV_WRITE, Outcomes)
+    view.member.stats.throttled["shop"] = Throttling(3)
+    assert values(view)["throttled_requests_total", *GROUP, "shop"] == 3
     returned = {f"twisted_kv_{name[0]}" for name in values(view, guard=FakeRefusals())}
     assert returned | {name for name, _ in of_hosts()} == METRICS.keys()
 

@@ -11,11 +11,12 @@ directly.
 from __future__ import annotations
 
 import os
+from collections import ChainMap
 from collections.abc import Callable, Mapping
 from functools import partial, wraps
 from math import inf
 from secrets import SystemRandom
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, succeed
@@ -84,7 +85,10 @@ class Authenticator:
         self.access = access
         self.own = own
         self.handlers = handlers
-        self._plain_functions = plain_functions
+        own_functions: Any = {"old_passwords": access.old_passwords}
+        self._plain_functions: Callable[[str], Any] = lambda caller: ChainMap(
+            own_functions, cast(Any, plain_functions(caller))
+        )
         self.refusal_limits = TokenBuckets(access.clock, REFUSALS_AT_ONCE, REFUSALS_PER_SECOND)
 
     def authenticate(self, connection: ClientConnection) -> ConnectionPermissions:

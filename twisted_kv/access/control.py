@@ -89,6 +89,8 @@ class AccessControl:
         # For each name, the latest logins with distinct passwords (even if since revoked), and a digest of each
         # password that was sent.
         self._accepted: dict[str, dict[Login, bytes]] = {}
+        # For each name, the previous password that was accepted most recently, and the Unix time of that.
+        self._old_password_uses: dict[str, tuple[Verifier, float]] = {}
 
     @property
     def is_enabled(self) -> bool:
@@ -275,7 +277,24 @@ class AccessControl:
         if user is not None and user.verifier == login.verifier:
             return inf
         ends = [each.until for each in users.previous_of(login.name) if each.verifier == login.verifier]
-        return max(ends, default=-inf)
+        expiry = max(ends, default=-inf)
+        if (now := self.wall_time()) < expiry:  # every login and request is checked here
+            if login.name not in self._old_password_uses:
+                self.old_passwords()
+            self._old_password_uses[login.name] = login.verifier, now
+        return expiry
+
+    def old_passwords(self) -> dict[str, float]:
+        """Return when this server last accepted each user's old password, if its grace period is still running.
+
+        The records of other passwords are discarded.
+        """
+        now = self.wall_time()
+        valid = {(each.name, each.verifier) for each in self.users().previous if now < each.until}
+        self._old_password_uses = {
+            name: use for name, use in self._old_password_uses.items() if (name, use[0]) in valid
+        }
+        return {name: at for name, (_, at) in self._old_password_uses.items()}
 
     def retry_after(self, caller: str) -> float:
         """Count a request against the caller's rate limit. Return 0.0 if it is allowed, or else the seconds to wait."""

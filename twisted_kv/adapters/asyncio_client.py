@@ -251,6 +251,7 @@ class ControllerClerk(AsyncioClient[twisted_kv.ControllerClerk]):
     move = as_coroutine(twisted_kv.ControllerClerk.move)
     readdress = as_coroutine(twisted_kv.ControllerClerk.readdress)
     set_user = as_coroutine(twisted_kv.ControllerClerk.set_user)
+    edit_user = as_coroutine(twisted_kv.ControllerClerk.edit_user)
     remove_user = as_coroutine(twisted_kv.ControllerClerk.remove_user)
     users = as_coroutine(twisted_kv.ControllerClerk.users)
     audit = as_coroutine(twisted_kv.ControllerClerk.audit)

@@ -511,6 +511,7 @@ class ControllerClerk(BlockingClient[twisted_kv.ControllerClerk]):
     move = as_blocking(twisted_kv.ControllerClerk.move)
     readdress = as_blocking(twisted_kv.ControllerClerk.readdress)
     set_user = as_blocking(twisted_kv.ControllerClerk.set_user)
+    edit_user = as_blocking(twisted_kv.ControllerClerk.edit_user)
     remove_user = as_blocking(twisted_kv.ControllerClerk.remove_user)
     users = as_blocking(twisted_kv.ControllerClerk.users)
     audit = as_blocking(twisted_kv.ControllerClerk.audit)

@@ -149,7 +149,7 @@ class Backup:
             "groups": {str(gid): list(endpoints) for gid, endpoints in configuration.groups.items()},
         }
         if self._users.users:
-            plain["users"] = self._archive.write_users(self._users.users)
+            plain["users"] = self._archive.write_users(self._users)
         if self._has_unordered_jobs:
             plain["unordered_jobs"] = True
         if self.unfinished_restore:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,7 +33,7 @@ from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_items
 from twisted_kv.state_machine.operations import total_size
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.users import User
+from twisted_kv.state_machine.users import User, Users
 
 FORMAT: Final = 2
 """Format 1 has no TTLs and no revisions, and includes keys that had a lease."""
@@ -200,9 +200,10 @@ class ArchiveWriter:
         os.rename(part.path, self.directory / name)
         return name
 
-    def write_users(self, users: Sequence[User]) -> str:
+    def write_users(self, users: Users) -> str:
         """Write the file of users, and return its SHA-256."""
-        stored = [msgspec.structs.asdict(user) for user in users]
+        rates = {name: {"rate": rate} for name, rate in users.rates}
+        stored = [msgspec.structs.asdict(user) | rates.get(user.name, {}) for user in users.users]
         return hashlib.sha256(self._write_json(USERS, stored)).hexdigest()
 
     def finish(self, manifest: Manifest) -> None:
@@ -348,6 +349,13 @@ class Archive:
 
     def read_users(self) -> list[User]:
         """Return the users. Raises DamagedBackup."""
+        return [User(each.name, each.admin, each.reads, each.writes, each.verifier) for each in self._read_users_file()]
+
+    def read_rates(self) -> dict[str, int]:
+        """Return the rate limits, by username. Raises DamagedBackup."""
+        return {each.name: each.rate for each in self._read_users_file() if each.rate}
+
+    def _read_users_file(self) -> list[_NamedUser]:
         path, expected = self.directory / USERS, self.manifest.configuration.get("users")
         if expected is None:
             return []
@@ -355,9 +363,7 @@ class Archive:
             content = path.read_bytes()
             if hashlib.sha256(content).hexdigest() != expected:
                 raise ValueError(_WRONG_DIGEST)
-            return [
-                User(*msgspec.structs.astuple(user)) for user in msgspec.json.decode(content, type=list[_NamedUser])
-            ]
+            return msgspec.json.decode(content, type=list[_NamedUser])
         except (OSError, ValueError) as error:
             raise DamagedBackup(path, str(error)) from None
 
@@ -397,6 +403,8 @@ class Archive:
 
 class _NamedUser(User, frozen=True, array_like=False):
     """A user in the format of the users file."""
+
+    rate: int = 0
 
 
 def _decode_format_1(lines: bytes) -> KeyPage:

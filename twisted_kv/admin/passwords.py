@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import secrets
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from twisted.internet.task import deferLater
@@ -61,18 +63,23 @@ async def verifier_for(secret: str, current: Verifier, as_user: ControllerClerk,
 
 
 async def rotate(admin: ControllerClerk, change: RotateSecret, clock: Any, timeout: float) -> None:
-    """Send a password change to the controllers. Raises the same errors as a ControllerClerk.
+    """Send a password change to the controllers. Raises the same errors as a ControllerClerk."""
+    await send_newer_change(partial(rotate_secret, admin, change, timeout), "rotate passwords", clock, timeout)
+
+
+async def send_newer_change(send: Callable[[], Awaitable[object]], purpose: str, clock: Any, timeout: float) -> None:
+    """Send a change that older controllers do not support. ``purpose`` describes it in the error message.
 
     The change needs a feature level that servers reach only a few seconds after they start, so it is retried briefly.
     """
     deadline = clock.seconds() + min(timeout, SPREAD_SECONDS_MAX)
     while True:
         try:
-            await rotate_secret(admin, change, timeout)
+            await send()
             return
         except KVError as error:
             if isinstance(error, BadRequest) and Reason.UNKNOWN_COMMAND in reasons_in(error.text):
-                text = "the controllers run an older version, which cannot rotate passwords: upgrade them"
+                text = f"the controllers run an older version, which cannot {purpose}: upgrade them"
                 raise BadRequest(text) from None
             if reason_of(error) is not Reason.OLD_SERVERS or clock.seconds() >= deadline:
                 raise
@@ -86,8 +93,7 @@ async def wait_for_servers(admin: ControllerClerk, network: IPlainNetwork, clock
     """
     with suppress(KVError):
         version = (await admin.users(timeout=timeout)).version
-        groups = (await admin.query(-1, timeout=timeout)).groups
-        behind = [*dict.fromkeys([*admin.controllers, *[at for endpoints in groups.values() for at in endpoints]])]
+        behind = await server_endpoints(admin, timeout)
         deadline = clock.seconds() + min(timeout, SPREAD_SECONDS_MAX)
         elected_by = clock.seconds() + ELECTION_SECONDS_MAX
         while clock.seconds() < deadline:
@@ -101,6 +107,24 @@ async def wait_for_servers(admin: ControllerClerk, network: IPlainNetwork, clock
                 break
             await deferLater(clock, RETRY_SECONDS)
     return False
+
+
+async def find_old_password_uses(
+    network: IPlainNetwork, endpoints: Sequence[str]
+) -> tuple[dict[str, float], list[str]]:
+    """Return when each user's old password was last accepted, by name, and the endpoints that did not report that.
+
+    A server remembers this only until it restarts.
+    """
+    answers = await query_all(network, endpoints, "old_passwords")
+    uses = [use for answer in answers.values() if is_status(answer) for use in answer.items()]
+    return dict(sorted(uses)), [at for at, answer in answers.items() if not is_status(answer)]
+
+
+async def server_endpoints(admin: ControllerClerk, timeout: float) -> list[str]:
+    """Return the endpoints of the controllers and of all groups."""
+    groups = (await admin.query(-1, timeout=timeout)).groups
+    return [*dict.fromkeys([*admin.controllers, *[at for endpoints in groups.values() for at in endpoints]])]
 
 
 def _version_in(status: Any, default: int) -> int:

@@ -11,7 +11,7 @@ from another cluster, because clients use revisions as lock tokens.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -497,17 +497,26 @@ class RestoredUsers(NamedTuple):
     kept: list[str]
 
 
-async def restore_users(admin: ControllerClerk, users: Sequence[User], replaces: bool, timeout: float) -> RestoredUsers:
+async def restore_users(
+    admin: ControllerClerk, users: Sequence[User], replaces: bool, timeout: float, rates: Mapping[str, int] = {}
+) -> RestoredUsers:
     """Create the users that the cluster lacks. With ``replaces``, also replace existing users of the same name."""
-    present = {} if replaces else (await admin.users(timeout=timeout)).by_name
+    table = await admin.users(timeout=timeout)
+    present = {} if replaces else table.by_name
     done = RestoredUsers([], [])
     for user in users:
         if user.name not in present:
             await admin.set_user(**msgspec.structs.asdict(user), timeout=timeout)
+            if (rate := rates.get(user.name, 0)) != table.rate_of(user.name):
+                await admin.edit_user(user.name, rate=rate, timeout=timeout)
         (done.kept if user.name in present else done.written).append(user.name)
     return done
 
 
-def differing_users(users: Sequence[User], present: Users) -> list[str]:
-    """Return the names of the users that are missing from ``present``, or have different permissions or passwords."""
-    return [user.name for user in users if present.by_name.get(user.name) != user]
+def differing_users(users: Sequence[User], present: Users, rates: Mapping[str, int] = {}) -> list[str]:
+    """Return the names of the users that are missing from ``present``, or have different settings or passwords."""
+    return [
+        user.name
+        for user in users
+        if (present.by_name.get(user.name), present.rate_of(user.name)) != (user, rates.get(user.name, 0))
+    ]

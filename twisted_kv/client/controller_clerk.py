@@ -46,6 +46,7 @@ from twisted_kv.state_machine.controller_commands import (
     Change,
     ConfigurationAnswer,
     Configured,
+    EditUser,
     Exchange,
     OpenAdminSession,
     QueryAudit,
@@ -247,7 +248,7 @@ class ControllerClerk:
         keep_secret: bool = False,
         timeout: float | None = None,
     ) -> Deferred[Configuration]:
-        """Create or replace a user. This does not create a configuration.
+        """Create or replace a user, keeping any rate limit. This does not create a configuration.
 
         Args:
             name: the username, of up to 64 letters, digits and the characters ``._@-``.
@@ -263,6 +264,34 @@ class ControllerClerk:
                 checked_string("a name", name), admin, checked_prefixes(reads), checked_prefixes(writes), verifier
             )
             return SetUser(user, keep_secret)
+
+        return self._change(change, timeout)
+
+    def edit_user(
+        self,
+        name: str,
+        *,
+        add_reads: Iterable[str] = (),
+        add_writes: Iterable[str] = (),
+        remove_reads: Iterable[str] = (),
+        remove_writes: Iterable[str] = (),
+        rate: int | None = None,
+        timeout: float | None = None,
+    ) -> Deferred[Configuration]:
+        """Change some of a user's permissions or the rate limit atomically, and keep everything else.
+
+        Args:
+            add_reads, add_writes: the key prefixes to grant.
+            remove_reads, remove_writes: the key prefixes to revoke, together with any longer prefixes that they cover.
+                They are removed before the others are added.
+            rate: the number of keys per second that the user may read and write in each group. 0 removes the limit, and
+                None keeps the current one.
+        """
+
+        def change() -> Change:
+            reads, writes, *removed = map(checked_prefixes, (add_reads, add_writes, remove_reads, remove_writes))
+            limit = None if rate is None else checked_integer("rate", rate)
+            return EditUser(checked_string("a name", name), reads, writes, removed[0], removed[1], limit)
 
         return self._change(change, timeout)
 

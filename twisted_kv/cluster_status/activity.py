@@ -7,7 +7,8 @@ from typing import Any, Final
 
 from twisted_kv.cluster_status.query import IPlainNetwork, query_all
 from twisted_kv.cluster_status.report import ClusterReport
-from twisted_kv.state_machine.users import Users
+from twisted_kv.cluster_status.throttled_users import throttled_users
+from twisted_kv.state_machine.users import USER_PREFIX, Users
 
 LISTED_MAX: Final = 20
 SLOW_REQUESTS_MAX: Final = 100
@@ -33,7 +34,7 @@ async def collect_activity(network: IPlainNetwork, report: ClusterReport) -> Act
 
     Returns:
         ``users`` and ``hot_keys``, busiest first; ``slow``, newest first; and ``unmeasured``, the groups whose leaders
-        are too old or did not respond.
+        are too old or did not respond. A throttled user's row also has ``throttled_to``, its rate limit.
     """
     members = [(gid, member) for gid, group in report.groups.items() for member in group]
     asked = {
@@ -44,8 +45,12 @@ async def collect_activity(network: IPlainNetwork, report: ClusterReport) -> Act
     owners = dict(enumerate(report.config.shards))
     # A cross-group transaction is sampled by its coordinator, so several groups can report the same key.
     keys = _summed("key", [row for answer in answers.values() for row in answer["hot_keys"]])
+    users = {row["user"]: row for row in _summed("user", [row for each in answers.values() for row in each["users"]])}
+    for each in throttled_users(report):
+        caller = USER_PREFIX + each.user
+        users[caller] = users.get(caller, {"user": caller, **dict.fromkeys(RATES, 0.0)}) | {"throttled_to": each.rate}
     return {
-        "users": _summed("user", [row for answer in answers.values() for row in answer["users"]]),
+        "users": [*users.values()],
         "hot_keys": [row | {"gid": owners.get(row["shard"])} for row in keys],
         "slow": slow_requests(report, answers),
         "unmeasured": sorted({gid for gid, each in members if each.role == "leader" and each.endpoint not in answers}),

@@ -31,6 +31,7 @@ from twisted_kv.cluster_status.report import (
     leader_of,
 )
 from twisted_kv.cluster_status.stalled_moves import stalled_move_text
+from twisted_kv.cluster_status.throttled_users import throttled_users
 from twisted_kv.state_machine.configuration import NO_GROUP
 from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
 
@@ -75,6 +76,7 @@ class ProblemKind(Enum):
     FAILED_READS = auto()
     OLD_LOCK = auto()  # a transaction over several groups keeps keys locked
     MEMORY = auto()  # a group or a member lacks memory or disk space, or soon will
+    THROTTLED = auto()  # a user has reached its rate limit; the message names the user, so it needs a login
     LEARNER = auto()
     LAGGING = auto()
     ALONE = auto()
@@ -195,6 +197,8 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
         lock = leader_of(members).oldest_lock
         if lock is not None and lock.seconds >= LOCK_SECONDS_MAX:
             yield Problem(ProblemKind.OLD_LOCK, Severity.DEGRADED, old_lock_text(gid, lock), gid)
+    for user in throttled_users(report):
+        yield Problem(ProblemKind.THROTTLED, Severity.NOTICE, user.describe())
 
 
 def _of_redundancy(report: ClusterReport) -> Iterator[Problem]:

@@ -25,6 +25,7 @@ from twisted_kv.replica.handlers.load_handlers import LoadHandlers
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.move_commits import commit_move
+from twisted_kv.replica.handlers.rate_limits import RateLimits
 from twisted_kv.replica.handlers.reservations import Reservations
 from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
 from twisted_kv.replica.handlers.turns import TurnHandlers
@@ -142,6 +143,7 @@ def assemble_group(
         handlers: dict[str, Handler] = {}
         for each in (keys, reads, transactions, waits, watches, load, pause_handlers, hashes, check):
             handlers |= each.handlers
+        handlers |= RateLimits(context, machine).wrap(handlers)
 
         def make_tasks(replica: Replica) -> GroupTasks:
             context.long_polls.observe(coordinator.poke)

@@ -9,7 +9,7 @@ the simulator can run this class too.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar, NamedTuple, Protocol
+from typing import Any, ClassVar, NamedTuple, Protocol, cast
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.logger import Logger
@@ -198,7 +198,9 @@ class Member:
 
     def read_at_once(self, query: Read) -> Sequence[Outcome] | None:
         """Execute a KV_READ synchronously for a listener in this process. Return None if it would have to wait."""
-        replica = self._answering()
+        replica, machine = self._answering(), cast(Any, self.parts.machine)
+        if query.caller and query.caller in machine.users.rate_by_caller:
+            return None  # only requests are counted against a rate limit
         outcomes: Sequence[Outcome] | None = None if replica is None else replica.read_at_once(query)
         if outcomes is not None:
             self.parts.stats.count_answer(KV_READ, Outcomes)
@@ -221,6 +223,8 @@ class Member:
             facts |= self._phase.status()
         if learners := self._requests.learners():
             facts["learners"] = learners
+        if throttled := parts.stats.recently_throttled(parts.clock.seconds()):
+            facts["throttled"] = throttled
         return facts | dict(parts.machine.status())
 
     # ── phases ─────────────────────────────────────────────────────────────────────────────────────

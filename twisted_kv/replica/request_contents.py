@@ -181,6 +181,11 @@ def value_of(call: WriteCall) -> bytes:
     return _decode(call.value, bytes)
 
 
+def count_bulk_keys(encoded: Any) -> int:
+    """Return the number of keys in an encoded bulk write."""
+    return len(_BULK_KEYS.decode(encoded).values)
+
+
 def is_transaction(call: Any) -> bool:
     """Return whether a call is a transaction, or waits on behalf of one."""
     if isinstance(call, WriteCall):

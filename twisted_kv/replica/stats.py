@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator
-from typing import Final
+from math import inf
+from typing import Final, NamedTuple
 
 FSYNC_SECONDS: Final[tuple[float, ...]] = (
     0.0005,
@@ -37,6 +38,16 @@ ITERATION_SECONDS: Final[tuple[float, ...]] = (
 )
 LONG_SECONDS: Final[tuple[float, ...]] = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 REQUEST_SECONDS: Final[tuple[float, ...]] = (0.00025, 0.0005, 0.001, 0.0025, *LONG_SECONDS)
+THROTTLED_SECONDS: Final = 10.0
+"""A user is reported as throttled for this long after a request had to wait."""
+
+
+class Throttling(NamedTuple):
+    """How many of a user's requests have had to wait for its rate limit, when the last one did, and the limit."""
+
+    requests: int = 0
+    last_at: float = -inf
+    rate: int = 0
 
 
 class Histogram:
@@ -106,6 +117,7 @@ class Stats:
         shards_received: shards received completely.
         comparisons: result → number of comparisons of the group's members.
         move_pauses: seconds for which a moving shard was unavailable, as its new owner measured them.
+        throttled: the Throttling of each user who has a rate limit, by name.
     """
 
     def __init__(self) -> None:
@@ -125,6 +137,11 @@ class Stats:
         self.shards_received = 0
         self.comparisons = dict.fromkeys(("same", "differ", "undecided", "skipped"), 0)
         self.move_pauses = Histogram(LONG_SECONDS)
+        self.throttled: dict[str, Throttling] = {}
+
+    def recently_throttled(self, now: float) -> dict[str, int]:
+        """Return the rate limit of each user who was throttled within THROTTLED_SECONDS, by name."""
+        return {name: each.rate for name, each in self.throttled.items() if now < each.last_at + THROTTLED_SECONDS}
 
     def count_answer(self, verb: str, kind: type) -> None:
         """Count the answer to a request."""

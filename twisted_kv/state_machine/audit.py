@@ -16,6 +16,7 @@ import msgspec
 from twisted_kv.state_machine.controller_commands import (
     Abandon,
     Change,
+    EditUser,
     Exchange,
     Join,
     Leave,
@@ -135,6 +136,16 @@ def _describe_change(change: Change, quoted: Callable[[str], str]) -> str:
             )
             secret = "the secret stays" if keep else "a new secret" if user.verifier else "no secret"
             return f"set user {user.name}: {rights}, {secret}"
+        case EditUser(name=name, rate=rate):
+            lists = {
+                "add reads": change.add_reads,
+                "add writes": change.add_writes,
+                "remove reads": change.remove_reads,
+                "remove writes": change.remove_writes,
+            }
+            parts = [] if rate is None else [f"rate limit {rate}" if rate else "no rate limit"]
+            parts += [f"{what} {_join_all(prefixes, quoted)}" for what, prefixes in lists.items() if prefixes]
+            return f"edit user {quoted(name)}: {'; '.join(parts) or 'no change'}"
         case RotateSecret(name=name, grace_seconds=seconds):
             return f"rotate the password of user {quoted(name)}, with a grace period of {seconds} s"
         case RemoveUser(name=name):

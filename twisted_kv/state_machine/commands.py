@@ -138,8 +138,8 @@ class Configure(msgspec.Struct, frozen=True, array_like=True, tag="c"):
 class AdoptUsers(msgspec.Struct, frozen=True, array_like=True, tag="u"):
     """Replace the group's copy of the user table. ``cluster`` is as in Configure.
 
-    The command is ignored unless the table is newer than the current one, or restores the previous passwords that the
-    group discarded while it was at a lower feature level.
+    The command is ignored unless the table is newer than the current one, or restores the previous passwords or rate
+    limits that the group discarded while it was at a lower feature level.
     """
 
     cluster: str

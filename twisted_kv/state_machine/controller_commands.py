@@ -79,6 +79,23 @@ class SetUser(msgspec.Struct, frozen=True, array_like=True, tag="U"):
     keep_secret: bool = False
 
 
+class EditUser(msgspec.Struct, frozen=True, array_like=True, tag="D"):
+    """Change some of an existing user's settings, and keep the others. Needs the feature level RATES_LEVEL.
+
+    Attributes:
+        add_reads, add_writes: the prefixes to grant.
+        remove_reads, remove_writes: the prefixes to revoke, together with any longer prefixes that they cover.
+        rate: the new rate limit, 0 for no limit, or None to keep the current one.
+    """
+
+    name: str
+    add_reads: tuple[str, ...] = ()
+    add_writes: tuple[str, ...] = ()
+    remove_reads: tuple[str, ...] = ()
+    remove_writes: tuple[str, ...] = ()
+    rate: int | None = None
+
+
 class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     """Replace a user's password, and accept the earlier ones for at most ``grace_seconds`` more.
 
@@ -124,7 +141,7 @@ class Abandon(msgspec.Struct, frozen=True, array_like=True, tag="O"):
 
 
 ConfigurationChange = Join | Leave | Move | Exchange | Readdress
-UserChange = SetUser | RotateSecret | RemoveUser
+UserChange = SetUser | EditUser | RotateSecret | RemoveUser
 Change = ConfigurationChange | UserChange | RecordRestore | ReserveRevisions | Abandon
 
 

@@ -34,12 +34,15 @@ class WrongGroup(msgspec.Struct, frozen=True, array_like=True, tag="wg"):
         gid: the group that is believed to serve the shard, or 0 if the client must ask the controllers.
         is_locked: whether a key is locked. Older clients ignore this field, and simply resend the request.
         shard: in the outcome of a step of two-phase commit, the shard that is not served.
+        is_throttled: whether a write must wait for its user's rate limit. ``is_locked`` is then also set, so that older
+            clients resend the write in a long poll, too.
     """
 
     num: int
     gid: int
     is_locked: bool = False
     shard: int = -1
+    is_throttled: bool = False
 
 
 class Expired(msgspec.Struct, frozen=True, array_like=True, tag="ex"):
@@ -57,4 +60,5 @@ Outcome = Done | ErrorOutcome | WrongGroup | Expired | Undecided
 
 LOCKED: Final = WrongGroup(1, 0, is_locked=True)
 """The outcome for a locked key. It names configuration 1, because 0 would mean that the group has none."""
+THROTTLED: Final = WrongGroup(1, 0, is_locked=True, is_throttled=True)
 UNDECIDED: Final = Undecided()

@@ -19,6 +19,7 @@ from types import MappingProxyType
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from twisted_kv.constants import MIB, VALUE_BYTES_CEILING
 from twisted_kv.errors import KVError, NotAuthorized, Unavailable
@@ -31,6 +32,7 @@ PREFIX_CHARACTERS_MAX: Final = 256
 PREVIOUS_SECRETS_MAX: Final = 3
 """The limit for each user."""
 GRACE_SECONDS_MAX: Final = 366 * 86400
+RATE_MAX: Final = 1_000_000_000
 PEPPER_BYTES: Final = 32
 VERSIONS_SKIPPED: Final = 1 << 32
 """How far the version jumps after a recovery: more than lost controllers can have reached."""
@@ -100,7 +102,9 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
         pepper: a secret from which all servers derive the same fake salts for unknown usernames, so that they look like
             known ones. It is set when the first user is created, and never changes. It is empty in responses to
             clients.
-        previous: the passwords that rotations have replaced, oldest first. It is empty in responses to clients.
+        previous: the passwords that rotations have replaced, oldest first. Their verifiers are blank in responses to
+            clients.
+        rates: the name and rate limit of each user who has one, sorted by name (replica/handlers/rate_limits).
 
     >>> bob = User("bob", reads=("",), writes=("bob/",))
     >>> users = Users(1, (bob,))
@@ -114,11 +118,21 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
     users: tuple[User, ...] = ()
     pepper: bytes = b""
     previous: tuple[PreviousSecret, ...] = ()
+    rates: tuple[tuple[str, int], ...] = ()
 
     @cached_property
     def by_name(self) -> Mapping[str, User]:
         """Name → user."""
         return MappingProxyType({user.name: user for user in self.users})
+
+    @cached_property
+    def rate_by_caller(self) -> Mapping[str, int]:
+        """The rate limits, by caller."""
+        return MappingProxyType({USER_PREFIX + name: rate for name, rate in self.rates})
+
+    def rate_of(self, name: str) -> int:
+        """Return a user's rate limit, or 0 if there is none."""
+        return self.rate_by_caller.get(USER_PREFIX + name, 0)
 
     def find_user(self, caller: str) -> User | None:
         """Return the user of a caller, or None if the table has none."""
@@ -156,39 +170,47 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
     def with_user(self, user: User, previous: Iterable[PreviousSecret] = ()) -> Users:
         """Return the next version of the table, with this user added or replaced.
 
-        The user's previous passwords are replaced with ``previous``.
+        The user's previous passwords are replaced with ``previous``. The rate limit is kept.
         """
         others = self.without_user(user.name)
         users = tuple(sorted([*others.users, user], key=_name_of))
-        return Users(self.version + 1, users, self.pepper, (*others.previous, *previous))
+        return Users(self.version + 1, users, self.pepper, (*others.previous, *previous), self.rates)
+
+    def with_rate(self, name: str, rate: int) -> Users:
+        """Return the same version of the table with another rate limit for a user. A rate of 0 removes the limit."""
+        rates = dict(self.rates) | {name: rate}
+        return replace(self, rates=tuple(sorted([each for each in rates.items() if each[1]])))
 
     def without_user(self, name: str) -> Users:
         """Return the next version of the table, without this user; the same table if there is no such user."""
         if name not in self.by_name:
             return self
         users = tuple(user for user in self.users if user.name != name)
-        return Users(self.version + 1, users, self.pepper, tuple(each for each in self.previous if each.name != name))
+        previous = tuple(each for each in self.previous if each.name != name)
+        return replace(self, version=self.version + 1, users=users, previous=previous).with_rate(name, 0)
 
     def with_pepper(self, pepper: bytes) -> Users:
         """Return the table with this pepper if it has none yet. A pepper of the wrong length is ignored."""
         if self.pepper or len(pepper) != PEPPER_BYTES:
             return self
-        return Users(self.version, self.users, pepper, self.previous)
+        return replace(self, pepper=pepper)
 
     def after_loss(self) -> Users:
         """Return the same table with a much higher version, for use after the controllers are recovered.
 
         The new version exceeds any that the lost controllers may have sent to the groups.
         """
-        return Users(self.version + VERSIONS_SKIPPED, self.users, self.pepper, self.previous)
+        return replace(self, version=self.version + VERSIONS_SKIPPED)
 
     def to_json(self) -> str:
         """Return the table as JSON, for storage.
 
-        If there are no previous passwords, the text is the same as in version 0.3.0, so that state digests agree.
+        Empty fields at the end are omitted. The text is then the same as in earlier versions, so state digests agree.
         """
-        fields = ("us", self.version, self.users, self.pepper)
-        return msgspec.json.encode(self if self.previous else fields).decode()
+        newer = [self.previous, self.rates]
+        while newer and not newer[-1]:
+            newer.pop()
+        return msgspec.json.encode(("us", self.version, self.users, self.pepper, *newer)).decode()
 
     def readable(self, caller: str) -> Iterable[str]:
         """Return the prefixes that this caller may read, sorted, omitting any that a shorter prefix covers."""
@@ -205,7 +227,9 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
             verifier = user.verifier if user.name == salt_of else None
             return None if verifier is None else Verifier(verifier.salt, verifier.cost, b"", b"")
 
-        return Users(self.version, tuple(msgspec.structs.replace(user, verifier=public(user)) for user in self.users))
+        users = tuple(replace(user, verifier=public(user)) for user in self.users)
+        previous = tuple(replace(each, verifier=Verifier(b"", 0, b"", b"")) for each in self.previous)
+        return replace(self, users=users, pepper=b"", previous=previous)
 
     def refusal(self, text: str) -> KVError:
         """Return the error for a client that this table does not allow to log in, or to make a call."""

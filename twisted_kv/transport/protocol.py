@@ -196,12 +196,14 @@ class Unsettled(msgspec.Struct, frozen=True, array_like=True, tag="un"):
 class Busy(msgspec.Struct, frozen=True, array_like=True, tag="bz"):
     """Not executed, because the server is overloaded or not ready.
 
-    ``retry_after`` is in seconds, and ``leads`` is whether the server is the leader.
+    ``retry_after`` is in seconds, and ``leads`` is whether the server is the leader. ``is_throttled`` means that a read
+    has waited for its user's rate limit, and can be resent immediately.
     """
 
     node: int
     retry_after: float
     leads: bool = False
+    is_throttled: bool = False
 
 
 class ErrorAnswer(msgspec.Struct, frozen=True, array_like=True, tag="rj"):

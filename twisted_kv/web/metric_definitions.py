@@ -377,6 +377,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_request_errors_total", "counter", "Error responses, including those that clients retry.", ("error",)
     ),
+    Metric("twisted_kv_throttled_requests_total", "counter", "Requests delayed by a user's rate limit.", ("user",)),
     Metric("twisted_kv_keys", "gauge", "Keys stored on this member."),
     Metric("twisted_kv_data_bytes", "gauge", "Size of keys and values on this member."),
     Metric(

@@ -249,6 +249,8 @@ def _of_group(view: MemberView, status: MemberStatus, probes: Probes) -> Values:
     yield "memory_full", (), status.full
     yield "memory_lacking", (), status.memory_demanded > 0
     yield "shards_waiting_for_memory", (), len(status.waiting_for_memory)
+    for user, throttling in counts.throttled.items():
+        yield "throttled_requests_total", (user,), throttling.requests
     yield "shards", (), status.shards
     yield "migrations", (), status.migrations
     yield "expiring_keys", (), status.expiring

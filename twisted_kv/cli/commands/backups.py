@@ -475,7 +475,9 @@ class _Restore:
                 clerk, configuration, self.archive, self.mode, timeout, *steps, self._selection, self._confirm
             )
             replaces = self.mode in ("overwrite", "replace")
-            users = None if self.users is None else await restore_users(admin, self.users, replaces, timeout)
+            users = None
+            if self.users is not None:
+                users = await restore_users(admin, self.users, replaces, timeout, self.archive.read_rates())
             for other in await delete_marks(clerk, self._marks, self._selection.prefixes, timeout):
                 write_error(f"warning: {other}")
         if manifest.cluster not in ("", clerk.cluster) and is_all:
@@ -573,7 +575,7 @@ class _Restore:
             version = (await _admin_of(clients).users(timeout=timeout)).version
             group = (await wait_for_a_group(clerk, clients.reactor, timeout)).members[0]
             present = await read_users(clients.network, clients.reactor, group, version, timeout)
-            wrong_users = differing_users(self.users, present)
+            wrong_users = differing_users(self.users, present, self.archive.read_rates())
         if self.options.as_json:
             render.write_json({**vars(found), "different_users": wrong_users, **self._facts()})
         else:

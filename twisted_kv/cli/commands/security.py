@@ -6,8 +6,11 @@ Secrets are not accepted on the command line, where other users could read them,
 from __future__ import annotations
 
 import shlex
+import time
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +18,7 @@ import click
 import msgspec
 
 from twisted_kv.admin import passwords
-from twisted_kv.admin.app_permissions import app_prefixes
+from twisted_kv.admin.app_permissions import app_prefixes, redis_prefixes
 from twisted_kv.admin.credentials_files import make_file, password_credentials, read_replaced_file, replacing_file
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
@@ -23,11 +26,15 @@ from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, PathParameter, pass_connection_options, read_secret
 from twisted_kv.client.controller_clerk import find_user
+from twisted_kv.cluster_status.query import query_statuses
+from twisted_kv.cluster_status.report import MemberStatus
+from twisted_kv.constants import REDIS_PREFIXES
 from twisted_kv.errors import BadRequest, CommandRefused, Unavailable
 from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.state_machine.audit import find_broken_record, parse_record
 from twisted_kv.state_machine.controller_commands import RotateSecret
-from twisted_kv.state_machine.users import GRACE_SECONDS_MAX, User, Verifier
+from twisted_kv.state_machine.feature_level import RATES_LEVEL
+from twisted_kv.state_machine.users import GRACE_SECONDS_MAX, RATE_MAX, User, Users, Verifier
 from twisted_kv.transport.endpoints import TLS_MISSING
 
 ENDPOINTS_MAX = 5
@@ -130,20 +137,49 @@ def user() -> None:
 
     \b
     twisted-kv user set bob --reads shared/ --writes bob/ --new-secret
+    twisted-kv user edit bob --rate 1000
     twisted-kv user rotate bob --out bob.toml
     twisted-kv user list
     """
 
 
+def _application_options(command: Callable[..., int]) -> Callable[..., int]:
+    """Add the options that grant both read and write permissions."""
+    apps = click.option(
+        "--app",
+        "apps",
+        multiple=True,
+        metavar="APP",
+        help="Allow using the keys under APP/, and the locks, queues and other objects called APP or APP/ANYTHING.",
+    )
+    prefixes = click.option(
+        "--redis-prefix",
+        "redis_keys",
+        multiple=True,
+        metavar="PREFIX",
+        help="Allow using the Redis keys with this prefix in database 0, and the channels with this prefix.",
+    )
+    databases = click.option(
+        "--redis-db",
+        "databases",
+        multiple=True,
+        type=IntegerRange(0, len(REDIS_PREFIXES) - 1),
+        metavar="N",
+        help="Allow using all keys in this Redis database.",
+    )
+    return apps(prefixes(databases(command)))
+
+
+def _prefixes_of(option: str, apps: tuple[str, ...]) -> tuple[str, ...]:
+    try:
+        return tuple(prefix for app in dict.fromkeys(apps) for prefix in app_prefixes(app))
+    except BadRequest as error:
+        raise click.UsageError(f"{option} {error.text}") from None
+
+
 @user.command("set")
 @click.argument("name")
-@click.option(
-    "--app",
-    "apps",
-    multiple=True,
-    metavar="APP",
-    help="Allow using the keys under APP/, and the locks, queues and other objects called APP or APP/ANYTHING.",
-)
+@_application_options
 @click.option(
     "--reads", multiple=True, metavar="PREFIX", help='Allow reading keys with this prefix; "" matches all keys.'
 )
@@ -166,6 +202,8 @@ def set_user(
     options: ConnectionOptions,
     name: str,
     apps: tuple[str, ...],
+    redis_keys: tuple[str, ...],
+    databases: tuple[int, ...],
     reads: tuple[str, ...],
     writes: tuple[str, ...],
     everything: bool,
@@ -176,11 +214,12 @@ def set_user(
 ) -> int:
     """Create a user, or replace a user's permissions.
 
-    The user gets only the permissions given here. An existing password is kept unless an option replaces or deletes it,
-    which revokes it immediately. To avoid an outage, use 'user rotate'.
+    The user gets only the permissions given here. A rate limit is kept. So is an existing password, unless an option
+    replaces or deletes it, which revokes it immediately. To avoid an outage, use 'user rotate'.
 
     \b
     twisted-kv user set shop --app shop --out shop.toml
+    twisted-kv user set site --app site --redis-prefix site: --new-secret
     twisted-kv user set web --reads "" --writes web/ --new-secret
     twisted-kv user set bob --reads shared/ --secret-from - < secret.txt
     twisted-kv user set carol --admin --no-secret
@@ -189,12 +228,11 @@ def set_user(
         raise click.UsageError("--new-secret, --secret-from and --no-secret exclude each other")
     if everything and (reads or writes or apps):
         raise click.UsageError("--admin grants all rights: it excludes --reads and --writes, and --app")
+    if everything and (redis_keys or databases):
+        raise click.UsageError("--admin grants all rights: it excludes --redis-prefix and --redis-db")
     if out is not None and no_secret:
         raise click.UsageError("--out writes a password into the file: it excludes --no-secret")
-    try:
-        owned = tuple(prefix for app in dict.fromkeys(apps) for prefix in app_prefixes(app))
-    except BadRequest as error:
-        raise click.UsageError(f"--app {error.text}") from None
+    owned = _prefixes_of("--app", apps) + redis_prefixes(redis_keys, databases)
     if out is not None:
         read_replaced_file(out)
     given = None if secret_from is None else read_secret(secret_from)
@@ -223,6 +261,87 @@ def set_user(
         return ExitStatus.DONE
 
     return run_with_clients(options, work)
+
+
+@user.command("edit")
+@click.argument("name")
+@click.option(
+    "--rate",
+    type=IntegerRange(0, RATE_MAX),
+    metavar="N",
+    help="Limit the user to N keys per second in each group; 4 KiB count as one more key. 0 removes the limit.",
+)
+@_application_options
+@click.option("--reads", multiple=True, metavar="PREFIX", help="Allow reading keys with this prefix.")
+@click.option("--writes", multiple=True, metavar="PREFIX", help="Allow writing keys with this prefix.")
+@click.option("--remove-app", "removed_apps", multiple=True, metavar="APP", help="Revoke what --app grants.")
+@click.option("--remove-reads", multiple=True, metavar="PREFIX", help="Revoke all read permissions under this prefix.")
+@click.option(
+    "--remove-writes", multiple=True, metavar="PREFIX", help="Revoke all write permissions under this prefix."
+)
+@pass_connection_options
+def edit_user(
+    options: ConnectionOptions,
+    name: str,
+    rate: int | None,
+    apps: tuple[str, ...],
+    redis_keys: tuple[str, ...],
+    databases: tuple[int, ...],
+    reads: tuple[str, ...],
+    writes: tuple[str, ...],
+    removed_apps: tuple[str, ...],
+    remove_reads: tuple[str, ...],
+    remove_writes: tuple[str, ...],
+) -> int:
+    """Change a user's rate limit or single permissions.
+
+    The password and all other permissions are kept. Permissions are removed before others are added. The change also
+    applies to running clients.
+
+    \b
+    twisted-kv user edit shop --rate 1000
+    twisted-kv user edit shop --reads shared/ --remove-writes old/
+    twisted-kv user edit shop --redis-db 2
+    """
+    added = _prefixes_of("--app", apps) + redis_prefixes(redis_keys, databases)
+    removed = _prefixes_of("--remove-app", removed_apps)
+    changes: dict[str, Any] = {"add_reads": added + reads, "add_writes": added + writes}
+    changes |= {"remove_reads": removed + remove_reads, "remove_writes": removed + remove_writes}
+    if rate is None and not any(changes.values()):
+        raise click.UsageError("nothing to change: give --rate, or a permission to add or remove")
+
+    async def work(clients: CommandClients) -> int:
+        admin, timeout = clients.admin, options.timeout_seconds
+        before = await find_user(admin, name, timeout)
+        edit = partial(admin.edit_user, name, **changes, rate=rate, timeout=timeout)
+        await passwords.send_newer_change(edit, "edit users", clients.reactor, timeout)
+        if before is not None:
+            for option, given, granted in (
+                ("--remove-reads", remove_reads, before.reads),
+                ("--remove-writes", remove_writes, before.writes),
+            ):
+                for prefix in [each for each in given if not any(had.startswith(each) for had in granted)]:
+                    _warn(f"{shlex.join([option, prefix])}: {name} had no such permission")
+        if not await passwords.wait_for_servers(admin, clients.network, clients.reactor, timeout):
+            _warn("some servers may not know this change yet: check twisted-kv status")
+        for gid in await _older_groups(options, clients) if rate else ():
+            _warn(f"group {gid} enforces the limit only when all its servers are upgraded")
+        return ExitStatus.DONE
+
+    return run_with_clients(options, work)
+
+
+async def _older_groups(options: ConnectionOptions, clients: CommandClients) -> list[int]:
+    """Return the gids of the groups whose leaders report a feature level without rate limits."""
+    endpoints = await passwords.server_endpoints(clients.admin, options.timeout_seconds)
+    members = [
+        each
+        for each in (await query_statuses(clients.network, endpoints, "group")).values()
+        if isinstance(each, MemberStatus)
+    ]
+    return sorted(
+        {each.gid for each in members if each.gid and each.role == "leader" and each.raw.get("level", 0) < RATES_LEVEL}
+    )
 
 
 @user.command("rotate")
@@ -289,13 +408,16 @@ async def _verifier_for(
 
 async def _endpoints(options: ConnectionOptions, clients: CommandClients) -> list[str]:
     """Return the endpoints of some hosts, or the controllers' endpoints if the cluster has no hosts."""
+    return (await _hosts(options, clients))[:ENDPOINTS_MAX] or [*clients.admin.controllers]
+
+
+async def _hosts(options: ConnectionOptions, clients: CommandClients) -> list[str]:
+    """Return the endpoints of the active hosts, if the cluster has any."""
     admin = HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
     # Older controllers do not answer this request.
     with suppress(Unavailable):
-        hosts = [host.endpoint for host in (await admin.overview()).hosts if host.state == "active"]
-        if hosts:
-            return hosts[:ENDPOINTS_MAX]
-    return [*admin.controllers]
+        return [host.endpoint for host in (await admin.overview()).hosts if host.state == "active"]
+    return []
 
 
 def _print_secret(options: ConnectionOptions, name: str, out: Path | None, generated: str | None) -> None:
@@ -338,15 +460,21 @@ async def remove_user(options: ConnectionOptions, clients: CommandClients, name:
 async def list_users(options: ConnectionOptions, clients: CommandClients) -> int:
     """List all users and their permissions.
 
+    Also shows rate limits and running grace periods. A server remembers the last use of an old password only until it
+    restarts.
+
     \b
     twisted-kv user list --json
     """
     table = await clients.admin.users(timeout=options.timeout_seconds)
+    ends = dict(sorted([(each.name, each.until) for each in table.previous if each.until > time.time()]))
+    uses: dict[str, float] = {}
+    rows = [_user_fields(each, table, ends, uses) for each in table.users]
     if options.as_json:
-        render.write_json({"version": table.version, "users": [_user_fields(user) for user in table.users]})
+        render.write_json({"version": table.version, "users": rows})
     else:
-        for each in table.users:
-            click.echo(f"{each.name}: {_permissions_text(each)}")
+        for each, row in zip(table.users, rows, strict=True):
+            click.echo(f"{each.name}: {_permissions_text(each)}{_settings_text(row)}")
     return ExitStatus.DONE
 
 
@@ -370,15 +498,31 @@ async def audit(options: ConnectionOptions, clients: CommandClients, last: int) 
     if options.as_json:
         render.write_json({"records": [msgspec.to_builtins(record) for record in records], "broken_at": broken})
     for record in () if options.as_json else records:
-        moment = datetime.fromtimestamp(record.at, UTC).isoformat(" ", "seconds")
-        click.echo(f"{record.number} {moment} {record.caller or '-'}: {record.change}: {record.outcome}")
+        click.echo(f"{record.number} {_time_text(record.at)} {record.caller or '-'}: {record.change}: {record.outcome}")
     if broken is not None:
         write_error(f"record {broken} does not have the hash of the one before it: the audit log was altered")
     return ExitStatus.DONE if broken is None else ExitStatus.NO
 
 
-def _user_fields(user: User) -> dict[str, Any]:
-    return {"name": user.name, "admin": user.admin, "reads": list(user.reads), "writes": list(user.writes)}
+def _user_fields(user: User, table: Users, ends: Mapping[str, float], uses: Mapping[str, float]) -> dict[str, Any]:
+    """Return a user's JSON. ``ends`` and ``uses`` have the end and the last use of each running grace period."""
+    fields = {"name": user.name, "admin": user.admin, "reads": list(user.reads), "writes": list(user.writes)}
+    if rate := table.rate_of(user.name):
+        fields["rate"] = rate
+    if user.name in ends:
+        fields |= {"grace_until": ends[user.name], "old_password_used_at": uses.get(user.name)}
+    return fields
+
+
+def _settings_text(row: Mapping[str, Any]) -> str:
+    text = f"; at most {row['rate']:,} keys per second in each group" if "rate" in row else ""
+    if "grace_until" in row:
+        text += f"; old password valid until {_time_text(row['grace_until'])}"
+    return text
+
+
+def _time_text(unix_time: float) -> str:
+    return datetime.fromtimestamp(unix_time, UTC).isoformat(" ", "seconds")
 
 
 def _permissions_text(user: User) -> str:

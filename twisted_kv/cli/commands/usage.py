@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import Any, Final
 
 import click
@@ -13,7 +14,10 @@ from twisted_kv.cli.command_clients import CommandClients, pass_clients
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.commands.data import DATA
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange
+from twisted_kv.cluster_status.collector import StatusCollector
+from twisted_kv.cluster_status.throttled_users import ThrottledUser, throttled_users
 from twisted_kv.constants import KIB
+from twisted_kv.errors import KVError
 
 _OWNERS: Final = {
     r"redis:": "Redis database 0",
@@ -37,6 +41,7 @@ async def usage(options: ConnectionOptions, clients: CommandClients, prefix: str
     collection is stored as many keys, but appears once among the largest keys.
 
     Only keys that you may read are counted, and no values are transferred. The result is not a point-in-time snapshot.
+    Administrators also see which users are throttled.
 
     \b
     twisted-kv usage
@@ -47,11 +52,23 @@ async def usage(options: ConnectionOptions, clients: CommandClients, prefix: str
         report = await measure_usage(clients.clerk.router, prefix, limit, options.timeout_seconds, on_progress)
     if report.is_restricted:
         write_error("only the keys that this user may read are counted")
+    throttled = [] if report.is_restricted else await _find_throttled(options, clients)
     if options.as_json:
-        render.write_json(_json_report(prefix, report))
+        users = {"throttled": [each._asdict() for each in throttled]} if throttled else {}
+        render.write_json(_json_report(prefix, report) | users)
     else:
         render.write_line("\n".join(_report_lines(report)))
+        if throttled:
+            render.write_line("\n".join(["", *map(ThrottledUser.describe, throttled)]))
     return ExitStatus.DONE
+
+
+async def _find_throttled(options: ConnectionOptions, clients: CommandClients) -> list[ThrottledUser]:
+    """Return the throttled users, or an empty list if the caller is not an administrator."""
+    with suppress(KVError):
+        if options.credentials is not None and (await clients.admin.users(timeout=options.timeout_seconds)).rates:
+            return throttled_users(await StatusCollector(clients.network, clients.endpoints).collect())
+    return []
 
 
 def _json_report(prefix: str, report: UsageReport) -> dict[str, Any]:

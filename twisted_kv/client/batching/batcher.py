@@ -22,7 +22,14 @@ from twisted.python.failure import Failure
 from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MIN, RequestTime
 from twisted_kv.client.batching.older_servers import is_too_new
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
-from twisted_kv.client.routing.failed_attempts import MAYBE_EXECUTED, busy_retry_after, failure_text, outcome_unknown
+from twisted_kv.client.routing.failed_attempts import (
+    MAYBE_EXECUTED,
+    RATE_LIMITED,
+    NoAnswer,
+    busy_retry_after,
+    failure_text,
+    outcome_unknown,
+)
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, MIB, OUTBOX_BYTES_MAX
 from twisted_kv.errors import Reason, by_name
@@ -35,7 +42,7 @@ from twisted_kv.state_machine.group.extents import count_many_steps
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
-from twisted_kv.transport.protocol import KV_WAIT, ErrorAnswer, Outcomes
+from twisted_kv.transport.protocol import KV_READ, KV_WAIT, ErrorAnswer, Outcomes
 
 BATCH_CALLS_MAX: Final = 128
 """Several smaller batches keep client, leader and followers busy at the same time."""
@@ -348,7 +355,11 @@ class Batcher(ABC):
             self._on_rejected(calls, answer)
 
         def on_retry(answer: Any) -> None:
-            self._retry(calls, failure_text(answer), isinstance(answer, MAYBE_EXECUTED), busy_retry_after(answer))
+            # The last attempt of a throttled read times out at the leader, which must not hide why it has waited.
+            if type(answer) is NoAnswer and verb == KV_READ and calls[0].last_failure == RATE_LIMITED:
+                self._retry(calls, RATE_LIMITED, retry_after=calls[0].retry_after)
+            else:
+                self._retry(calls, failure_text(answer), isinstance(answer, MAYBE_EXECUTED), busy_retry_after(answer))
 
         seconds = request_seconds(max([call.deadline for call in calls]), self._clock.seconds())
         return Request(verb, body, seconds, on_results, on_rejected, on_retry, len(calls))
@@ -359,17 +370,21 @@ class Batcher(ABC):
         reason: str,
         kind: WaitKind,
         encode: Callable[[list[Call]], bytes],
+        retry_after: float | None = None,
     ) -> None:
-        """Resend calls in a long poll, which the leader holds until it can answer one of them."""
+        """Resend calls in a long poll, which the leader holds until it can answer one of them.
+
+        With ``retry_after``, a call that times out fails with Overloaded instead of Unavailable.
+        """
         now = self._clock.seconds()
         for call in calls:
-            call.last_failure, call.retry_after = reason, None
+            call.last_failure, call.retry_after = reason, retry_after
             if not call.has_waited and not call.settled:
                 call.mark_waited()
         waits = {call: self._wait_seconds(call, kind, now) for call in unsettled(calls)}
         calls = [call for call, seconds in waits.items() if seconds > 0]
         if self._stopped or any(call.is_withdrawn and not call.maybe_executed for call in calls):
-            self._retry(calls, reason)
+            self._retry(calls, reason, retry_after=retry_after)
         elif calls:
             for call in calls:
                 call.in_flight = True

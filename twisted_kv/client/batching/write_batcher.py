@@ -15,7 +15,13 @@ from twisted_kv.client.batching.batcher import (
     count_answers,
 )
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
-from twisted_kv.client.routing.failed_attempts import busy_retry_after, failure_text, outcome_unknown
+from twisted_kv.client.routing.failed_attempts import (
+    RATE_LIMITED,
+    RATE_LIMITED_SECONDS,
+    busy_retry_after,
+    failure_text,
+    outcome_unknown,
+)
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import by_name
 from twisted_kv.state_machine.abort_reasons import AbortKind, parse_abort
@@ -103,6 +109,7 @@ class WriteBatcher(Batcher):
     def _on_results(self, calls: Sequence[Call], outcomes: Sequence[Outcome]) -> None:
         executed = 0
         locked: list[Call] = []
+        throttled: list[Call] = []
         undecided: list[Call] = []
         for call, outcome in zip(calls, outcomes, strict=False):
             if call.settled:
@@ -115,7 +122,7 @@ class WriteBatcher(Batcher):
                 call.maybe_executed = True
                 undecided.append(call)
             elif isinstance(outcome, WrongGroup) and outcome.is_locked:
-                locked.append(call)
+                (throttled if outcome.is_throttled else locked).append(call)
             elif isinstance(outcome, WrongGroup):
                 self._router.on_wrong_group(call, self._leader, outcome)
             elif isinstance(outcome, Expired):
@@ -125,6 +132,8 @@ class WriteBatcher(Batcher):
         count_answers(calls, executed)
         if locked:
             self._long_poll(locked, KEY_LOCKED, "write", self._encode)
+        if throttled:
+            self._long_poll(throttled, RATE_LIMITED, "write", self._encode, RATE_LIMITED_SECONDS)
         if undecided:
             size = SERIAL_CALLS_MAX if executed == 1 and undecided[0].has_waited else len(undecided)
             for first in range(0, len(undecided), size):

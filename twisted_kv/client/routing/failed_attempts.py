@@ -30,6 +30,10 @@ class NoAnswer(msgspec.Struct, frozen=True):
 MAYBE_EXECUTED: Final = (Unsettled, NoAnswer)
 """Answers after which the attempt may have been executed, or may be later."""
 
+RATE_LIMITED: Final = "the user has reached its rate limit"
+RATE_LIMITED_SECONDS: Final = 1.0
+"""The ``retry_after`` of a call that has timed out waiting for its user's rate limit."""
+
 RETRYABLE: Final = (NotLeading, Unsettled, Busy, NotReached, NoAnswer)
 
 
@@ -66,6 +70,8 @@ def failure_text(answer: Any) -> str:
             return f"node {node} is not the leader"
         case Unsettled(node):
             return f"node {node} lost leadership"
+        case Busy(is_throttled=True):
+            return RATE_LIMITED
         case Busy(node, _, leads):
             waits = "it is starting, waits for its peers, or waits for twisted-kv readdress after a recovery"
             return f"node {node} was busy" if leads else f"node {node} was not ready: {waits}"
@@ -87,7 +93,9 @@ def controller_failure_text(answer: Any) -> str:
 
 def busy_retry_after(answer: Any) -> float | None:
     """Return the retry delay that a busy leader suggests, in seconds, or None for any other answer."""
-    return answer.retry_after if isinstance(answer, Busy) and answer.leads else None
+    if not isinstance(answer, Busy) or not answer.leads:
+        return None
+    return RATE_LIMITED_SECONDS if answer.is_throttled else answer.retry_after
 
 
 def deadline_error(answer: Any, maybe_executed: bool) -> KVError:

@@ -263,6 +263,7 @@ class LeaderClient:
             KVError: the server rejected the request.
         """
         maybe_executed, interruptions = False, self._interruptions
+        throttled: Busy | None = None
         while True:
             seconds_left = deadline - self._clock.seconds()
             answer = await self.attempt(verb, body, seconds_left, overtime_seconds)
@@ -277,7 +278,9 @@ class LeaderClient:
                 return answer, maybe_executed
             maybe_executed = maybe_executed or kind in MAYBE_EXECUTED
             if interruptions != self._interruptions or self.foreign_cluster or not self.can_retry(deadline):
-                raise self.last_error(answer, maybe_executed and is_write)
+                # The last attempt of a throttled read times out at the leader, which must not hide why it has waited.
+                raise self.last_error((kind is NoAnswer and throttled) or answer, maybe_executed and is_write)
+            throttled = answer if kind is Busy and answer.is_throttled else None
             await self.sleep(self.retry_delay())
 
     def can_retry(self, deadline: float) -> bool:
@@ -401,7 +404,8 @@ class LeaderClient:
         answer = self._read_answer(decode_answer(result, route.server.endpoint), route)
         kind = type(answer)
         if kind is Busy and answer.leads:
-            self._on_busy(answer)
+            if not answer.is_throttled:  # a backoff would also delay lease renewals
+                self._on_busy(answer)
             monitor.on_executed(route, attempt.sent_at)
         elif isinstance(result, Failure) and self._clock.seconds() >= attempt.deadline:
             route.server.failure = answer

@@ -1,8 +1,8 @@
 """Reads the keys that all connections of a user need in one reactor iteration, with one request to each group.
 
-This is faster than one Clerk call per key, and each group's keys form a snapshot. Nothing is retried: after any failure
-the caller uses the Clerk, which also finds the new leader or group. If the replica in this process can respond without
-waiting, it is asked immediately, without batching.
+This is faster than one Clerk call per key, and each group's keys form a snapshot. Only a throttled read is retried.
+After any failure the caller uses the Clerk, which also finds the new leader or group. If the replica in this process
+can respond without waiting, it is asked immediately, without batching.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.operations import check_key
-from twisted_kv.transport.protocol import KV_READ, Outcomes
+from twisted_kv.transport.protocol import KV_READ, Busy, Outcomes
 
 BATCH_KEYS: Final = 1000
 """This many queued keys are sent without waiting for the end of the iteration."""
@@ -131,7 +131,15 @@ class ShardReads:
         if leader is None or not leader.leader_known or self._clerk.is_closed:
             return succeed([_FAILED] * len(keys))
         body = READS.encode(self._query(keys, versions))
-        return leader.attempt(KV_READ, body, ATTEMPT_SECONDS).addCallback(_results_of, len(keys))
+        deadline = self._clock.seconds() + CALL_TIMEOUT_SECONDS
+
+        def on_answer(answer: Any) -> Any:
+            # The Clerk's calls would form no snapshot, and confirming them would count against the limit again.
+            if type(answer) is Busy and answer.is_throttled and self._clock.seconds() < deadline:
+                return leader.attempt(KV_READ, body, ATTEMPT_SECONDS).addCallback(on_answer)
+            return _results_of(answer, len(keys))
+
+        return leader.attempt(KV_READ, body, ATTEMPT_SECONDS).addCallback(on_answer)
 
 
 def _collect(answer: list[Any], places: list[int], reads: list[_Read], results: list[Any]) -> None:

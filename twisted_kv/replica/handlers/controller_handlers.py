@@ -47,6 +47,7 @@ from twisted_kv.state_machine.controller_commands import (
     Claim,
     ConfigurationAnswer,
     ConfigurationChange,
+    EditUser,
     EndEpoch,
     Exchange,
     Join,
@@ -64,6 +65,7 @@ from twisted_kv.state_machine.feature_level import (
     HOSTS_LEVEL,
     LOSSES_LEVEL,
     MOVES_LEVEL,
+    RATES_LEVEL,
     RESTORES_LEVEL,
     ROTATION_LEVEL,
 )
@@ -103,6 +105,7 @@ _LEVELS: Final[Mapping[type, int]] = {
     RecordRestore: RESTORES_LEVEL,
     Exchange: HOSTS_LEVEL,
     Abandon: MOVES_LEVEL,
+    EditUser: RATES_LEVEL,
     RotateSecret: ROTATION_LEVEL,
     ReserveRevisions: LOSSES_LEVEL,
 }

@@ -497,8 +497,10 @@ def _answer_with_locked(answer: Any, is_executed: Iterable[bool]) -> Any:
     return replace(answer, outcomes=with_locked(answer.outcomes, is_executed)) if type(answer) is Outcomes else answer
 
 
-def with_locked(outcomes: Iterable[Outcome], is_executed: Iterable[bool]) -> tuple[Outcome, ...]:
-    """Return a request's outcomes, with LOCKED inserted for each operation that was not executed.
+def with_locked(
+    outcomes: Iterable[Outcome], is_executed: Iterable[bool], locked: Outcome = LOCKED
+) -> tuple[Outcome, ...]:
+    """Return a request's outcomes, with ``locked`` inserted for each operation that was not executed.
 
     The result ends at the first executed operation for which ``outcomes`` has no outcome.
 
@@ -506,7 +508,7 @@ def with_locked(outcomes: Iterable[Outcome], is_executed: Iterable[bool]) -> tup
     True
     """
     left = iter(outcomes)
-    merged: list[Any] = [next(left, None) if each else LOCKED for each in is_executed]
+    merged: list[Any] = [next(left, None) if each else locked for each in is_executed]
     return tuple(takewhile(lambda outcome: outcome is not None, merged))
 
 

@@ -1,8 +1,8 @@
 """Limits how much long work a leader runs at a time (docs/internals/design.md).
 
 A request is long if it has many keys or many bytes. It waits for a *permit* before it is even validated, so waiting
-costs the leader little, and the request has no effect until then. Permits are granted to callers round-robin, and to
-each caller's requests in arrival order.
+costs the leader little, and the request has no effect until then. Permits are granted round-robin to users, then to
+each user's callers, and to each caller's requests in arrival order.
 
 Requests compete only within their *lane*. Work on many keys uses the CPU, whereas a large value uses links and disks,
 so they have separate lanes. Large values in cross-group transactions have a third lane, because other groups may be
@@ -110,7 +110,8 @@ class LongWork:
         """
         clock, caller = self._long_polls.clock, caller or self._own
         request = _LongRequest(caller, name, weight, self.note_arrival(caller, name), budget.blocks_locks, lane)
-        caller.permitted_at = min(caller.permitted_at, clock.seconds())
+        for each in (caller, caller.user or caller):
+            each.permitted_at = min(each.permitted_at, clock.seconds())
         latest = CallBudget(budget.deadline, budget.deadline - request.since).admission_deadline()
         self._waiting[request] = None
         self._give_permits()
@@ -150,11 +151,12 @@ class LongWork:
 
     def _give_permits(self) -> None:
         while ready := self._find_ready():
-            request = min(ready, key=lambda each: (each.caller.permitted_at, each.since))
+            request = min(ready, key=_priority)
             del self._waiting[request]
             self._permitted.append(request)
             request.caller.long_calls.pop(request.name, None)
-            request.caller.permitted_at = self._long_polls.clock.seconds()
+            for each in (request.caller, request.caller.user or request.caller):
+                each.permitted_at = self._long_polls.clock.seconds()
 
     def _find_ready(self) -> list[_LongRequest]:
         """Return the waiting requests whose lanes are not full."""
@@ -166,6 +168,11 @@ class LongWork:
 def lane_keys() -> int:
     """Return the total number of keys at which a lane grants no more permits."""
     return PIECES_MAX * piece_keys()
+
+
+def _priority(request: _LongRequest) -> tuple[float, float, float]:
+    caller = request.caller
+    return (caller.user or caller).permitted_at, caller.permitted_at, request.since
 
 
 def _full_lanes(permitted: list[_LongRequest]) -> list[Lane]:

@@ -5,7 +5,8 @@ There are three ranks, from the highest priority to the lowest:
 1. The group's own *system commands*, and commands that reached the front of the queue while they were blocked.
 2. *Pieces*, which are the portions of a long operation that has already started. They run in order of arrival.
 3. The commands of callers. The caller that has used the least goes first, however many commands the other callers have
-   sent. This is start-time fair queueing (Goyal, Vin and Cheng, 1996).
+   sent. This is start-time fair queueing (Goyal, Vin and Cheng, 1996). The callers of one user together get as much
+   as a single caller.
 
 Pieces and callers' commands each have a *window*, which limits their bytes in progress. So neither kind can starve the
 other, and a small command never waits long. The windows do not adapt to the measured delay, because a leader cannot
@@ -37,6 +38,8 @@ SMALL_BYTES: Final = 8 * KIB
 """The bytes that one caller may have in progress outside the window."""
 ALL_SMALL_BYTES: Final = 256 * KIB
 """The bytes that all callers together may have in progress outside the window."""
+USER_SMALL_BYTES: Final = ALL_SMALL_BYTES // 4
+"""The same limit for the callers of one user. While requests are waiting, that limit is SMALL_BYTES."""
 WAIT_SECONDS: Final = 0.5
 WAIT_BYTES_PER_SECOND: Final = 2 * MIB
 """A caller's request is rejected after it has waited for WAIT_SECONDS, plus an allowance for its size.
@@ -56,13 +59,17 @@ Start = Callable[[], "Deferred[Any]"]
 
 
 class _Waiting:
-    """A request in the queue. ``start`` becomes None once the request has started, or was canceled or refused."""
+    """A request in the queue. ``start`` becomes None once the request has started, or was canceled or refused.
+
+    ``charge`` is the virtual time that it has added to its share.
+    """
 
     def __init__(
         self, share: Share | None, cost: int, start: Start, is_blocked: Conflicts, cancel: Callable[[_Waiting], None]
     ) -> None:
         self.share = share
         self.cost = cost
+        self.charge = 0
         self.start: Start | None = start
         self.is_blocked = is_blocked
         self.timer: IDelayedCall | None = None
@@ -109,17 +116,26 @@ class FairQueue:
         """
         cost = size + REQUEST_BYTES
         self._halved_for_bytes = QUIET_WINDOWS * self._window
-        if share.small_bytes + cost <= SMALL_BYTES and self._small_bytes < ALL_SMALL_BYTES:
+        user = share.user
+        if (
+            share.small_bytes + cost <= SMALL_BYTES
+            and self._small_bytes < ALL_SMALL_BYTES
+            and (user is None or user.small_bytes < (SMALL_BYTES if self._waiting_bytes else USER_SMALL_BYTES))
+        ):
             done = self.run_system_command(start, is_blocked) if is_blocked() else start()
             share.small_bytes += cost
             self._small_bytes += cost
+            if user is not None:
+                user.small_bytes += cost
             return done.addBoth(self._end_small, share, cost)
         # An idle caller accumulates no credit, but one whose request was rejected keeps its position.
         begins_at = share.used_until if share.kept_number else max(share.used_until, self._now)
-        number, share.kept_number, share.used_until = share.kept_number or self._count + 1, 0, begins_at + cost
+        charge = cost * share.weight
+        number, share.kept_number, share.used_until = share.kept_number or self._count + 1, 0, begins_at + charge
         if not self._waiting_bytes and self._running_bytes < self._window and not is_blocked():
             return self._start(begins_at, share, cost, start)
         request = self._add(_CALLER, share, cost, start, is_blocked, begins_at, number)
+        request.charge = charge
         if request_memory.exceeds(self._waiting_bytes, WAITING_BYTES_MAX):
             self._refuse(request, share, number)
         else:
@@ -175,7 +191,9 @@ class FairQueue:
     ) -> _Waiting:
         request = _Waiting(share, cost, start, is_blocked, self._withdraw)
         self._count += 1
-        self._waiting_bytes += 0 if share is None else cost
+        if share is not None:
+            self._waiting_bytes += cost
+            share.add_pending(cost)
         heapq.heappush(self._waiting, (rank, at, position, self._count, request))
         return request
 
@@ -188,11 +206,13 @@ class FairQueue:
         if request.start is not None:
             self._stop_waiting(request)
             if request.share is not None:
-                request.share.used_until -= request.cost
+                request.share.used_until -= request.charge
 
     def _stop_waiting(self, request: _Waiting) -> None:
         request.start = None
-        self._waiting_bytes -= 0 if request.share is None else request.cost
+        if request.share is not None:
+            self._waiting_bytes -= request.cost
+            request.share.add_pending(-request.cost)
         _stop_timer(request)
 
     def _start(self, begins_at: int, share: Share | None, cost: int, start: Start) -> Deferred[Any]:
@@ -206,6 +226,7 @@ class FairQueue:
             self._piece_bytes += cost
         else:
             self._running_bytes += cost
+            share.add_pending(cost)
 
     def _end(self, result: Any, share: Share | None, cost: int) -> Any:
         self._count_running(share, -cost)
@@ -218,6 +239,8 @@ class FairQueue:
     def _end_small(self, result: Any, share: Share, cost: int) -> Any:
         share.small_bytes -= cost
         self._small_bytes -= cost
+        if share.user is not None:
+            share.user.small_bytes -= cost
         return result
 
 

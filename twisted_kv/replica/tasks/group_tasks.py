@@ -114,7 +114,7 @@ class GroupTasks(Tasks):
         self._coordinator = coordinator
         self._controllers_answered_at = 0.0
         self._is_contradicted = False
-        self._has_whole_users = False
+        self._users_level = 0
 
     @property
     def work(self) -> Mapping[type, Callable[[Any], Any]]:
@@ -259,9 +259,9 @@ class GroupTasks(Tasks):
     async def _fetch_configuration(self, num: int, users: int) -> ConfigurationAnswer:
         """Wait for configuration ``num``, or for a user table newer than version ``users``, which is then logged."""
         known = self._machine.controllers.num
-        # A new group adopts its first table at level 0, which drops previous passwords, so fetch it once more.
-        has_level = self._machine.level >= ROTATION_LEVEL
-        refetches = has_level and users > 1 and not self._has_whole_users
+        # A lower feature level drops previous passwords and rate limits, so fetch the table again at each new level.
+        level = self._machine.level
+        refetches = level >= ROTATION_LEVEL and users > 1 and level > self._users_level
         group = (self._identity, self._replica.members.epoch)
         query = QueryConfiguration(
             num,
@@ -275,9 +275,9 @@ class GroupTasks(Tasks):
             (self._peers.get(self._node, ""), sum([node < self._node for node in self._peers])),
         )
         answer = await self._query(CTL_NEXT, query, CONFIGURATION_POLL_SECONDS + ASK_SECONDS)
-        if answer.users is not None and (answer.users.version > users or answer.users.previous):
+        if answer.users is not None and (answer.users.version > users or answer.users.previous or answer.users.rates):
             await self._replica.submit(GROUP_COMMANDS.encode(AdoptUsers(answer.cluster, answer.users)))
-        self._has_whole_users = has_level
+        self._users_level = level
         if answer.controllers_num > known:
             adopt = AdoptControllers(answer.cluster, answer.controllers_num, answer.controllers)
             await self._replica.submit(GROUP_COMMANDS.encode(adopt))

@@ -30,6 +30,7 @@ from twisted_kv.state_machine.controller_commands import (
     AdminCommand,
     Change,
     Configured,
+    EditUser,
     QueryConfiguration,
     RemoveUser,
     SetUser,
@@ -135,7 +136,8 @@ class PermissionChecker:
             if isinstance(value, Write):
                 self._check_write(value, reply, len(machine.configuration.shards), self._tables[group.version], name)
         expected = self._tables[group.version_at(position)]
-        if machine.users != expected:
+        # A group that adopted the table at a low feature level has no rate limits until it fetches it again.
+        if machine.users not in (expected, Users(expected.version, expected.users, expected.pepper)):
             self._report(USER_TABLES, f"{name} uses table {machine.users} at {position}, not {expected}")
 
     def _on_first_applied(self, group: _GroupTables, position: LogPosition, value: Any, reply: Any, name: str) -> None:
@@ -238,10 +240,16 @@ def _ids(operation: Operation, shards: int) -> tuple[int, int, int]:
 def _next_table(users: Users, change: Change, pepper: bytes) -> Users:
     """Return the user table after a change, or the same table if nothing changed. An existing pepper is kept."""
     named = {user.name: user for user in users.users}
+    rates = dict(users.rates)
     match change:
         case SetUser(user=user):
             named[user.name] = user
         case RemoveUser(name=name):
             named.pop(name, None)
+        case EditUser(name=name, rate=int(rate)):  # the workload edits only rate limits
+            rates[name] = rate
     changed = tuple(named[name] for name in sorted(named))
-    return users if changed == users.users else Users(users.version + 1, changed, users.pepper or pepper)
+    limits = tuple((name, rates[name]) for name in sorted(named) if rates.get(name))
+    if (changed, limits) == (users.users, users.rates):
+        return users
+    return Users(users.version + 1, changed, users.pepper or pepper, (), limits)

@@ -68,6 +68,9 @@ class CheckedControllerClerk:
             lambda: self._clerk.set_user(name, reads=reads, writes=writes, admin=admin, timeout=timeout)
         )
 
+    def set_rate(self, name: str, rate: int, *, timeout: float) -> Deferred[Configuration]:
+        return self._check_change(lambda: self._clerk.edit_user(name, rate=rate, timeout=timeout))
+
     def remove_user(self, name: str, *, timeout: float) -> Deferred[Configuration]:
         return self._check_change(lambda: self._clerk.remove_user(name, timeout=timeout))
 

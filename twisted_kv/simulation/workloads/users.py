@@ -45,7 +45,8 @@ USER_ADMIN_PAUSE_SECONDS: Final = (0.05, 0.6)
 ESCALATION_PAUSE_SECONDS: Final = (0.3, 1.5)
 PREPARE_SECONDS: Final = 30.0
 SCAN_BYTES: Final = 1 << 16
-CHANGE_WEIGHTS: Final[Mapping[str, float]] = {"all": 0.4, "some": 0.42, "none": 0.1, "admin": 0.08}
+RATES: Final = (0, 10, 50)
+CHANGE_WEIGHTS: Final[Mapping[str, float]] = {"all": 0.4, "some": 0.42, "none": 0.1, "admin": 0.08, "rate": 0.3}
 
 
 class UserWorkload:
@@ -155,7 +156,7 @@ class EscalationClient(Actor):
 
 
 class UserAdmin(EscalationClient):
-    """An administrator who changes permissions."""
+    """An administrator who changes permissions and rate limits."""
 
     pause_seconds = USER_ADMIN_PAUSE_SECONDS
 
@@ -167,6 +168,8 @@ class UserAdmin(EscalationClient):
     def _change(self, timeout: float) -> Deferred[Any]:
         name = one_of(self._random, NAMES)
         match weighted(self._random, CHANGE_WEIGHTS):
+            case "rate":
+                return self._clerk.set_rate(name, one_of(self._random, RATES), timeout=timeout)
             case "none":
                 return self._clerk.remove_user(name, timeout=timeout)
             case "all":

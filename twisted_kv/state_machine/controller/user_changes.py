@@ -5,14 +5,16 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from twisted_kv.state_machine.commands import ErrorOutcome
-from twisted_kv.state_machine.controller_commands import RemoveUser, RotateSecret, SetUser, UserChange
+from twisted_kv.state_machine.controller_commands import EditUser, RemoveUser, RotateSecret, SetUser, UserChange
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.users import (
     GRACE_SECONDS_MAX,
     PREVIOUS_SECRETS_MAX,
+    RATE_MAX,
     USERS_MAX,
     PreviousSecret,
     Users,
+    prefixes,
     user_error,
 )
 
@@ -21,6 +23,8 @@ def apply_user_change(users: Users, change: UserChange, at: float = 0.0) -> User
     """Return the next user table, or an equal one if nothing has to change. ``at``: as in AdminCommand."""
     if isinstance(change, RemoveUser):
         return users.without_user(change.name)
+    if isinstance(change, EditUser):
+        return _edit_user(users, change)
     return _set_user(users, change) if isinstance(change, SetUser) else _rotate_secret(users, change, at)
 
 
@@ -36,6 +40,34 @@ def _set_user(users: Users, change: SetUser) -> Users | ErrorOutcome:
     previous = users.previous_of(user.name)
     kept = previous if change.keep_secret else []
     return users if (user, kept) == (known, previous) else users.with_user(user, kept)
+
+
+def _edit_user(users: Users, change: EditUser) -> Users | ErrorOutcome:
+    name, known = change.name, users.by_name.get(change.name)
+    if known is None:
+        return ErrorOutcome("BadRequest", f"there is no user {quote(name)}: create it with user set")
+    rate = users.rate_of(name) if change.rate is None else change.rate
+    if not 0 <= rate <= RATE_MAX:
+        return ErrorOutcome("BadRequest", f"a rate limit is 1 to {RATE_MAX} keys per second, or 0 for no limit")
+    if known.admin and (change.add_reads or change.add_writes or change.remove_reads or change.remove_writes):
+        return ErrorOutcome("BadRequest", f"{name} is an administrator and has all permissions: use user set")
+    edited = {}
+    for kind, granted, added, removed in (
+        ("reads", known.reads, change.add_reads, change.remove_reads),
+        ("writes", known.writes, change.add_writes, change.remove_writes),
+    ):
+        kept = [each for each in granted if not each.startswith(removed)]
+        # A revocation must not report success while a shorter prefix still grants the access.
+        if shorter := [each for each in kept if any(prefix.startswith(each) for prefix in removed)]:
+            text = f"{name} {kind} all of {quote(shorter[0])}, and a part of a prefix cannot be removed"
+            return ErrorOutcome("BadRequest", text)
+        edited[kind] = tuple(prefixes([*kept, *added])) if added or removed else granted
+    user = replace(known, **edited)
+    if (trouble := user_error(user)) is not None:
+        return ErrorOutcome("BadRequest", trouble)
+    if (user, rate) == (known, users.rate_of(name)):
+        return users
+    return users.with_user(user, users.previous_of(name)).with_rate(name, rate)
 
 
 def _rotate_secret(users: Users, change: RotateSecret, at: float) -> Users | ErrorOutcome:

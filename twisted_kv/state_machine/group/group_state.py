@@ -14,7 +14,7 @@ import msgspec
 
 from twisted_kv.state_machine.commands import SetFull
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
-from twisted_kv.state_machine.feature_level import LEVEL_SPACE, ROTATION_LEVEL, LevelState
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE, RATES_LEVEL, ROTATION_LEVEL, LevelState
 from twisted_kv.state_machine.fragments import FRAGMENT_SPACE, Fragments
 from twisted_kv.state_machine.keys.growth import FullGroup
 from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
@@ -155,8 +155,10 @@ class GroupState:
                 self.add_pending_drop(shard, num, PendingDrop(drop.source, endpoints))
 
     def set_users(self, users: Users) -> None:
-        """Replace the user table. Previous passwords are dropped below ROTATION_LEVEL, as older members do."""
-        self.users = users if self.levels.level >= ROTATION_LEVEL else Users(users.version, users.users, users.pepper)
+        """Replace the user table. The fields of higher feature levels are dropped, as older members do."""
+        level = self.levels.level
+        previous, rates = users.previous if level >= ROTATION_LEVEL else (), users.rates if level >= RATES_LEVEL else ()
+        self.users = msgspec.structs.replace(users, previous=previous, rates=rates)
         self._changed[_USERS_SPACE, "table"] = self.users.to_json()
 
     def set_recoveries(self, recoveries: Recoveries) -> None:

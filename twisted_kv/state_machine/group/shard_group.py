@@ -42,7 +42,7 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
-from twisted_kv.state_machine.feature_level import EVICTION_LEVEL, ROTATION_LEVEL
+from twisted_kv.state_machine.feature_level import EVICTION_LEVEL, RATES_LEVEL, ROTATION_LEVEL
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
 from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.extents import Extent
@@ -497,7 +497,8 @@ class GroupMachine:
             return refuse_cluster(self.cluster, command.cluster)
         new, known = command.users, self.group_state.users
         adds_previous = self.level >= ROTATION_LEVEL and new.previous and not known.previous
-        if new.version < known.version or (new.version == known.version and not adds_previous):
+        adds_rates = self.level >= RATES_LEVEL and new.rates and not known.rates
+        if new.version < known.version or (new.version == known.version and not (adds_previous or adds_rates)):
             return IGNORED
         self.group_state.set_users(command.users)
         self._moves.forget_tasks()

@@ -36,9 +36,11 @@ function noteFor(activity) {
 function draw(activity, note) {
   const rates = (row) => [formatRate(row.reads_per_second), formatRate(row.writes_per_second)];
   const name = (text) => h("bdi", {}, ...visible(text));
-  const [keys, users] = [activity?.hot_keys ?? [], activity?.users ?? []].map((rows) => rows.slice(0, SHOWN));
+  const limit = (row) => (row.throttled_to ? ` (throttled to ${formatRate(row.throttled_to)} keys/s per group)` : "");
+  const keys = (activity?.hot_keys ?? []).slice(0, SHOWN);
+  const users = (activity?.users ?? []).filter((row, index) => index < SHOWN || row.throttled_to);
   setTable(byId("hot-keys"), [["name", "key"], ["num", "group"], ...RATES], keys.map((row) => [name(row.key), String(row.gid ?? ""), ...rates(row)]));
-  setTable(byId("busy-users"), [["name", "user"], ...RATES], users.map((row) => [name(formatUser(row.user)), ...rates(row)]));
+  setTable(byId("busy-users"), [["name", "user"], ...RATES], users.map((row) => [name(formatUser(row.user) + limit(row)), ...rates(row)]));
   setText(byId("activity-note"), note);
   slow.showNamed(activity?.slow ?? []);
 }
