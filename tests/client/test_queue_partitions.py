@@ -395,6 +395,35 @@ def test_an_idle_worker_follows_a_higher_count_and_ends_with_its_clerk(cluster: 
 
 
 @slow
+@pytest.mark.parametrize(("call", "round_trips"), [("cancel", 2), ("retry", 3), ("retry_all", 4), ("clear", 1)])
+def test_a_change_of_an_unpartitioned_queue_does_not_wait_for_its_layout(
+    cluster: SimulatedCluster, call: str, round_trips: int
+) -> None:
+    queue = cluster.clerk().queue("q")
+    cluster.run(queue.put("job", id="1"))
+    cluster.run(cluster.run(queue.next()).fail("broken"))
+    cluster.network(delay=(0.05, 0.05))
+    began = cluster.now
+    assert cluster.run(getattr(queue, call)(*["1"] * (call in ("cancel", "retry"))))
+    assert round((cluster.now - began) / 0.1) == round_trips
+
+
+@slow
+@pytest.mark.parametrize("call", ["cancel", "retry", "retry_all", "clear"])
+def test_a_change_finds_partitions_that_its_clerk_did_not_know(cluster: SimulatedCluster, call: str) -> None:
+    outdated, queue = cluster.clerk().queue("q"), cluster.clerk().queue("q", partitions=4)
+    cluster.run(outdated.put("first", id="first"))
+    ids = ["first", *[cluster.run(queue.put("job", id=id_in(each, 4))) for each in (3, 0)]]
+    for _ in ids:
+        cluster.run(cluster.run(queue.next()).fail("broken"))
+    if call in ("cancel", "retry"):
+        assert [cluster.run(getattr(outdated, call)(id)) for id in (*ids[::-1], "unknown")] == [True] * 3 + [False]
+    else:
+        assert cluster.run(getattr(outdated, call)()) == 3
+    assert not cluster.run(queue.counts()).failed
+
+
+@slow
 def test_a_canceled_wait_uses_no_attempt(cluster: SimulatedCluster) -> None:
     queue = cluster.clerk().queue("q", partitions=8)
     for step in range(25):

@@ -7,7 +7,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from twisted.internet.defer import ensureDeferred
+from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.python.failure import Failure
 
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.key_scans import KeyScan
@@ -55,7 +56,7 @@ async def count_queues(clerk: KeyCalls, count_max: float, timeout: float | None 
 
 
 class StoredQueue:
-    """The jobs of a queue. Each call reads the current layout first.
+    """The jobs of a queue. Each call also reads the current layout.
 
     Args:
         timeout: applies to the whole of ``count`` and ``counts``, and to each request of the other calls.
@@ -159,25 +160,51 @@ class StoredQueue:
         return StoredJobs(self._clerk, self._queue.prefix(partition), timeout, size)
 
     async def _in_all(
-        self, layout: QueueLayout, call: Callable[[StoredJobs], Coroutine[Any, Any, T]], timeout: float | None
+        self,
+        layout: QueueLayout,
+        call: Callable[[StoredJobs], Coroutine[Any, Any, T]],
+        timeout: float | None,
+        first: int = 0,
     ) -> list[T]:
-        partitions = [self._partition(each, timeout) for each in range(layout.size)]
+        partitions = [self._partition(each, timeout) for each in range(first, layout.size)]
         with self._queue.explaining_denial():
             return await wait_for_all([ensureDeferred(call(each)) for each in partitions])
 
     async def _change_all(self, change: Callable[[StoredJobs], Coroutine[Any, Any, int]]) -> int:
-        layout = await self._layout(self._timeout)
+        count, layout = await self._change_if_unpartitioned(change)
+        is_first_done, size = count is not None, 1
         try:
-            return sum(await self._in_all(layout, change, self._timeout))
+            layout = layout or await self._layout(self._timeout)
+            size = layout.size
+            return (count or 0) + sum(await self._in_all(layout, change, self._timeout, int(is_first_done)))
         except KVError as error:
-            # The other partitions may have been changed.
-            error.definite = error.definite and layout.size == 1  # type: ignore[misc]
+            # Some partitions may have been changed.
+            error.definite = error.definite and size == 1 and not is_first_done  # type: ignore[misc]
             raise
+
+    async def _change_if_unpartitioned(
+        self, change: Callable[[StoredJobs], Coroutine[Any, Any, T]]
+    ) -> tuple[T | None, QueueLayout | None]:
+        """If the queue is believed to have no partitions, change partition 0 while the layout is being read.
+
+        That saves a round trip, and is safe because every layout has partition 0. Return the result of the change and
+        the layout. Each is None if it was not obtained.
+        """
+        if not self._wanted == self._queue.layout.size == 1:
+            return None, None
+        reading: Deferred[Any] = ensureDeferred(self._queue.read(self._timeout)).addErrback(_ignore_failed_read)
+        with self._queue.explaining_denial():
+            return await change(self._partition(0, self._timeout)), await reading
 
     async def _change(self, id: str, change: Callable[[StoredJobs, str], Coroutine[Any, Any, bool]]) -> bool:
         """Try a change in each partition that can have the job, beginning with the most likely one."""
-        id, layout = checked_id(id), await self._layout(self._timeout)
-        places = [(partition_of_id(id, size), size) for size in reversed(layout.sizes)]
+        id = checked_id(id)
+        is_changed, layout = await self._change_if_unpartitioned(lambda jobs: change(jobs, id))
+        if is_changed:
+            return True
+        layout = layout or await self._layout(self._timeout)
+        sizes = layout.sizes if is_changed is None else layout.sizes[1:]
+        places = [(partition_of_id(id, size), size) for size in reversed(sizes)]
         if GENERATED_ID.fullmatch(id) and 0 < (partition := int(id[-2:], 16) % PARTITIONS_MAX) < layout.size:
             places.insert(0, (partition, layout.size))
         with self._queue.explaining_denial():
@@ -185,3 +212,7 @@ class StoredQueue:
                 if await change(self._partition(partition, self._timeout, size), id):
                     return True
         return False
+
+
+def _ignore_failed_read(failure: Failure) -> None:
+    failure.trap(KVError)
