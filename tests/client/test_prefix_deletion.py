@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.task import Clock
 
 from tests.client.sent_requests import requests_of
 from twisted_kv import KVError, NotAuthorized, Put
@@ -112,6 +115,18 @@ def test_a_key_that_a_committed_transaction_has_yet_to_create_is_deleted(cluster
     assert cluster.run(deleting) == 2
     cluster.run(writing)
     assert cluster.run(other.count()) == 0
+
+
+def test_a_slow_read_ends_when_its_group_loses_the_leader_late() -> None:
+    clock, ended = Clock(), []
+    leader: Any = SimpleNamespace(leader_known=True, call=lambda *_, **__: Deferred())
+    router: Any = SimpleNamespace(clock=clock, known_shards=2, caller="", cluster="", seconds_until=lambda at: at)
+    ensureDeferred(prefix_deletion._find_occupied(router, leader, "a/", [0, 1], 10.0)).addCallback(ended.append)
+    clock.pump([0.1] * 62)
+    assert not ended
+    leader.leader_known = False
+    clock.pump([0.1] * 6)
+    assert ended == [((), [0, 1])] and not clock.getDelayedCalls()
 
 
 def test_the_read_counts_toward_the_timeout_of_an_unresponsive_group(cluster: SimulatedCluster) -> None:

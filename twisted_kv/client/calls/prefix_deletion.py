@@ -40,6 +40,8 @@ DELETION_SECONDS_MAX: Final = 300.0
 """The time limit for deleting one shard's keys, once a leader has received the request."""
 FEW_KEYS: Final = 1000
 """A group that has at most this many keys with the prefix deletes them in all its shards together."""
+LEADER_CHECKS: Final = 10
+"""How often a slow read checks that its group still has a leader."""
 _FIRST_KEY, _LAST_KEY = "\0", "\U0010ffff" * (KEY_BYTES_MAX // 4)
 
 
@@ -105,22 +107,24 @@ async def _find_occupied(
 ) -> tuple[Sequence[int], Sequence[int]]:
     """Return the shards of a group that have a few keys with this prefix, and the shards that may have any number.
 
-    The read is only an optimization. An error, as from an older server, is ignored. If the group has no leader after
-    half of the time, the read is canceled, because the shards may be in another group.
+    The read is only an optimization. An error, as from an older server, is ignored. If the group has no leader during
+    the second half of the time, the read is canceled, because the shards may be in another group.
     """
     if leader is None or has_whole_tag(prefix) or router.known_shards <= 1:
         return (), shards
     bounds, names = (prefix, end_of_prefix(prefix)), (router.caller, router.cluster)
     query = SCANS.encode(ReadRange(tuple(shards), *bounds, False, FEW_KEYS, 0, "occupied", *names))
     reading = ensureDeferred(leader.call(KV_SCAN, query, deadline, is_write=False))
-    timer, is_given_up = Timer(router.clock), False
+    timer, is_given_up, seconds = Timer(router.clock), False, poll_seconds(router.seconds_until(deadline))
 
     def give_up_without_leader() -> None:
         nonlocal is_given_up
         if is_given_up := not leader.leader_known:
             reading.cancel()
+        elif router.clock.seconds() < deadline:
+            timer.start(seconds / LEADER_CHECKS, give_up_without_leader)
 
-    timer.start(poll_seconds(router.seconds_until(deadline)), give_up_without_leader)
+    timer.start(seconds, give_up_without_leader)
     try:
         page, _ = await reading
     except (KVError, CancelledError) as error:
