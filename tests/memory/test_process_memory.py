@@ -179,4 +179,20 @@ def test_one_member_can_fill_the_pooled_memory_but_not_exceed_the_host(members):
         shares = divide(total, dict.fromkeys(range(members), 0) | {0: claim}, shares, is_pooled=True)
         assert sum(shares.values()) <= total
         need = capacity_of(shares[0])
-    assert shares[0] > 0.99 * (total - (members - 1) * LIMIT_BYTES_MIN)
+    assert shares[0] > 0.99 * (total - (members - 1) * (total // members // 2))
+
+
+@pytest.mark.parametrize(("members", "filling"), [(2, 1), (4, 1), (4, 3), (15, 2)])
+def test_groups_that_fill_their_host_leave_the_others_room_to_grow(members, filling):
+    total, shares = 8 * GIB, {}
+    needs = dict.fromkeys(range(members), 10 * MIB)
+    for step in range(100):
+        claims = {name: claim_of({"memory_limit": shares.get(name, 0), "memory_need": needs[name]}) for name in needs}
+        shares = divide(total, claims, shares, is_pooled=True)
+        assert sum(shares.values()) <= total
+        assert all(capacity_of(shares[name]) >= needs[name] - MIB for name in needs), (
+            "no member loses its data's memory"
+        )
+        if step == 50:
+            assert min(shares.values()) >= total // members // 2 - members
+        needs |= {name: capacity_of(shares[name]) for name in range(filling if step < 50 else members)}

@@ -4,7 +4,9 @@ The members get equal shares, so that one group cannot take another's memory. Ho
 that existing ones need for their data, and a server whose data exceeds its share gets what the others do not need.
 
 Once ``--groups`` is set, the memory is *pooled*: each member also gets headroom above its claim, before the rest is
-shared equally. Otherwise adding members would reduce a large member to its claim, which makes its group full.
+shared equally. Otherwise adding members would reduce a large member to its claim, which makes its group full. A
+member's headroom stops growing where the others would have less than half of an equal share, so a group that fills its
+host leaves them room for new data.
 """
 
 from __future__ import annotations
@@ -70,7 +72,13 @@ def divide(
             least[name] = claim
     if is_pooled and least:
         headroom = min(HEADROOM_SHARE, max(0.0, total_bytes / sum(least.values()) - 1))
-        least = {name: size + int(headroom * size) for name, size in least.items()}
+        wanted = {name: size + int(headroom * size) for name, size in least.items()}
+        kept = {name: max(size, total_bytes // (2 * len(least))) for name, size in wanted.items()}
+        left = total_bytes - sum(kept.values())
+        least = {
+            name: max(least[name], min(size, max(before.get(name, 0), kept[name] + left)))
+            for name, size in wanted.items()
+        }
     shares: dict[str, int] = {}
     for name in sorted(least, key=lambda name: -least[name]):
         shares[name] = max(least[name], (total_bytes - sum(shares.values())) // (len(least) - len(shares)))
