@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from os.path import commonprefix
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from twisted.internet.defer import Deferred
@@ -110,9 +111,22 @@ def refusal_error(outcome: ErrorOutcome, key: str, transaction: Any = None) -> K
     if outcome.error == "NotAuthorized" and "this key" in text:
         parts = () if transaction is None else TRANSACTIONS.decode(transaction).parts()
         keys = [*dict.fromkeys([part.key for part in parts])] or [key]
-        named = ", ".join([quote(each) for each in keys[:3]]) + (", …" if len(keys) > 3 else "")
+        named = ", ".join([quote(each) for each in _most_different(keys, 3)]) + (", …" if len(keys) > 3 else "")
         text += f" ({'one of the keys' if len(keys) > 1 else 'the key is'} {named})"
     return by_name(outcome.error, text)
+
+
+def _most_different(keys: list[str], count: int) -> list[str]:
+    """Return ``count`` keys with short common prefixes, in their order. Permissions differ most between such keys.
+
+    >>> _most_different(["a/1", "a/2", "a/3", "b/1", "a/4"], 2)
+    ['a/1', 'b/1']
+    """
+    chosen = {keys[0]}
+    while len(chosen) < min(count, len(keys)):
+        others = [key for key in keys if key not in chosen]
+        chosen.add(min(others, key=lambda key: max([len(commonprefix([key, each])) for each in chosen])))  # noqa: RUF071
+    return [key for key in keys if key in chosen]
 
 
 class Call:
