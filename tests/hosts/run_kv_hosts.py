@@ -72,7 +72,7 @@ def run_trial(hosts: RealHosts, network: hosts_network.Network) -> None:
     assert placed == before, (before, placed)
     with step("a fifth host", 1, 2, 3, 4, 5):
         hosts.start(5, "--join", token, servers=PLACES)
-        happens("found group 3")
+        happens("create group 3")
     with step("the first host is removed", 2, 3, 4, 5, kills_leader=False), ThreadPoolExecutor() as pool:
         hosts.admin = 5
         removal = pool.submit(hosts.kv, "host", "remove", hosts.address(1))

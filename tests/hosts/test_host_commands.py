@@ -140,6 +140,24 @@ def test_list_status_and_console_agree(monkeypatch, shown, group, statuses, text
     assert group or text in " ".join([part["survives"], *part["troubles"]])
 
 
+@pytest.mark.parametrize(("deleted_at", "seconds"), [(2, 2), (99, hosts.DELETION_SECONDS)])
+def test_a_wait_reports_only_after_the_servers_of_a_merged_group_are_deleted(monkeypatch, deleted_at, seconds):
+    clock, results, reported_at = Clock(), [], []
+    admin, merged = HostAdmin(None, None, clock, 1), three_hosts(roles=("leader", "voter", "unneeded"))
+    admin.overview = lambda: succeed(merged if clock.seconds() < deleted_at else three_hosts())
+    admin.report = lambda _: succeed(reported_at.append(clock.seconds()) or NO_REPORT)
+
+    def run(_, work):
+        ensureDeferred(work(admin)).addBoth(results.append)
+        clock.pump([0.1] * 150)
+        return results[0]
+
+    monkeypatch.setattr(hosts, "_with_admin", run)
+    result = CliRunner().invoke(cli, ["--json", "host", "list", "--wait"], standalone_mode=False)
+    assert result.return_value == ExitStatus.DONE and reported_at == [pytest.approx(seconds, abs=0.7)]
+    assert '"at_rest"' in result.output and "groups_plan" not in result.output
+
+
 @pytest.mark.parametrize("words", [("list", "--wait"), ("list", "--hosts", "9"), ("remove", "kv2")])
 def test_a_timeout_ends_the_waiting(monkeypatch, words):
     shown = three_hosts(StepSummary(Action.WAIT, "group 1 has no leader"), third="leaving")

@@ -419,7 +419,7 @@ class _Improvement:
             return PlacementStep(action, f"the places allow another group, but for each of its servers {shortage}")
         host = next(host for host in hosts if host not in full)
         gid = 1 + max([self._layout.header.last_gid, *self._layout.ever_joined, *occupancy.servers])
-        return PlacementStep(Action.FOUND, f"found group {gid} on {host.name}, because {reason}", gid, 1, host.row.id)
+        return PlacementStep(Action.FOUND, f"create group {gid} on {host.name}, because {reason}", gid, 1, host.row.id)
 
     def _give_up_group(self) -> PlacementStep:
         occupancy, gid = self._occupancy, (self._new or self._joined)[-1]

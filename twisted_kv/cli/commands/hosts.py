@@ -67,6 +67,8 @@ SECRET_BYTES: Final = 15
 INIT_SECONDS: Final = 60.0
 """The default timeout of ``host init``, during which several processes start."""
 POLL_SECONDS: Final = 0.05
+DELETION_SECONDS: Final = 10.0
+"""How long a wait continues for hosts to delete their unneeded servers."""
 PROGRESS_SECONDS: Final = 2.0
 AFTER_SECONDS_MAX: Final = 2**64 - 1
 """The largest integer that a message can carry."""
@@ -304,10 +306,16 @@ def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, histo
 
     async def work(admin: HostAdmin) -> int:
         overview = await admin.wait(has_ended, _Progress(count or 0).show, options.timeout)
+        if (waits or count) and has_ended(overview) and _is_deleting(overview):
+            # Until then, the report would advise shutting down a group that the hosts are already deleting.
+            later = await admin.wait(lambda each: not _is_deleting(each), lambda _: None, DELETION_SECONDS)
+            overview = later if has_ended(later) else overview
         report = await admin.report(overview) if overview.hosts else NO_REPORT
         if options.as_json:
             found = [{"severity": each.severity.name.lower(), "text": each.details} for each in problems(report)]
-            render.write_json(msgspec.to_builtins(overview) | {"at_rest": overview.is_at_rest, "problems": found})
+            fields = msgspec.to_builtins(overview) | {"at_rest": overview.is_at_rest, "problems": found}
+            del fields["groups_plan"]  # only 'plan groups' asks for one
+            render.write_json(fields)
         elif not overview.hosts:
             render.write_line("This cluster has no hosts: its servers were not started by twistd kv-host.")
         else:
@@ -625,6 +633,12 @@ def _cells(host: HostSummary) -> list[str]:
     state = ", ".join([state, *[note for note, applies in notes.items() if applies]])
     free = "-" if host.silent_seconds else f"{host.memory_bytes // 10**6}"
     return [host.name, host.zone or "-", state, str(host.places), free, host.version or "-", " ".join(servers) or "-"]
+
+
+def _is_deleting(overview: Overview) -> bool:
+    """Return whether a responsive host still has a server that it is about to delete."""
+    hosts = [host for host in overview.hosts if host.state != "removed" and not host.silent_seconds]
+    return any(server.role == "unneeded" for host in hosts for server in host.servers)
 
 
 def _lines_of(overview: Overview) -> list[str]:
