@@ -123,7 +123,7 @@ def test_an_exchange_names_the_jobs_that_it_cannot_finish(node: str) -> None:
         second.give_back(delay=1000)
         jobs, errors = queue.exchange([first, second], 5)
         assert ([job.value for job in jobs], errors) == (["c", "d"], {})
-        assert [job.value for job in queue.jobs()] == ["c", "d", "b"]
+        assert {job.value: job.state for job in queue.jobs()} == {"b": "delayed", "c": "running", "d": "running"}
 
 
 @pytest.mark.pure
