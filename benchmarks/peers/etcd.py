@@ -115,7 +115,7 @@ class SecuredEtcd(Etcd):
     def start(self, children: Children, directory: Path) -> None:
         directory.mkdir(exist_ok=True)
         (directory / "token.key").write_text(PASSWORD)
-        Authority(directory, "etcd", days=1).issue(*parse_identities(["node/1"], "etcd"), ["127.0.0.1"])
+        Authority(directory, "etcd", days=1).issue(parse_identities(["node/1"], "etcd")[0], ["127.0.0.1"])
         self.certificates = directory / "ca.pem"
         self._trusted = ssl.create_default_context(cafile=self.certificates)
         super().start(children, directory)
