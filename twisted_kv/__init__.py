@@ -25,9 +25,10 @@ if TYPE_CHECKING:
     from twisted_kv.client.coordination.locks import Lock
     from twisted_kv.client.coordination.once import Once
     from twisted_kv.client.coordination.watches import KeyWatch
+    from twisted_kv.client.typed_clerk import TypedClerk
 
     __all__ = ["Clerk", "ControllerClerk", "Job", "JobQueue", "KeyWatch", "Lease", "LiveDict", "Lock", "Once"]
-    __all__ += ["Tx", "__version__"]
+    __all__ += ["Tx", "TypedClerk", "__version__"]
     __all__ += shared_names.__all__
 
 if sys.version_info >= (3, 12) and is_compiled():
@@ -45,6 +46,7 @@ _MODULES: Final = {
     "Lock": "client.coordination.locks",
     "Once": "client.coordination.once",
     "Tx": "client.calls.optimistic",
+    "TypedClerk": "client.typed_clerk",
 }
 """The module that defines each public name. Other public names are in ``adapters.shared_names``."""
 

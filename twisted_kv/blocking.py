@@ -11,7 +11,9 @@ from twisted_kv.adapters import shared_names
 from twisted_kv.adapters.blocking_client import Clerk, ControllerClerk, Tx
 from twisted_kv.adapters.blocking_collections import Job, JobQueue, LiveDict
 from twisted_kv.adapters.blocking_coordination import Lease, Lock, Once, Watch
+from twisted_kv.adapters.blocking_typed import TypedClerk
 from twisted_kv.adapters.shared_names import *  # noqa: F403
 
 __all__ = ["Clerk", "ControllerClerk", "Job", "JobQueue", "Lease", "LiveDict", "Lock", "Once", "Tx", "Watch"]
+__all__ += ["TypedClerk"]
 __all__ += shared_names.__all__

@@ -44,6 +44,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "once": lambda clerk: clerk.once(f"o{id(clerk)}", 100),
     "leader": lambda clerk: clerk.leader("e"),
     "queue": lambda clerk: clerk.queue("q").put("job"),
+    "typed": lambda clerk: clerk.typed(int),
     "scan": lambda clerk: clerk.scan(0, None, 100),
     "configuration": lambda clerk: clerk.configuration(),
 }

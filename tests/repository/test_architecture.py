@@ -81,6 +81,7 @@ ENTRY_POINTS = (
     "twisted_kv.blocking",
     "twisted_kv.dask",
     "twisted_kv.dramatiq",
+    "twisted_kv.telemetry",
     "twisted_kv.redis.script_process",
     "twisted_kv.server.host",
     "twisted_kv.server.hosted",

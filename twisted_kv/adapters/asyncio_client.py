@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
 
 from twisted.internet.defer import Deferred
 
@@ -18,6 +18,7 @@ import twisted_kv
 from twisted_kv.adapters.asyncio_collections import JobQueue, LiveDict
 from twisted_kv.adapters.asyncio_coordination import Lock, NewLease, Once, Watch, pass_result, to_future
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
+from twisted_kv.adapters.asyncio_typed import TypedClerk
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
 from twisted_kv.client.calls import optimistic
@@ -26,6 +27,7 @@ from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.coordination import locks
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.state_machine.commands import RangePage
+from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints
 
 P = ParamSpec("P")
@@ -223,12 +225,25 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
         attempts_max: int | None = None,
         failed_ttl: Seconds | None = None,
         partitions: int | None = None,
-    ) -> JobQueue:
+    ) -> JobQueue[Any, Value]:
         options: dict[str, Any] = {"ttl": ttl, "attempts_max": attempts_max, "failed_ttl": failed_ttl}
         if partitions is not None:  # a subclass may override the method with the signature of version 0.4
             options["partitions"] = partitions
         self._validator.queue(name, **options)
         return JobQueue(lambda: self._open_client().wrapped.queue(name, **options))
+
+    @overload
+    def typed(self, kind: type[T]) -> TypedClerk[T]: ...
+    @overload
+    def typed(self, kind: Any) -> TypedClerk[Any]: ...
+    def typed(self, kind: Any) -> TypedClerk[Any]:
+        """Return a view of this Clerk that stores values of one type as JSON: ``users = clerk.typed(User)``.
+
+        Args:
+            kind: a dataclass, a msgspec Struct, a pydantic model, or another type that msgspec can decode, such as
+                ``list[User]``.
+        """
+        return TypedClerk(self, kind)
 
     @copied_from(twisted_kv.Clerk.lease)
     def lease(self, ttl: Seconds) -> NewLease:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from twisted.internet.defer import Deferred
 
 from twisted_kv.adapters.asyncio_coordination import LossFuture, keep_in, to_future
 from twisted_kv.adapters.signatures import copied_from, copy_signature
 from twisted_kv.client.calls.leases import Seconds
+from twisted_kv.client.calls.value_codecs import PlainCodec, V, W
 from twisted_kv.client.coordination import job_queue, live_dict
 from twisted_kv.client.coordination.job_loops import job_iterator
 
@@ -18,7 +19,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class LiveDict(live_dict.LiveMapping):
+class LiveDict(live_dict.LiveMapping[V]):
     """A live, read-only view of the keys under a prefix: ``async with clerk.live_dict("config/") as settings``.
 
     It keeps its last contents while the servers are unresponsive, and after ``close``. After a non-retryable error,
@@ -53,10 +54,10 @@ class LiveDict(live_dict.LiveMapping):
         self.close()
 
 
-class Job:
+class Job(Generic[V, W]):
     """A job claimed by this worker. ``async with job`` finishes it on success and requeues it on an error."""
 
-    def __init__(self, wrapped: job_queue.Job) -> None:
+    def __init__(self, wrapped: job_queue.Job[V, W]) -> None:
         self.wrapped = wrapped
 
     @property
@@ -65,7 +66,7 @@ class Job:
         return self.wrapped.id
 
     @property
-    def value(self) -> Any:
+    def value(self) -> V:
         """The value that was added to the queue."""
         return self.wrapped.value
 
@@ -95,12 +96,12 @@ class Job:
 
     @copied_from(job_queue.Job.give_back)
     async def give_back(
-        self, *, delay: Seconds = 0.0, error: BaseException | str | None = None, value: str | bytes | None = None
+        self, *, delay: Seconds = 0.0, error: BaseException | str | None = None, value: W | None = None
     ) -> None:
         await to_future(self.wrapped.give_back(delay=delay, error=error, value=value))
 
     @copied_from(job_queue.Job.fail)
-    async def fail(self, error: BaseException | str, *, value: str | bytes | None = None) -> None:
+    async def fail(self, error: BaseException | str, *, value: W | None = None) -> None:
         await to_future(self.wrapped.fail(error, value=value))
 
     async def __aenter__(self) -> Self:
@@ -119,7 +120,7 @@ def _as_queue_call(
     return copy_signature(call, method)
 
 
-class JobQueue(AsyncIterator[Job]):
+class JobQueue(AsyncIterator[Job[V, W]]):
     """A job queue. Add jobs with ``await queue.put("…")``; any number of workers can run ``async for job in queue``.
 
     Args:
@@ -131,7 +132,14 @@ class JobQueue(AsyncIterator[Job]):
     def __init__(self, make: Callable[[], job_queue.JobQueue]) -> None:
         self._make = make
 
-    put = _as_queue_call(job_queue.JobQueue.put)
+    def with_codec(self, codec: PlainCodec) -> JobQueue[Any]:
+        """Return a copy that converts the values of jobs with a codec."""
+        return JobQueue(lambda: self._make().with_codec(codec))
+
+    @copied_from(job_queue.JobQueue.put)
+    async def put(self, value: W, *, delay: Seconds = 0.0, id: str | None = None, timeout: float | None = None) -> str:
+        return await to_future(self._make().put(value, delay=delay, id=id, timeout=timeout))
+
     count = _as_queue_call(job_queue.JobQueue.count)
     counts = _as_queue_call(job_queue.JobQueue.counts)
     jobs = _as_queue_call(job_queue.JobQueue.jobs)
@@ -141,10 +149,10 @@ class JobQueue(AsyncIterator[Job]):
     clear = _as_queue_call(job_queue.JobQueue.clear)
 
     @overload
-    async def next(self, *, wait: None = None) -> Job: ...
+    async def next(self, *, wait: None = None) -> Job[V, W]: ...
     @overload
-    async def next(self, *, wait: Seconds | None) -> Job | None: ...
-    async def next(self, *, wait: Seconds | None = None) -> Job | None:
+    async def next(self, *, wait: Seconds | None) -> Job[V, W] | None: ...
+    async def next(self, *, wait: Seconds | None = None) -> Job[V, W] | None:
         """Wait for the next job, even during an outage. Canceling neither loses a job nor counts as an attempt.
 
         After ``wait`` seconds, returns None if the servers confirm that no job is waiting, and raises Unavailable
@@ -161,8 +169,8 @@ class JobQueue(AsyncIterator[Job]):
                 job.return_unused()
             raise
 
-    def __aiter__(self) -> AsyncIterator[Job]:
+    def __aiter__(self) -> AsyncIterator[Job[V, W]]:
         return job_iterator(self)  # type: ignore[no-any-return]
 
-    async def __anext__(self) -> Job:
+    async def __anext__(self) -> Job[V, W]:
         return await self.next()

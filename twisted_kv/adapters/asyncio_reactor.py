@@ -63,6 +63,8 @@ class LoopClient(Generic[C_co]):
         client: Any = self.wrapped
         if client in clients_without_controllers:
             clients_without_controllers[client] = loop
+        if isinstance(client, Clerk):
+            client.router.is_used_directly = False
         self._closing: Deferred[None] | None = None
         if not is_own_loop:
             self._reactor.close_sockets_with_loop()

@@ -14,7 +14,7 @@ from functools import partial, wraps
 from operator import methodcaller
 from queue import Empty, SimpleQueue
 from types import TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack, cast
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack, cast, overload
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, maybeDeferred, succeed
 from twisted.python.failure import Failure
@@ -24,6 +24,7 @@ from twisted_kv.adapters import background_loop
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.blocking_collections import JobQueue, LiveDict
 from twisted_kv.adapters.blocking_coordination import Lease, Lock, Once, Watch
+from twisted_kv.adapters.blocking_typed import TypedClerk
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
 from twisted_kv.adapters.thread_queues import is_patched, make_queue
@@ -482,12 +483,25 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
         attempts_max: int | None = None,
         failed_ttl: Seconds | None = None,
         partitions: int | None = None,
-    ) -> JobQueue:
+    ) -> JobQueue[Any, Value]:
         options: dict[str, Any] = {"ttl": ttl, "attempts_max": attempts_max, "failed_ttl": failed_ttl}
         if partitions is not None:  # a subclass may override the method with the signature of version 0.4
             options["partitions"] = partitions
         self._validator.queue(name, **options)
         return JobQueue(self, methodcaller("queue", name, **options))  # can be pickled
+
+    @overload
+    def typed(self, kind: type[T]) -> TypedClerk[T]: ...
+    @overload
+    def typed(self, kind: Any) -> TypedClerk[Any]: ...
+    def typed(self, kind: Any) -> TypedClerk[Any]:
+        """Return a view of this Clerk that stores values of one type as JSON: ``users = clerk.typed(User)``.
+
+        Args:
+            kind: a dataclass, a msgspec Struct, a pydantic model, or another type that msgspec can decode, such as
+                ``list[User]``.
+        """
+        return TypedClerk(self, kind)
 
     @copied_from(twisted_kv.Clerk.lease)
     def lease(self, ttl: Seconds) -> Lease:

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, overload
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from twisted.internet.defer import Deferred, DeferredList, TimeoutError, maybeDeferred, succeed
 
@@ -16,6 +16,7 @@ from twisted_kv.adapters.blocking_coordination import Background, OfClient, set_
 from twisted_kv.adapters.signatures import copied_from, copy_signature
 from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.calls.router import Router
+from twisted_kv.client.calls.value_codecs import PlainCodec, V, W
 from twisted_kv.client.coordination import job_queue, live_dict
 from twisted_kv.client.coordination.job_loops import job_iterator
 from twisted_kv.client.coordination.stored_jobs import describe_error
@@ -25,7 +26,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class LiveDict(OfClient, live_dict.LiveMapping):
+class LiveDict(OfClient, live_dict.LiveMapping[V]):
     """A live, read-only, thread-safe view of the keys under a prefix: ``with clerk.live_dict("config/") as settings``.
 
     Args:
@@ -73,7 +74,7 @@ class LiveDict(OfClient, live_dict.LiveMapping):
         self.close()
 
 
-class Job(OfClient):
+class Job(OfClient, Generic[V, W]):
     """A job claimed by this worker. ``with job`` finishes it on success and requeues it on an error.
 
     Attributes:
@@ -87,7 +88,7 @@ class Job(OfClient):
     def __init__(self, background: Background, client: Any, wrapped: job_queue.Job) -> None:
         super().__init__(background, client)
         self.id = wrapped.id
-        self.value: Any = wrapped.value
+        self.value: V = wrapped.value
         self.attempt = wrapped.attempt
         self.token = wrapped.token
         self.lost = threading.Event()
@@ -107,13 +108,13 @@ class Job(OfClient):
 
     @copied_from(job_queue.Job.give_back)
     def give_back(
-        self, *, delay: Seconds = 0.0, error: BaseException | str | None = None, value: str | bytes | None = None
+        self, *, delay: Seconds = 0.0, error: BaseException | str | None = None, value: W | None = None
     ) -> None:
         reason = job_queue.reason_to_give_back(error)
         self._do(lambda: self.wrapped.give_back(delay=delay, error=reason, value=value))
 
     @copied_from(job_queue.Job.fail)
-    def fail(self, error: BaseException | str, *, value: str | bytes | None = None) -> None:
+    def fail(self, error: BaseException | str, *, value: W | None = None) -> None:
         reason = describe_error(error)
         self._do(lambda: self.wrapped.fail(reason, value=value))
 
@@ -142,7 +143,7 @@ def _as_queue_call(
     return copy_signature(call, method)
 
 
-class JobQueue(Iterator[Job]):
+class JobQueue(Iterator[Job[V, W]]):
     """A job queue. Add jobs with ``queue.put("…")``; any number of workers can run ``for job in queue``.
 
     Args:
@@ -163,7 +164,14 @@ class JobQueue(Iterator[Job]):
         queue._on_take = on_take
         return queue
 
-    put = _as_queue_call(job_queue.JobQueue.put)
+    def with_codec(self, codec: PlainCodec) -> JobQueue[Any]:
+        """Return a copy that converts the values of jobs with a codec."""
+        return JobQueue(self._background, partial(_make_with_codec, self._make, codec))
+
+    @copied_from(job_queue.JobQueue.put)
+    def put(self, value: W, *, delay: Seconds = 0.0, id: str | None = None, timeout: float | None = None) -> str:
+        return self._background._call(lambda client: self._make(client).put(value, delay=delay, id=id, timeout=timeout))
+
     count = _as_queue_call(job_queue.JobQueue.count)
     counts = _as_queue_call(job_queue.JobQueue.counts)
     jobs = _as_queue_call(job_queue.JobQueue.jobs)
@@ -173,10 +181,10 @@ class JobQueue(Iterator[Job]):
     clear = _as_queue_call(job_queue.JobQueue.clear)
 
     @overload
-    def next(self, *, wait: None = None) -> Job: ...
+    def next(self, *, wait: None = None) -> Job[V, W]: ...
     @overload
-    def next(self, *, wait: Seconds | None) -> Job | None: ...
-    def next(self, *, wait: Seconds | None = None) -> Job | None:
+    def next(self, *, wait: Seconds | None) -> Job[V, W] | None: ...
+    def next(self, *, wait: Seconds | None = None) -> Job[V, W] | None:
         """Wait for the next job, even during an outage.
 
         After ``wait`` seconds, returns None if the servers confirm that no job is waiting, and raises Unavailable
@@ -189,14 +197,14 @@ class JobQueue(Iterator[Job]):
             self._return_unused(found)  # an interrupt, such as Ctrl-C
             raise
 
-    def next_future(self, *, wait: Seconds | None = None) -> Future[Job | None]:
+    def next_future(self, *, wait: Seconds | None = None) -> Future[Job[V, W] | None]:
         """Return a Future for the result of ``next``. Concurrent calls share requests; canceling one loses no job."""
         found: list[job_queue.Job] = []
         future = self._background._start(partial(self._take, wait, found))
         future.add_done_callback(lambda done: self._return_unused(found) if done.cancelled() else None)
         return future
 
-    def exchange(self, done: Iterable[Job], count: int) -> tuple[list[Job], dict[Job, KVError]]:
+    def exchange(self, done: Iterable[Job[V, W]], count: int) -> tuple[list[Job[V, W]], dict[Job[V, W], KVError]]:
         """Finish the jobs in ``done`` and claim up to ``count`` waiting jobs, usually in one request.
 
         In a partitioned queue, only some partitions are tried.
@@ -244,11 +252,15 @@ class JobQueue(Iterator[Job]):
         """Give back a job that may have arrived just as the wait was cancelled."""
         self._background._start(lambda _: succeed([job.return_unused() for job in found]))
 
-    def __iter__(self) -> Iterator[Job]:
+    def __iter__(self) -> Iterator[Job[V, W]]:
         return job_iterator(self)  # type: ignore[no-any-return]
 
-    def __next__(self) -> Job:
+    def __next__(self) -> Job[V, W]:
         return self.next()
+
+
+def _make_with_codec(make: Callable[[Any], job_queue.JobQueue], codec: PlainCodec, client: Any) -> job_queue.JobQueue:
+    return make(client).with_codec(codec)
 
 
 def _within_timeout(router: Router, finishing: Deferred[None]) -> Deferred[None]:

@@ -84,6 +84,7 @@ class Clerk(clerk.Clerk):
         self._own_network, self.timeout, self._router.follows_any_cluster = parts[-1], timeout, follow_any_cluster
         self._router.unix_time, self._router.process_name = time.time, _process_name
         self._router.may_lack_permissions = parts[-1].security is not None
+        self._router.is_used_directly = True
         _end_at_shutdown(reactor or _installed_reactor(), self._router)
         if controllers is None:
             clients_without_controllers[self] = None

@@ -4,6 +4,7 @@ from twisted_kv.client.calls.transactions import Append, Delete, Enqueue, Get, I
 from twisted_kv.client.coordination.locks import Holders
 from twisted_kv.client.coordination.stored_jobs import StoredJob
 from twisted_kv.client.coordination.watched_changes import Change
+from twisted_kv.client.typed_clerk import TypedEntry
 from twisted_kv.credentials import Credentials
 from twisted_kv.entry import Entry
 from twisted_kv.errors import (
@@ -60,6 +61,7 @@ __all__ = [
     "StartRefused",
     "StoredJob",
     "Transacted",
+    "TypedEntry",
     "Unavailable",
     "ValueTooLarge",
     "WrongType",

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final, TypeVar, overload
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
@@ -35,12 +35,13 @@ from twisted_kv.client.calls.transactions import (
     encode_transaction,
     queue_prefix,
 )
-from twisted_kv.client.coordination.job_queue import JobQueue
+from twisted_kv.client.coordination.job_queue import Job, JobQueue
 from twisted_kv.client.coordination.live_dict import LiveDict
 from twisted_kv.client.coordination.locks import Lock, read_holders
 from twisted_kv.client.coordination.once import Once
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import KeyWatch
+from twisted_kv.client.typed_clerk import TypedClerk
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, WrongType, by_name
 from twisted_kv.interfaces import INetwork, Random
@@ -271,9 +272,23 @@ class Clerk(KeyCalls):
 
         return ensureDeferred(self._transaction(put_again, timeout, key))
 
+    @overload
+    def typed(self, kind: type[T]) -> TypedClerk[T]: ...
+    @overload
+    def typed(self, kind: Any) -> TypedClerk[Any]: ...
+    def typed(self, kind: Any) -> TypedClerk[Any]:
+        """Return a view of this Clerk that stores values of one type as JSON: ``users = clerk.typed(User)``.
+
+        Args:
+            kind: a dataclass, a msgspec Struct, a pydantic model, or another type that msgspec can decode, such as
+                ``list[User]``.
+        """
+        return TypedClerk(self, kind)
+
     def _overrides(self, name: str) -> bool:
         """Return whether a method is overridden, in which case multi-key calls must call it for each key."""
-        return getattr(getattr(self, name), "__func__", None) is not getattr(KeyCalls, name)
+        function = getattr(getattr(self, name), "__func__", None)
+        return getattr(function, "instruments", function) is not getattr(KeyCalls, name)  # see twisted_kv/telemetry
 
     async def _get_many(self, keys: Iterable[str], atomic: bool, timeout: float | None) -> dict[str, Any]:
         given = given_keys(keys)
@@ -439,7 +454,7 @@ class Clerk(KeyCalls):
         attempts_max: int | None = None,
         failed_ttl: Seconds | None = None,
         partitions: int | None = None,
-    ) -> JobQueue:
+    ) -> JobQueue[Any, Value]:
         """Return a job queue that any number of workers can share.
 
         ``await queue.put("…")`` adds a job. A worker iterates with ``async for job in queue``, and does each job's work
@@ -483,3 +498,10 @@ class Clerk(KeyCalls):
 
     async def _leader(self, prefix: str, timeout: float | None) -> Any:
         return next(iter((await read_holders(self._router, prefix, 1, timeout)).values), None)
+
+
+def router_of(subject: Router | Clerk | JobQueue | Job | Lock) -> Router:
+    """Return the Router through which an object makes its calls."""
+    if isinstance(subject, Router):
+        return subject
+    return subject._queue._router if isinstance(subject, Job) else subject._router

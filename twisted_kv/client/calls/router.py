@@ -91,6 +91,7 @@ class Router(KeyRouter):
         bulk_window: the limit on bytes in flight that the latest bulk write saved for the next one.
         leases: this Clerk's leases. A lease's timer keeps it alive while it is being renewed.
         may_lack_permissions: whether the servers treat this Clerk as a user whose permissions may be restricted.
+        is_used_directly: whether a Twisted program calls this Clerk, rather than an adapter or a server (telemetry).
         unix_time, process_name: functions that return the wall-clock time, and the host name and process ID. Outside
             simulations, the Clerk's creator sets them.
     """
@@ -104,6 +105,7 @@ class Router(KeyRouter):
         self.has_old_group_until = -inf
         self.bulk_window: BulkWindow | None = None
         self.may_lack_permissions = bool(self.caller)
+        self.is_used_directly = False
         self.shielded = ShieldedWork(self.clock)
         self._unfinished: dict[Deferred[Any], None] = {}
         self.leases: WeakKeyDictionary[Lease, None] = WeakKeyDictionary()

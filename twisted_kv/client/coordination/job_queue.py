@@ -12,10 +12,12 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, Self, overload
+from typing import Any, Final, Generic, Self, overload
 from weakref import ref
 
+from msgspec.structs import replace
 from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred, fail, succeed
+from twisted.logger import Logger
 
 from twisted_kv.client.batching.pending_calls import TAKE_SECONDS_MAX
 from twisted_kv.client.calls.key_calls import KeyCalls
@@ -24,6 +26,7 @@ from twisted_kv.client.calls.new_jobs import Receipt, TrackedEnqueue, checked_de
 from twisted_kv.client.calls.optimistic import JobFence
 from twisted_kv.client.calls.queue_layouts import REFRESH_SECONDS, KnownQueue, check_partitions
 from twisted_kv.client.calls.transactions import Enqueue, Get, Is, queue_prefix
+from twisted_kv.client.calls.value_codecs import PLAIN, PlainCodec, V, W
 from twisted_kv.client.coordination.idle_workers import IdleWorker
 from twisted_kv.client.coordination.job_claim import LOST, JobClaim, Steps
 from twisted_kv.client.coordination.job_loops import job_iterator
@@ -53,6 +56,7 @@ from twisted_kv.errors import (
     OutcomeUnknown,
     Overloaded,
     Unavailable,
+    WrongType,
     by_name,
 )
 from twisted_kv.state_machine.keys.job_names import JobCounts, id_of
@@ -60,6 +64,7 @@ from twisted_kv.state_machine.keys.job_partitions import LAYOUT_KEY, NEWER_WORKE
 from twisted_kv.state_machine.keys.jobs import FinishedJob, FinishJob, NoJob, TakeJob, TakenJob
 from twisted_kv.state_machine.operations import PUT, validate_write
 
+log: Final = Logger("twisted_kv.client.job_queue")
 DELAY_SECONDS_MAX: Final = 60.0
 """The maximum retry delay. A job is delayed by a second after its first error, and the delay then doubles."""
 IDLE_LOCK_TTL_MAX: Final = 10.0
@@ -75,7 +80,7 @@ def reason_to_give_back(error: BaseException | str | JobError | None) -> JobErro
     return describe_error((sys.exception() or "the worker has given the job back") if error is None else error)
 
 
-class Job:
+class Job(Generic[V, W]):
     """A job claimed by this worker. ``async with job`` finishes it on success and requeues it on an error.
 
     If the program discards a job without finishing it, the job is requeued.
@@ -89,7 +94,8 @@ class Job:
 
     def __init__(self, queue: JobQueue, claim: JobClaim, value: Any) -> None:
         self.id = id_of(claim.name)
-        self.value = value
+        self.value: V = value
+        self._stored = value
         self.attempt = claim.attempt
         self.token = claim.token
         self.claim = claim
@@ -123,7 +129,7 @@ class Job:
         *,
         delay: Seconds = 0.0,
         error: BaseException | str | JobError | None = None,
-        value: str | bytes | None = None,
+        value: W | None = None,
     ) -> Deferred[None]:
         """Move the job to the back of the queue after ``delay`` seconds.
 
@@ -135,28 +141,34 @@ class Job:
         value or does not respond.
         """
         try:
-            delay = checked_delay(delay)
+            delay, stored = checked_delay(delay), self._encode(value)
         except KVError as refusal:
             return fail(refusal)
         value_bytes_max = self._queue._router.value_bytes_max
-        if value is not None and (refused := validate_write(PUT, self.claim.value_key, value, value_bytes_max)):
+        if stored is not None and (refused := validate_write(PUT, self.claim.value_key, stored, value_bytes_max)):
             return fail(by_name(refused.error, refused.text))
         self._is_settled = True
-        if self.value is not None and self.attempt >= self._queue._attempts_max:
+        if self._stored is not None and self.attempt >= self._queue._attempts_max:
             return self.fail(reason_to_give_back(error), value=value)
-        steps = self.claim.steps_to_requeue(delay, value)
-        if value is not None and self.claim.is_held:
+        steps = self.claim.steps_to_requeue(delay, stored)
+        if stored is not None and self.claim.is_held:
             return ensureDeferred(self._end_with(steps, timeout=None))
-        return self._give_back_with(steps, timeout=RELEASE_SECONDS if value is None else None)
+        return self._give_back_with(steps, timeout=RELEASE_SECONDS if stored is None else None)
 
-    def fail(self, error: BaseException | str | JobError, *, value: str | bytes | None = None) -> Deferred[None]:
+    def fail(self, error: BaseException | str | JobError, *, value: W | None = None) -> Deferred[None]:
         """Mark the job as failed with the given exception or message, even if it has attempts left.
 
         ``value`` replaces the job's value. If the store does not respond, the job is requeued instead.
         """
+        try:
+            stored = self._stored if value is None else self._encode(value)
+        except WrongType as refusal:
+            return fail(refusal)
         self._is_settled = True
-        steps = self.claim.steps_to_fail(describe_error(error), self.value if value is None else value)
-        return self._give_back_with(steps, timeout=None)
+        return self._give_back_with(self.claim.steps_to_fail(describe_error(error), stored), timeout=None)
+
+    def _encode(self, value: W | None) -> Any:
+        return None if value is None else self._queue._codec.encode(value)
 
     def key_of(self, kind: str) -> str:
         """Return this job's key of the given kind, such as "value"."""
@@ -237,7 +249,7 @@ class _IdleLock(Lock):
         return f"{self._prefix}{NEWER_WORKER_MARK}{lease.number:016x}"
 
 
-class JobQueue:
+class JobQueue(Generic[V, W]):
     """A job queue. Add jobs with ``await queue.put("…")``; any number of workers can run ``async for job in queue``.
 
     Args:
@@ -249,6 +261,8 @@ class JobQueue:
 
     Each job runs at least once. It may run again if a worker dies after doing the work but before the job is removed.
     """
+
+    _codec: PlainCodec = PLAIN
 
     def __init__(
         self,
@@ -276,8 +290,13 @@ class JobQueue:
         if failed_ttl is not None:
             to_ms(failed_ttl, "failed_ttl")
 
+    def with_codec(self, codec: PlainCodec) -> JobQueue[Any]:
+        """Convert the values of jobs with a codec from now on, and return this queue."""
+        self._codec = codec
+        return self
+
     def put(
-        self, value: str | bytes, *, delay: Seconds = 0.0, id: str | None = None, timeout: float | None = None
+        self, value: W, *, delay: Seconds = 0.0, id: str | None = None, timeout: float | None = None
     ) -> Deferred[str]:
         """Add a job. Fires with the job's ID once it is stored.
 
@@ -287,7 +306,11 @@ class JobQueue:
                 first one was due. An ID longer than 256 characters is used only for deduplication, and the job gets a
                 generated ID.
         """
-        job = TrackedEnqueue(self._name, value, delay, id, receipt=Receipt(), partitions=self._partitions)
+        try:
+            stored = self._codec.encode(value)
+        except WrongType as refusal:
+            return fail(refusal)
+        job = TrackedEnqueue(self._name, stored, delay, id, receipt=Receipt(), partitions=self._partitions)
         return ensureDeferred(self._put(job, timeout))
 
     def count(self) -> Deferred[int]:
@@ -310,7 +333,8 @@ class JobQueue:
             limit: the maximum number of jobs to return.
             timeout: the timeout for each page.
         """
-        return ensureDeferred(self._stored(timeout).jobs(state, limit))
+        listing = ensureDeferred(self._stored(timeout).jobs(state, limit))
+        return listing if self._codec is PLAIN else listing.addCallback(lambda jobs: [*map(self._decode_listed, jobs)])
 
     def cancel(self, id: str, *, timeout: float | None = None) -> Deferred[bool]:
         """Remove a waiting, delayed or failed job. Fires with False if the job is running, finished or unknown.
@@ -335,9 +359,9 @@ class JobQueue:
         return ensureDeferred(self._stored(timeout).clear())
 
     @overload
-    def next(self, *, wait: None = None) -> Deferred[Job]: ...
+    def next(self, *, wait: None = None) -> Deferred[Job[V, W]]: ...
     @overload
-    def next(self, *, wait: Seconds | None) -> Deferred[Job | None]: ...
+    def next(self, *, wait: Seconds | None) -> Deferred[Job[V, W] | None]: ...
     def next(self, *, wait: Seconds | None = None) -> Deferred[Any]:
         """Wait for the next job, even during an outage. Canceling neither loses a job nor counts as an attempt.
 
@@ -347,10 +371,10 @@ class JobQueue:
         """
         return ensureDeferred(self._next(wait))
 
-    def __aiter__(self) -> AsyncIterator[Job]:
+    def __aiter__(self) -> AsyncIterator[Job[V, W]]:
         return job_iterator(self)  # type: ignore[no-any-return]
 
-    async def __anext__(self) -> Job:
+    async def __anext__(self) -> Job[V, W]:
         return await self.next()
 
     def _key(self, kind: str, name: str) -> str:
@@ -480,7 +504,7 @@ class JobQueue:
         queue. To avoid that where possible, this method first takes over any such request that is still pending.
         Otherwise, every wait that was canceled during an outage would move a job to the end of the queue.
         """
-        router, kind = self._router, (prefix, self._ttl, self._attempts_max)
+        router, kind = self._router, (prefix, self._ttl, self._attempts_max, self._codec)
         while True:
             if not router.known_shards:
                 await router.count_shards(router.deadline_after(None))
@@ -501,8 +525,8 @@ class JobQueue:
     async def _take_any(self, prefix: str) -> Job | NoJob | None:
         """Take a job under a new lease, or return NoJob if none is waiting.
 
-        Return None if the caller must try again. That happens if another worker was faster, or if the job has no value
-        or no attempts left.
+        Return None if the caller must try again. That happens if another worker was faster, or if the job has no valid
+        value or no attempts left.
         """
         lease = await self._clerk.lease(self._ttl)
         try:
@@ -524,8 +548,24 @@ class JobQueue:
             facts = FailedJob(job.attempt - 1, error, self._router.unix_time())
             await job._end_with(steps_to_fail(prefix, taken.name, value, facts, self._failed_ttl), timeout=None)
         else:
-            return job
+            return await self._decode_taken(job)
         return None
+
+    async def _decode_taken(self, job: Job) -> Job | None:
+        try:
+            job.value = self._codec.decode(job.value)
+        except WrongType as error:
+            text = "The job {id!r} of the queue {queue!r} is marked as failed, because its value has another type"
+            log.warn(text, event="job_has_wrong_type", id=job.id, queue=self._name)
+            await job.fail(error)
+            return None
+        return job
+
+    def _decode_listed(self, job: StoredJob) -> StoredJob:
+        """Decode the value of a listed job. One that has another type is listed as it is stored."""
+        with suppress(WrongType):
+            return replace(job, value=self._codec.decode(job.value))
+        return job
 
     async def _request_job(self, prefix: str, lease: Lease) -> TakenJob | NoJob | None:
         try:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
-from typing import Any, Self
+from typing import Any, Self, cast
 from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 
 from twisted_kv.client.calls.leases import Seconds
+from twisted_kv.client.calls.value_codecs import PLAIN, PlainCodec, V
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.errors import BadRequest, Closed, NotAuthorized
 from twisted_kv.scheduling.tasks import Occurrence
@@ -50,23 +51,34 @@ class PresentValues(Mapping[str, Any]):
         return iter(self.copy())
 
 
-class LiveMapping(Mapping[str, Any]):
+class LiveMapping(Mapping[str, V]):
     """A mapping that changes while it is in use. Each iteration sees a snapshot, even in another thread."""
+
+    _codec: PlainCodec = PLAIN
+
+    def with_codec(self, codec: PlainCodec) -> Self:
+        """Decode the values on each access from now on, and return this mapping."""
+        self._codec = codec
+        return self
 
     @abstractmethod
     def present_values(self) -> PresentValues:
         """Return the live keys and values, or raise the error that ended the watch."""
 
-    def read(self) -> dict[str, Any]:
+    def read(self) -> dict[str, V]:
         """Return a snapshot of the keys and values, or raise the error that ended the watch."""
-        return self.present_values().copy()
+        stored = self.present_values().copy()
+        return stored if self._codec is PLAIN else {key: self._codec.decode(each, key) for key, each in stored.items()}
 
-    def copy(self) -> dict[str, Any]:
+    def copy(self) -> dict[str, V]:
         """Return a snapshot of the keys and values as a dict."""
         return self.read()
 
-    def __getitem__(self, key: str) -> Any:
-        return self.present_values()[key]
+    def __getitem__(self, key: str) -> V:
+        return cast(V, self._codec.decode(self.present_values()[key], key))
+
+    def __contains__(self, key: object) -> bool:
+        return key in self.present_values()
 
     def __len__(self) -> int:
         return len(self.present_values())
@@ -75,19 +87,19 @@ class LiveMapping(Mapping[str, Any]):
         return iter(self.present_values())
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.copy()!r})"
+        return f"{type(self).__name__}({self.present_values().copy()!r})"
 
     def keys(self) -> KeysView[str]:
-        return self.copy().keys()
+        return self.present_values().copy().keys()
 
-    def items(self) -> ItemsView[str, Any]:
+    def items(self) -> ItemsView[str, V]:
         return self.copy().items()
 
-    def values(self) -> ValuesView[Any]:
+    def values(self) -> ValuesView[V]:
         return self.copy().values()
 
 
-class LiveDict(LiveMapping):
+class LiveDict(LiveMapping[V]):
     """A live, read-only view of the keys under a prefix: ``async with clerk.live_dict("config/") as settings``.
 
     Args:
