@@ -424,6 +424,20 @@ def test_a_change_finds_partitions_that_its_clerk_did_not_know(cluster: Simulate
 
 
 @slow
+@pytest.mark.parametrize("before", [None, 2])
+def test_a_poll_that_cannot_add_partitions_ends_within_one_timeout(
+    cluster: SimulatedCluster, before: int | None
+) -> None:
+    clerk = cluster.clerk()
+    assert cluster.run(clerk.queue("q", partitions=before).next(wait=0)) is None
+    cluster.pause(*[name for names in cluster.groups.values() for name in names])
+    clerk.timeout, began = 1.0, cluster.now
+    with pytest.raises(Unavailable):
+        cluster.run(clerk.queue("q", partitions=8).next(wait=0))
+    assert cluster.now - began < 1.05
+
+
+@slow
 def test_a_canceled_wait_uses_no_attempt(cluster: SimulatedCluster) -> None:
     queue = cluster.clerk().queue("q", partitions=8)
     for step in range(25):

@@ -422,13 +422,16 @@ class JobQueue(Generic[V, W]):
             queue = self._clerk._queues.get(self._name)
             try:
                 queue.before_take()
+                began = self._clock.seconds()
                 if self._partitions > 1:
                     await queue.prepare(self._partitions, self._router.deadline_after(None))
                 layout = queue.layout
+                # The timeout starts again after each response, but not after an attempt to add partitions has failed.
+                deadline = self._clerk.timeout + (began if layout.size < self._partitions else self._clock.seconds())
                 if layout.size == 1:
-                    job = await self._next_unpartitioned(queue, ends_at)
+                    job = await self._next_unpartitioned(queue, ends_at, deadline)
                 else:
-                    job = await self._next_partitioned(queue, ends_at, confirms)
+                    job = await self._next_partitioned(queue, ends_at, deadline, confirms)
                 if job is not None or queue.layout is layout:
                     return job
                 continue
@@ -443,19 +446,21 @@ class JobQueue(Generic[V, W]):
                     raise self._no_answer() from error
             await self._router.pause(min(GUARD_AFTER_SECONDS, self._seconds_until(ends_at)))
 
-    async def _next_partitioned(self, queue: KnownQueue, ends_at: float, confirms: bool) -> Job | None:
+    async def _next_partitioned(self, queue: KnownQueue, ends_at: float, deadline: float, confirms: bool) -> Job | None:
         """Return the next job, or None if the wait has ended or the layout has changed."""
         search = queue.search = queue.search or PartitionSearch(queue, self._watch_requests)
         make_idle = partial(IdleWorker, self._clerk, self._watch_requests, search, min(self._ttl, IDLE_LOCK_TTL_MAX))
         with queue.explaining_denial():
-            return await PartitionWorker[Job](self._router, search, self._take, make_idle, ends_at).next(confirms)
+            return await PartitionWorker[Job](self._router, search, self._take, make_idle, ends_at, deadline).next(
+                confirms
+            )
 
-    async def _next_unpartitioned(self, queue: KnownQueue, ends_at: float) -> Job | None:
+    async def _next_unpartitioned(self, queue: KnownQueue, ends_at: float, deadline: float) -> Job | None:
         """Return the next job, or None if the wait has ended or the layout has changed."""
         layout, began = queue.layout, self._clock.seconds()
         if queue.was_empty:  # read the layout during the take, which saves a polling worker a round trip
             queue.refresh_if_older(LAYOUT_AGE_MAX)
-        found = await self._take(self._prefix)
+        found = await self._take(self._prefix, deadline)
         queue.was_empty = isinstance(found, NoJob)
         if isinstance(found, Job):
             return found
@@ -497,7 +502,7 @@ class JobQueue(Generic[V, W]):
                 await (changed if seconds == inf else changed.addTimeout(seconds, self._clock))
         return found
 
-    async def _take(self, prefix: str) -> Job | NoJob:
+    async def _take(self, prefix: str, first_deadline: float = inf) -> Job | NoJob:
         """Take the oldest waiting job of a partition, or return NoJob if there is none.
 
         If the caller stops waiting, the request continues, and any job that it gets is returned to the end of the
@@ -508,7 +513,9 @@ class JobQueue(Generic[V, W]):
         while True:
             if not router.known_shards:
                 await router.count_shards(router.deadline_after(None))
-            deadline = self._clock.seconds() + self._clerk.timeout + ANSWER_SECONDS
+                first_deadline = inf
+            deadline = min(first_deadline, self._clock.seconds() + self._clerk.timeout) + ANSWER_SECONDS
+            first_deadline = inf
             try:
                 while router.takes_calls and (resumed := router.shielded.resume(kind, deadline)) is not None:
                     with suppress(KVError):  # an error, or an empty queue, may be outdated

@@ -50,6 +50,7 @@ class PartitionWorker(Generic[J]):
         take: takes a job from the partition with a given prefix. Canceling it returns the job to the queue.
         make_idle: returns the object with which this worker waits for jobs.
         ends_at: when to stop waiting for a job.
+        deadline: when to give up on unresponsive partitions, if that is after the wait has ended.
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class PartitionWorker(Generic[J]):
         take: Callable[[str], Coroutine[Any, Any, J | NoJob]],
         make_idle: Callable[[], IdleWorker],
         ends_at: float,
+        deadline: float,
     ) -> None:
         self._router = router
         self._clock = router.clock
@@ -67,7 +69,7 @@ class PartitionWorker(Generic[J]):
         self._take_from = take
         self._make_idle = make_idle
         self._ends_at = ends_at
-        self._deadline = max(ends_at, self._clock.seconds()) + router.default_timeout()
+        self._deadline = max(ends_at + router.default_timeout(), deadline)
         self._job: J | None = None
         self._error: BaseException | None = None
         self._takes: dict[int, Deferred[Any]] = {}
