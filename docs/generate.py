@@ -36,7 +36,7 @@ LEVELS = {
 }
 """Method of a logger → level of its events."""
 LOGGERS = re.compile(r"(^|\.)(_?log|_events|\w*logger|Logger\(.*\))$")
-ELSEWHERE = ("simulation", "cli", "adapters", "dramatiq")
+ELSEWHERE = ("simulation", "cli", "adapters", "dramatiq", "django")
 """Packages that are not part of a server."""
 
 

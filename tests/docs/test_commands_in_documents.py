@@ -26,8 +26,8 @@ from twisted_kv.server.node import Options as NodeOptions
 ROOT = Path(__file__).resolve().parents[2]
 RUN_PAGES = ("procedures.md", "backup.md", "upgrade.md", "losses.md")
 RUN_SECTION = re.compile(r"^## A local cluster$.*?(?=^## )", re.DOTALL | re.MULTILINE)
-OWN_SCRIPTS = ("quickstart.md", "tutorial.md")
-"""Pages whose scripts the reader writes. They are not in the repository; ``test_start_documents.py`` runs them."""
+OWN_SCRIPTS = ("quickstart.md", "tutorial.md", "django.md")
+"""Pages whose scripts the reader writes. They are not in the repository, so these pages have their own tests."""
 ALL_PAGES = (*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "tests").rglob("README.md"))
 PAGES = [page for page in ALL_PAGES if page.name not in RUN_PAGES]
 SERVICES = {

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import doctest
-import importlib
 import os
-import pkgutil
 import re
 import runpy
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -18,6 +15,7 @@ import pytest
 
 import twisted_kv
 from tests.support.manual_pages import PAGE_FILES, page_text
+from tests.support.package_modules import import_modules
 from twisted_kv import errors
 from twisted_kv._version import is_compiled
 from twisted_kv.admin.local_cluster import free_ports, twistd
@@ -35,16 +33,10 @@ def blocks(text: str, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
 
 
-def modules() -> Iterator[str]:
-    for found in pkgutil.walk_packages(twisted_kv.__path__, "twisted_kv."):
-        if not found.name.endswith("__main__"):
-            yield found.name
-
-
 @pytest.mark.slow
 def test_examples_in_docstrings() -> None:
     """Every module can be imported, and its examples run."""
-    imported = [importlib.import_module(module) for module in modules()]
+    imported = [*import_modules()]
     with_examples = [module for module in imported if b">>> " in Path(str(module.__file__)).read_bytes()]
     assert with_examples
     assert [module.__name__ for module in with_examples if doctest.testmod(module).failed] == []

@@ -81,6 +81,10 @@ ENTRY_POINTS = (
     "twisted_kv.blocking",
     "twisted_kv.dask",
     "twisted_kv.dramatiq",
+    "twisted_kv.django.apps",
+    "twisted_kv.django.management.commands.kvworker",
+    "twisted_kv.django.sessions",
+    "twisted_kv.django.testing",
     "twisted_kv.telemetry",
     "twisted_kv.redis.script_process",
     "twisted_kv.server.host",
@@ -223,7 +227,8 @@ def test_the_map_has_the_import_order_of_the_contracts() -> None:
         if CONTRACTS.has_section(f"importlinter:contract:{package}"):
             ordered += [f"{package}/{folder}" for folder in reversed(names_in_contract(package, "layers"))]
     listed = [name for names in layers_of_map().values() for name in names]
-    listed.remove("cli/commands")  # the only folder of its package
+    for only_folder in ("cli/commands", "django/management"):
+        listed.remove(only_folder)
     assert listed == ordered
 
 
@@ -357,11 +362,17 @@ def test_dependencies_are_passed_in_below_the_top_layer() -> None:
 
 
 def test_nothing_is_unpickled_or_evaluated() -> None:
-    """Data from a connection or a disk must never run code."""
+    """Data from a connection or a disk must never run code.
+
+    Django's cache API requires pickle. Our backend loads only pickles that the site has signed itself, which
+    ``test_only_signed_pickles_are_loaded`` checks.
+    """
+    allowed = {"twisted_kv.django.cache_values": {"pickle"}}
     dangerous = {"pickle", "cPickle", "marshal", "shelve", "dill", "yaml"}
     evaluating = {"eval", "exec", "compile", "__import__"}
     for module in MODULES:
-        assert not {name.partition(".")[0] for name in imports_of(module)} & dangerous, module
+        imported = {name.partition(".")[0] for name in imports_of(module)}
+        assert imported & dangerous == allowed.get(module, set()), module
         assert not [(call, line) for call, line in source_of(module).calls if call in evaluating], module
 
 

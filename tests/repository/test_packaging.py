@@ -79,6 +79,7 @@ def test_a_wheel(clone: Path, bare_python: Path, tmp_path: Path) -> None:
     metadata = zipfile.ZipFile(wheel).read(f"twisted_kv-{__version__}.dist-info/METADATA").decode()
     assert "## Example" in metadata and not re.search(r"\]\((?!https:)", metadata), "an index has no other files"
     assert {"twisted_kv/web/ready/alerts.yaml", "twisted_kv/web/ready/dashboard.json"} <= {*names}
+    assert "twisted_kv/django/management/commands/kvworker.py" in names
     console = {path.name for path in (ROOT / "twisted_kv" / "web" / "console").iterdir()}
     assert {"index.html"} < console
     assert {f"twisted_kv/web/console/{name}" for name in console} <= {*names}

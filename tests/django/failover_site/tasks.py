@@ -1,0 +1,20 @@
+"""Tasks that log their runs in files, which do not depend on the store."""
+
+import os
+
+from django.tasks import task
+
+
+def note(name, *words):
+    with open(name, "a") as file:
+        file.write(" ".join(map(str, words)) + "\n")
+
+
+@task
+def ship(order):
+    note("shipped.txt", order, os.getpid())
+
+
+@task(queue_name="ticks", takes_context=True)
+def tick(context):
+    note("ticks.txt", context.task_result.task.run_after.isoformat(), context.task_result.id)

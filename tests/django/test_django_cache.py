@@ -1,0 +1,120 @@
+"""What the cache adds to Django's contract, which run_django_suites checks."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+
+import pytest
+from django.core.cache import cache, caches
+
+from twisted_kv import GroupFull, Unavailable
+from twisted_kv.django import get_clerk
+
+pytestmark = [pytest.mark.usefixtures("app"), pytest.mark.filterwarnings("ignore:Cache key")]
+OURS = {"BACKEND": "twisted_kv.django.Cache"}
+TOO_LARGE = b"x" * (2 << 20)
+
+
+@pytest.mark.parametrize("value", [None, "", "12", b"12", 0, -7, True, 1 << 70, 1.5, {"a": [Decimal(1)]}])
+def test_values_keep_their_type(value) -> None:
+    cache.set("k", value)
+    assert [(each, type(each)) for each in (cache.get("k", "none"), cache.get_many(["k", "no"])["k"])] == [
+        (value, type(value))
+    ] * 2
+
+
+def test_add_and_incr_are_atomic() -> None:
+    async def increment() -> None:
+        await asyncio.gather(*[cache.aincr("n") for _ in range(8)])
+
+    with ThreadPoolExecutor(8) as pool:
+        assert sum(pool.map(lambda _: cache.add("n", 0), range(8))) == 1
+        assert sorted(pool.map(lambda _: cache.incr("n"), range(24))) == [*range(1, 25)]
+        [*pool.map(lambda _: asyncio.run(increment()), range(3))]
+    assert cache.get("n") == 48
+
+
+@pytest.mark.parametrize(("value", "delta"), [(1, 2), (1.5, 1), (1, 0.5), ((1 << 63) - 1, 1), (1 << 70, -(1 << 70))])
+def test_incr_takes_any_number_and_keeps_the_timeout(app: str, value, delta) -> None:
+    cache.set("n", value, 1000)
+    assert cache.incr("n", delta) == cache.get("n") == value + delta
+    assert 900 < get_clerk().entry(f"{app}/cache/default/:1:n").ttl <= 1000
+
+
+def test_incr_does_not_create_a_key() -> None:
+    for delta in (1, 0.5):
+        with pytest.raises(ValueError, match="not found"):
+            cache.incr("n", delta)
+    assert not cache.has_key("n")
+
+
+def test_timeouts(app: str) -> None:
+    cache.set_many({"forever": 1, "touched": 1, "zero": 1, "negative": 1}, None)
+    cache.set("default", 1)
+    cache.set("huge", 1, 1e12)
+    cache.set("zero", 1, 0)
+    cache.set_many({"negative": 1}, -1)
+    assert cache.touch("touched", 50) and cache.add("never", 1, 0) and not cache.add("default", 1, 0)
+    ttls = {key.rpartition(":")[2]: get_clerk().entry(key).ttl for key in get_clerk().keys(f"{app}/")}
+    assert ttls.pop("forever") is None and ttls.pop("huge") > 1e9
+    assert ttls == {"default": pytest.approx(300, abs=40), "touched": pytest.approx(50, abs=40)}
+
+
+def test_clear_keeps_other_caches_and_data(app: str, change_settings) -> None:
+    others = {"prefixed": {**OURS, "KEY_PREFIX": "p"}, "named": {**OURS, "LOCATION": "default2"}}
+    change_settings(CACHES={"default": OURS, **others})
+    get_clerk().put(f"{app}/order/1", "lamp")
+    for alias in caches:
+        caches[alias].set("k", alias)
+    cache.set("k", "newer", version=2)
+    cache.clear()
+    kept = ["cache/default/p:1:k", "cache/default2/:1:k", "order/1"]
+    assert [*get_clerk().keys(f"{app}/")] == [f"{app}/{key}" for key in kept]
+
+
+def test_long_keys_stay_distinct() -> None:
+    cache.set_many({"€" * 5000 + end: end for end in "ab"})
+    assert [cache.get("€" * 5000 + end) for end in "abc"] == ["a", "b", None]
+
+
+def test_an_oversized_value_is_not_cached_and_leaves_no_stale_one(caplog) -> None:
+    cache.set_many({"a": "old", "b": "old"})
+    cache.set("a", TOO_LARGE)
+    assert cache.set_many({"b": TOO_LARGE, "c": "new"}) == ["b"]
+    assert cache.add("d", TOO_LARGE) is False and cache.get_or_set("d", TOO_LARGE) == TOO_LARGE
+    assert cache.get_many("abcd") == {"c": "new"}
+    assert caplog.text.count("was not cached") == 4
+
+
+def test_a_full_store_is_like_an_oversized_value_but_an_outage_is_an_error(monkeypatch) -> None:
+    def put(*_, **__):
+        raise error
+
+    cache.set("k", "old")
+    monkeypatch.setattr(get_clerk(), "put", put)
+    error = Unavailable("no leader")
+    with pytest.raises(Unavailable):
+        cache.set("k", "new")
+    error = GroupFull("full")
+    cache.set("k", "new")
+    assert cache.get("k") is None
+
+
+class Exploit:
+    def __reduce__(self):
+        return pytest.fail, ("a pickle from the store was loaded",)
+
+
+def test_only_signed_pickles_are_loaded(app: str, change_settings) -> None:
+    cache.set("k", "value")
+    signature = get_clerk().get(f"{app}/cache/default/:1:k")[:32]
+    for planted in (pickle.dumps(Exploit()), signature + pickle.dumps(Exploit()), b"", "text"):
+        get_clerk().put(f"{app}/cache/default/:1:planted", planted)
+        assert (cache.get("planted", "missing"), cache.get_many(["planted"])) == ("missing", {})
+    change_settings(SECRET_KEY="another one")
+    assert cache.get("k") is None
+    change_settings(SECRET_KEY_FALLBACKS=["for tests only"])
+    assert cache.get("k") == "value"

@@ -1,0 +1,1 @@
+"""Django looks for the app's management commands in ``commands``."""

@@ -1,0 +1,149 @@
+"""The backend for ``django.tasks``, which enqueues tasks and reads their results.
+
+A task is a job in a queue, and a result key. They are usually in different groups, so they are written concurrently
+instead of in a transaction, which would need a two-phase commit. The job alone is enough to run the task.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cached_property, partial
+from typing import Any, Final
+
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
+from django.tasks import DEFAULT_TASK_BACKEND_ALIAS
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
+from django.tasks.signals import task_enqueued
+from django.utils import timezone
+from django.utils.json import normalize_json
+from django.utils.module_loading import import_string
+
+from twisted_kv.blocking import Conflict, JobQueue, KVError
+from twisted_kv.django.apps import TwistedKVConfig, errors_from
+from twisted_kv.django.cache import as_ttl
+from twisted_kv.django.connection import get_clerk, log, parse_settings, store_settings
+from twisted_kv.django.task_options import CronSchedule, TaskOptions
+from twisted_kv.django.task_records import TaskRecord, declared_task
+from twisted_kv.telemetry import sending_task
+
+UNFINISHED_SECONDS: Final = 7 * 86400.0
+"""An unfinished task's result key is kept at least this long after it is due. It must expire, because the job can be
+canceled or cleared without it."""
+_RESULT_ID: Final = re.compile("[0-9a-f]{32}")
+
+
+class TaskBackend(BaseTaskBackend):
+    """A backend for ``django.tasks`` that keeps tasks in the store's queues. ``manage.py kvworker`` runs them.
+
+    It supports deferred tasks, async tasks and results, but not priorities, because a queue is first in, first out.
+    """
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        self._given_queues = params.get("QUEUES")
+
+    @cached_property
+    def parsed_options(self) -> TaskOptions:
+        """The backend's OPTIONS. Raises ImproperlyConfigured if they are invalid."""
+        return parse_settings(self.options, TaskOptions, "OPTIONS")
+
+    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        with self.new_message(task, args, kwargs) as record:
+            message, key = record.encode(), self.result_key(record.id)
+            delay = 0.0 if task.run_after is None else as_ttl(task.run_after.timestamp() - time.time())
+            queue = self.job_queue(task.queue_name)
+            result_stored = get_clerk().futures.put(key, message, ttl=self.result_ttl(record, delay), if_revision=0)
+            queue.put(message, delay=delay)
+            try:
+                result_stored.result()
+            except Conflict:
+                pass  # a worker has already started the task
+            except KVError as error:
+                log.warning("Task %s was enqueued, but may have no result until it starts: %s", record.id, error.text)
+        return self.announce(record, task)
+
+    def get_result(self, result_id: str) -> Any:
+        is_valid = _RESULT_ID.fullmatch(str(result_id))
+        if not is_valid or (stored := get_clerk().get(self.result_key(result_id), None)) is None:
+            raise TaskResultDoesNotExist(result_id)
+        record = TaskRecord.decode(stored)
+        return record.to_result(record.find_task(self.alias), self.alias)
+
+    def check(self, **kwargs: Any) -> Iterator[Any]:
+        subject = f"TASKS[{self.alias!r}]"
+        yield from errors_from(self._check_app_and_queues, "E003", subject)
+        if errors := [*errors_from(lambda: self.parsed_options, "E004", subject)]:
+            yield from errors
+            return
+        for name, schedule in self.parsed_options.schedules.items():
+            yield from errors_from(partial(self._check_schedule, name, schedule), "E005", subject)
+
+    @contextmanager
+    def new_message(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[TaskRecord]:
+        """Validate a task, and yield its message for the block to store. Periodic tasks are created here too."""
+        self.validate_task(task)
+        with sending_task(task.queue_name, task.module_path) as headers:
+            yield TaskRecord(
+                id=secrets.token_hex(16),
+                task=task.module_path,
+                queue=task.queue_name,
+                enqueued_at=timezone.now(),
+                args=normalize_json(args),
+                kwargs=normalize_json(kwargs),
+                run_after=task.run_after,
+                headers=headers,
+            )
+
+    def announce(self, record: TaskRecord, task: Any) -> Any:
+        """Send the ``task_enqueued`` signal, and return the TaskResult."""
+        result = record.to_result(task, self.alias)
+        task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def stored_name(self, name: str, kind: str = "") -> str:
+        """Return the store's name for one of this backend's queues or, with ``kind``, for one of its keys."""
+        alias = "" if self.alias == DEFAULT_TASK_BACKEND_ALIAS else self.alias
+        return "/".join(filter(None, (store_settings().app, kind, alias, name)))
+
+    def job_queue(self, name: str) -> JobQueue:
+        """Return the store's queue for a Django queue name."""
+        options = self.parsed_options
+        return get_clerk().queue(
+            self.stored_name(name), ttl=options.ttl, failed_ttl=options.failed_ttl, partitions=options.partitions
+        )
+
+    def result_key(self, result_id: str) -> str:
+        """Return the key of a task's result."""
+        return self.stored_name(result_id, "task")
+
+    def result_ttl(self, record: TaskRecord, delay: float = 0.0) -> float:
+        """Return the time to live of a result key. ``delay`` is the time until the task is due."""
+        ttl = self.parsed_options.result_ttl
+        return ttl if record.finished_at is not None else as_ttl(delay + max(ttl, UNFINISHED_SECONDS))
+
+    def _check_app_and_queues(self) -> None:
+        if not apps.is_installed(TwistedKVConfig.name):
+            raise ImproperlyConfigured(f"Add {TwistedKVConfig.name!r} to INSTALLED_APPS.")
+        if isinstance(self._given_queues, str):
+            raise ImproperlyConfigured("QUEUES must be a list of names.")
+        for name in self.queues:
+            if not isinstance(name, str) or not name or {*name} & {*"/{}"}:
+                raise ImproperlyConfigured(f"{name!r} is not a valid queue name: use text without slashes or braces.")
+
+    def _check_schedule(self, name: str, schedule: CronSchedule) -> None:
+        try:
+            import_string(schedule.task)  # settings can name any module, unlike messages
+            declared_task(schedule.task).using(backend=self.alias)
+            normalize_json([schedule.args, schedule.kwargs])
+        except (ImportError, InvalidTask, TypeError, ValueError) as error:
+            raise ImproperlyConfigured(f"The schedule {name!r} is invalid: {error}") from None
