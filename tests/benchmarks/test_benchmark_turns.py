@@ -117,10 +117,13 @@ def needs(*modules: str) -> pytest.MarkDecorator:
         pytest.param("redis-floor", "kv-node ÷ floor", marks=needs()),
         pytest.param("celery-tasks --processes=1", "three servers ÷ Redis", marks=needs("celery")),
         pytest.param("dramatiq-tasks", "broker ÷ Redis listener", marks=needs("dramatiq")),
+        pytest.param(
+            "django-backends", "twisted_kv.django ÷ Redis listener", marks=needs("django_tasks_rq", "django.tasks")
+        ),
     ],
-    ids=["batches", "job-queue", "new-client", "one-thread", "etcd", "rq", "floor", "celery", "dramatiq"],
+    ids=["batches", "job-queue", "new-client", "one-thread", "etcd", "rq", "floor", "celery", "dramatiq", "django"],
 )
 def test_a_short_run_measures_every_system(tmp_path: Path, words: str, last_line: str) -> None:
     name, *options = words.split()
-    title, figure, *_ = tables_of(name, tmp_path, *options, "--rounds=1", "--seconds=0")[0]["lines"][-1]
-    assert title == last_line and figure
+    title, *figures = tables_of(name, tmp_path, *options, "--rounds=1", "--seconds=0")[0]["lines"][-1]
+    assert title == last_line and figures[-1 if name == "django-backends" else 0]
