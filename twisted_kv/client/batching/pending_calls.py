@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from os.path import commonprefix
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from twisted.internet.defer import Deferred
@@ -125,8 +124,14 @@ def _most_different(keys: list[str], count: int) -> list[str]:
     chosen = {keys[0]}
     while len(chosen) < min(count, len(keys)):
         others = [key for key in keys if key not in chosen]
-        chosen.add(min(others, key=lambda key: max([len(commonprefix([key, each])) for each in chosen])))  # noqa: RUF071
+        chosen.add(min(others, key=lambda key: max([_common_length(key, each) for each in chosen])))
     return [key for key in keys if key in chosen]
+
+
+def _common_length(one: str, other: str) -> int:
+    """Return the length of the longest common prefix."""
+    length = min(len(one), len(other))
+    return next((index for index in range(length) if one[index] != other[index]), length)
 
 
 class Call:
