@@ -27,7 +27,13 @@ def test_only_an_unknown_outcome_is_not_definite() -> None:
 
 
 def test_which_errors_are_retryable() -> None:
-    assert [kind.__name__ for kind in EVERY if kind.retryable] == ["GroupFull", "LockHeld", "Overloaded", "Unavailable"]
+    assert [kind.__name__ for kind in EVERY if kind.retryable] == [
+        "GroupFull",
+        "LockHeld",
+        "Overloaded",
+        "QuotaExceeded",
+        "Unavailable",
+    ]
 
 
 @pytest.mark.parametrize("kind", EVERY, ids=lambda kind: kind.__name__)

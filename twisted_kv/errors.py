@@ -5,6 +5,7 @@ Class names are part of the protocol: a server sends the name, and ``by_name`` r
 
 from __future__ import annotations
 
+import json
 import re
 from enum import Enum
 from typing import ClassVar, Final
@@ -27,6 +28,7 @@ __all__ = [
     "NotAuthorized",
     "OutcomeUnknown",
     "Overloaded",
+    "QuotaExceeded",
     "StartRefused",
     "Unavailable",
     "ValueTooLarge",
@@ -147,7 +149,13 @@ DISK_FULL_TEXT: Final = (
 """The message that clients show instead of a FULL_TEXT whose limit is DISK_LIMIT_BYTES."""
 USAGE_ADVICE: Final = "; twisted-kv usage shows the largest prefixes"
 """Clients append this to FULL_TEXT."""
+QUOTA_TEXT: Final = (
+    "group {gid} is full: quota {name} has reached its limit of {bytes:,} bytes, so keys that start with {prefix} "
+    "cannot grow. Delete keys, or raise the limit with twisted-kv quota set"
+)
+"""The error message for an exhausted quota. It is stored in sessions, and older clients take it for a FULL_TEXT."""
 _FULL: Final = re.compile(r"group (\d+) is full: ")
+_QUOTA: Final = re.compile(r'quota (\S+) has reached .*? start with ("(?:[^"\\]|\\.)*")')
 
 
 class GroupFull(Unavailable):
@@ -161,6 +169,25 @@ class GroupFull(Unavailable):
         """The ID of the full group."""
         found = _FULL.match(self.text)
         return int(found[1]) if found else 0
+
+
+class QuotaExceeded(GroupFull):
+    """The write was not executed because it would add data to a quota that has reached its limit.
+
+    Reads, deletions, locks and workers still work. A quota spans all groups, so ``gid`` is 0.
+    """
+
+    @property
+    def quota(self) -> str:
+        """The name of the quota."""
+        found = _QUOTA.match(self.text)
+        return found[1] if found else ""
+
+    @property
+    def prefix(self) -> str:
+        """A prefix of the rejected key. All keys that start with it belong to the quota."""
+        found = _QUOTA.match(self.text)
+        return str(json.loads(found[2])) if found else ""
 
 
 class Overloaded(KVError):
@@ -259,6 +286,8 @@ def by_name(name: str, text: str) -> KVError:
     KeyTooLong('5000 bytes')
     """
     if name == "Unavailable" and (full := _FULL.match(text)):  # servers send the name that older clients know
+        if _QUOTA.match(text, full.end()):
+            return QuotaExceeded(text[full.end() :])
         if text.startswith(FULL_TEXT.format(gid=full[1], mib=DISK_LIMIT_BYTES >> 20)):
             text = DISK_FULL_TEXT.format(gid=full[1])
         return GroupFull(text if USAGE_ADVICE in text else text + USAGE_ADVICE)

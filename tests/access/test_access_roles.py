@@ -96,7 +96,7 @@ EXPECTED = {
     " get entry transact"
     f" query items watch join leave move readdress status loads activity {WRITING}",
     CallerRole.GROUP: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
-    " ctl_query ctl_next ctl_claim ctl_end_epoch shard_pull shard_drop shard_lock shard_finish shard_ask"
+    " ctl_query ctl_next ctl_claim ctl_end_epoch shard_pull shard_drop shard_lock shard_finish shard_ask shard_usage"
     " who who_waits status loads activity",
     CallerRole.CONTROLLER: "ctl_query ctl_enroll ctl_change adm_members adm_load who status loads",
     CallerRole.HOST: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers host_report host_enroll"

@@ -38,7 +38,7 @@ def test_a_restore_waits_for_the_servers_after_its_last_write(
         network = new._open_cluster.hub.at(new._world.host("administrator"))
         clients: Any = SimpleNamespace(clerk=clerk, admin=admin, reactor=new.clock, network=network)
         options: Any = SimpleNamespace(timeout_seconds=5, as_json=False)
-        command = backups._Restore(archive, "overwrite", {}, (), (), archive.read_users(), True, options)
+        command = backups._Restore(archive, "overwrite", {}, (), (), archive.read_users(), None, True, options)
         assert new.run(command.write(clients)) == 0
     assert seen == [(["shop"], {})]
     assert ("may not know the restored users" in capfd.readouterr().err) != is_confirmed

@@ -9,6 +9,12 @@ from twisted_kv.cluster_status.report import ClusterReport, from_plain
 LEADER = {"node": 1, "role": "leader", "endpoint": "tcp:k:1"}
 LOCK = {"shard": 3, "seconds": 12.2, "home": 5, "home_gid": 8, "waits_for": "home"}
 MEMORY = {"memory_limit": 1 << 30, "memory_capacity": 620 << 20, "memory_need": 621 << 20}
+QUOTAS = [
+    {"name": "cache", "memory": 100, "used": 100, "evict": True},
+    {"name": "filling", "memory": 100, "used": 80},
+    {"name": "full", "memory": 100, "used": 101, "exhausted": True},
+    {"name": "roomy", "memory": 100, "used": 79},
+]
 HEALTHY: dict[str, Any] = {
     "controller": [LEADER],
     "groups": {7: [LEADER]},
@@ -31,10 +37,12 @@ def test_a_problem_names_its_group_and_server() -> None:
 
 def test_every_problem_has_a_message() -> None:
     found = HEALTHY | {
+        "config": HEALTHY["config"] | {"groups": HEALTHY["config"]["groups"] | {5: ["tcp:k:1"]}},
         "groups": {
             7: [LEADER | {"role": "stopped"}],
             8: [],
             6: [LEADER | {"oldest_lock": LOCK, "full": True, "throttled": {"shop": 50}} | MEMORY],
+            5: [LEADER | {"quotas": QUOTAS}],
         },
         "unconfirmed": True,
         "other_controllers": ["tcp:h:1", "tcp:i:1"],
@@ -104,6 +112,9 @@ def test_every_problem_has_a_message() -> None:
         "of 1,024 MiB): delete keys, add a group or a host, or give the servers more memory (--memory-max); "
         "twisted-kv usage shows the largest prefixes",
         "a transaction has locked keys of group 6 (shard 3) for 12 s, and waits for an answer of group 8 (shard 5)",
+        "WARNING: quota filling has used 80% of its memory: delete keys, or raise its limit with twisted-kv quota set",
+        "WARNING: quota full is used up, and refuses further data: delete keys, or raise its limit with twisted-kv "
+        "quota set",
         "user shop is throttled to 50 keys per second in group 6: to change that, run twisted-kv user edit shop "
         "--rate N",
         "node 4 is being added to group 7: it copies the data",

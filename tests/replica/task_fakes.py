@@ -22,6 +22,7 @@ from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Con
 from twisted_kv.state_machine.leader_tasks import HandOver, Pull
 from twisted_kv.state_machine.members import Members, Recoveries
 from twisted_kv.state_machine.move_commands import Install, PullAnswer
+from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.rows import Cursor
 
 
@@ -79,6 +80,7 @@ class FakeMachine:
         self.queries = []
         self.level = 0
         self.cross_shard = None
+        self.quotas = QuotaIndex()
 
     def may_be_lost(self, num):
         return self.recoveries.count > 0
@@ -129,7 +131,7 @@ class Env:
         ask_controllers, peers = partial(self.client, ["c"]), {1: "a", 2: "b", 3: "c"}
         parts = some_parts(clock=self.clock, stats=self.counts, ask_controllers=ask_controllers, node=2, peers=peers)
         others = (self.client, self.asked_at, None, self.refusals.append, self.pauses, Mock(oldest_lock=lambda: None))
-        self.group = group = GroupTasks(parts, replica, self.machine, *others)
+        self.group = group = GroupTasks(parts, replica, self.machine, *others, Mock(figures=list))
         group._claim._is_confirmed = True
         group._reporter._next_report = float("inf")  # a FakeLeader has no committed entry to report
         self.reconciler = Reconciler(self.replica, lambda: self.tasks, group.work, self.clock)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -12,9 +13,11 @@ from twisted_kv.errors import Reason
 from twisted_kv.simulation.checkers.model_keys import ModelKeys, ModelLock
 from twisted_kv.state_machine.commands import LOCKED, ErrorOutcome, Operation, SetFull
 from twisted_kv.state_machine.commit_commands import LockedPart
-from twisted_kv.state_machine.keys.growth import FullGroup
+from twisted_kv.state_machine.keys.growth import GrowthLimits
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, JOB_RESULTS, FinishedJob, FinishJob, NoJob, TakeJob
 from twisted_kv.state_machine.keys.transaction_checks import check_request
+from twisted_kv.state_machine.quota_index import QuotaIndex
+from twisted_kv.state_machine.quotas import SetQuotaUsage
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction, keys_read, keys_written
@@ -48,7 +51,8 @@ class Queue:
     def _execute(self, verb: str, value: bytes, full: SetFull | None = None) -> Any:
         self._sequence += 1
         operation = Operation(verb, QUEUE, value, self._session, self._sequence, self._sequence)
-        outcome = finish(self.shard.execute(operation, LIMIT, full=full and FullGroup(full)))
+        limits = full and GrowthLimits(full, SetQuotaUsage(), QuotaIndex(), Counter())
+        outcome = finish(self.shard.execute(operation, LIMIT, limits=limits))
         is_locked = self.model.is_locked(verb, QUEUE, value)
         expected = LOCKED if is_locked else self.model.execute(verb, QUEUE, value, LIMIT, full=full)
         assert outcome.error == expected.error if isinstance(expected, ErrorOutcome) else outcome == expected

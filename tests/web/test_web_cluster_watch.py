@@ -102,6 +102,7 @@ def test_a_browser_gets_everything_and_then_changes(env: Env) -> None:
         "groups",
         "moves",
         "loads",
+        "quotas",
         "requests",
         "timeline",
         "placement",

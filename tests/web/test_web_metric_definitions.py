@@ -7,7 +7,7 @@ import pytest
 from twisted_kv.web.metric_definitions import MEMBER, METRICS
 
 LABELS = {*MEMBER, "shard", "peer", "verb", "outcome", "reason", "role", "operation", "direction", "result"}
-LABELS |= {"api", "code", "home", "waits_for", "server", "host", "queue", "state", "call", "error"}
+LABELS |= {"api", "code", "home", "waits_for", "server", "host", "queue", "state", "call", "error", "quota"}
 VERSIONS = {"version", "twisted", "python", "sqlite"}
 
 

@@ -220,12 +220,16 @@ def test_hosts_and_placement() -> None:
 
 
 def test_every_metric_has_a_value(tmp_path: Path) -> None:
-    view = group_view(tmp_path, Replica(), memory_limit=1 << 30)
+    view = group_view(tmp_path, Replica(), memory_limit=1 << 30, quotas=[{"name": "shop", "memory": 9, "used": 8}])
     queues = Mock(read=lambda: {"mail": JobCounts(1, 2, 3, 4, 5.0)}, has_more=False, older_workers={"mail": 1})
     view = replace(view, queues=queues)
     view.member.stats.count_answer(KV_WRITE, Outcomes)
     view.member.stats.throttled["shop"] = Throttling(3)
     assert values(view)["throttled_requests_total", *GROUP, "shop"] == 3
+    assert (values(view)["quota_used_bytes", *GROUP, "shop"], values(view)["quota_limit_bytes", *GROUP, "shop"]) == (
+        8,
+        9,
+    )
     returned = {f"twisted_kv_{name[0]}" for name in values(view, guard=FakeRefusals())}
     assert returned | {name for name, _ in of_hosts()} == METRICS.keys()
 

@@ -71,6 +71,7 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     protocol.SHARD_LOCK: _GROUPS,
     protocol.SHARD_FINISH: _GROUPS,
     protocol.SHARD_ASK: _GROUPS,
+    protocol.SHARD_USAGE: _GROUPS,
     protocol.KV_WRITE: _DATA,
     protocol.KV_WAIT: _DATA,
     protocol.KV_READ: _DATA,

@@ -4,6 +4,7 @@ from twisted_kv.client.calls.transactions import Append, Delete, Enqueue, Get, I
 from twisted_kv.client.coordination.locks import Holders
 from twisted_kv.client.coordination.stored_jobs import StoredJob
 from twisted_kv.client.coordination.watched_changes import Change
+from twisted_kv.client.quota_usage import QuotaStatus
 from twisted_kv.client.typed_clerk import TypedEntry
 from twisted_kv.credentials import Credentials
 from twisted_kv.entry import Entry
@@ -22,6 +23,7 @@ from twisted_kv.errors import (
     NotAuthorized,
     OutcomeUnknown,
     Overloaded,
+    QuotaExceeded,
     StartRefused,
     Unavailable,
     ValueTooLarge,
@@ -58,6 +60,8 @@ __all__ = [
     "OutcomeUnknown",
     "Overloaded",
     "Put",
+    "QuotaExceeded",
+    "QuotaStatus",
     "StartRefused",
     "StoredJob",
     "Transacted",

@@ -150,6 +150,10 @@ class Backup:
         }
         if self._users.users:
             plain["users"] = self._archive.write_users(self._users)
+        if self._users.quotas:
+            plain["quotas"] = [
+                {**msgspec.structs.asdict(each), "prefixes": [*each.prefixes]} for each in self._users.quotas
+            ]
         if self._has_unordered_jobs:
             plain["unordered_jobs"] = True
         if self.unfinished_restore:

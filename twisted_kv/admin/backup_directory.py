@@ -32,6 +32,7 @@ from twisted_kv.constants import KIB
 from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_items
 from twisted_kv.state_machine.operations import total_size
+from twisted_kv.state_machine.quotas import Quota
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.users import User, Users
 
@@ -85,9 +86,10 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         begun, ended: UTC, ISO 8601. Every write acknowledged before ``begun`` is in the backup.
         cluster: id of the cluster.
         configuration: the ``num``, ``shards`` and ``groups`` of the newest configuration when the backup began. It can
-            also have three unrelated entries, which are stored here because earlier versions reject a manifest with
+            also have four unrelated entries, which are stored here because earlier versions reject a manifest with
             additional fields. ``users`` is the SHA-256 of the users file. ``unordered_jobs`` is set if the servers
             could not report the order of waiting jobs. ``unfinished_restore`` is set if a restore was in progress.
+            ``quotas`` lists the quotas.
         content: hash of all shards together.
         digest: SHA-256 of all other fields.
         leased: the total of ``ShardEntry.leased`` over all shards.
@@ -355,6 +357,14 @@ class Archive:
         """Return the rate limits, by username. Raises DamagedBackup."""
         return {each.name: each.rate for each in self._read_users_file() if each.rate}
 
+    def read_quotas(self) -> list[Quota]:
+        """Return the quotas. Raises DamagedBackup."""
+        try:
+            named = msgspec.convert(self.manifest.configuration.get("quotas", []), list[_NamedQuota])
+        except ValueError as error:
+            raise DamagedBackup(self.directory / MANIFEST, str(error)) from None
+        return [Quota(*msgspec.structs.astuple(quota)) for quota in named]
+
     def _read_users_file(self) -> list[_NamedUser]:
         path, expected = self.directory / USERS, self.manifest.configuration.get("users")
         if expected is None:
@@ -399,6 +409,10 @@ class Archive:
         has_content = is_verified or format_hash(content & MASK) == entry.content
         if (hashed.sha256.hexdigest(), keys) != (entry.sha256, entry.keys) or not has_content:
             raise DamagedBackup(path, _WRONG_DIGEST)
+
+
+class _NamedQuota(Quota, frozen=True, array_like=False):
+    """A quota in the format of the manifest."""
 
 
 class _NamedUser(User, frozen=True, array_like=False):

@@ -13,6 +13,7 @@ from twisted_kv.cli.commands import jobs as jobs
 from twisted_kv.cli.commands import members as members
 from twisted_kv.cli.commands import probe as probe
 from twisted_kv.cli.commands import queues as queues
+from twisted_kv.cli.commands import quotas as quotas
 from twisted_kv.cli.commands import recover as recover
 from twisted_kv.cli.commands import replicas as replicas
 from twisted_kv.cli.commands import security as security

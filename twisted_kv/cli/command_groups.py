@@ -45,6 +45,7 @@ COMMANDS: Final = {
     "members": ("member",),
     "recover": ("recover",),
     "security": ("certs", "user", "audit"),
+    "quotas": ("quota",),
     "init": ("init",),
     "status": ("status", "top", "shard"),
     "probe": ("probe",),

@@ -16,6 +16,7 @@ from twisted_kv.cluster_status.hosts import host_cells
 from twisted_kv.cluster_status.migration_progress import arriving_shards, format_progress
 from twisted_kv.cluster_status.number_ranges import counted, format_ranges
 from twisted_kv.cluster_status.problems import warning_lines
+from twisted_kv.cluster_status.quotas import quota_figures, quota_line
 from twisted_kv.cluster_status.redundancy import survived_lines
 from twisted_kv.cluster_status.report import ClusterReport, MemberStatus, to_plain
 from twisted_kv.cluster_status.scheduled_backups import backup_lines
@@ -120,7 +121,7 @@ def write_status(report: ClusterReport, as_json: bool) -> None:
     if config.num is not None and (config.num or not report.unconfirmed):
         groups, shards = counted(len(config.groups), "group"), counted(len(config.shards), "shard")
         write_line(f"configuration {config.num}, {groups}, {shards}")
-    for line in lines_below_table(report):
+    for line in [*map(quota_line, quota_figures(report)), *lines_below_table(report)]:
         write_line(line)
 
 

@@ -65,6 +65,13 @@ def checked_integer(what: str, number: Any) -> int:
     return number
 
 
+def checked_flag(what: str, flag: Any) -> bool:
+    """Validate and return a bool. ``what`` names it in the error message."""
+    if not isinstance(flag, bool):
+        raise WrongType(f"{what} must be True or False, not {type(flag).__name__}")
+    return flag
+
+
 def checked_strings(
     given: Any, plural: str = "the servers of a group", singular: str = "an endpoint"
 ) -> tuple[str, ...]:

@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.admin_arguments import (
     Groups,
     checked_endpoints,
+    checked_flag,
     checked_integer,
     checked_prefixes,
     checked_string,
@@ -26,6 +27,7 @@ from twisted_kv.client.admin_arguments import (
     move_command,
 )
 from twisted_kv.client.batching.pending_calls import check_timeout, deadline_after, draw_nonce
+from twisted_kv.client.quota_usage import QuotaStatus, ask_leaders, statuses_of
 from twisted_kv.client.routing.controller_list import ControllersClient
 from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
 from twisted_kv.codec import Codec, Malformed
@@ -59,6 +61,7 @@ from twisted_kv.state_machine.controller_commands import (
     RotateSecret,
     SetUser,
 )
+from twisted_kv.state_machine.quotas import Quota, RemoveQuota, SetQuota
 from twisted_kv.state_machine.users import NAME_PATTERN, User, Users, Verifier
 from twisted_kv.transport.protocol import (
     ADMINISTER,
@@ -71,6 +74,7 @@ from twisted_kv.transport.protocol import (
     IAM,
     WHO,
     WHO_REQUEST,
+    GroupLoad,
     Iam,
     Who,
 )
@@ -281,6 +285,7 @@ class ControllerClerk:
         """Change some of a user's permissions or the rate limit atomically, and keep everything else.
 
         Args:
+            name: the user's name.
             add_reads, add_writes: the key prefixes to grant.
             remove_reads, remove_writes: the key prefixes to revoke, together with any longer prefixes that they cover.
                 They are removed before the others are added.
@@ -302,6 +307,34 @@ class ControllerClerk:
     def users(self, *, timeout: float | None = None) -> Deferred[Users]:
         """Fire with all users, without their password hashes (``verifier``)."""
         return ensureDeferred(self._users(timeout))
+
+    def set_quota(
+        self, name: str, prefixes: Iterable[str], *, memory: int, evict: bool = False, timeout: float | None = None
+    ) -> Deferred[Configuration]:
+        """Create or replace a memory quota. This does not create a configuration.
+
+        Args:
+            name: the quota's name, of up to 64 letters, digits and the characters ``._@-``.
+            prefixes: the prefixes of its keys. A key counts against the quota with the longest matching prefix.
+            memory: the limit in bytes, for the whole cluster.
+            evict: whether to delete the least valuable keys instead of rejecting writes. If the existing keys exceed
+                the limit, some of them are deleted immediately.
+        """
+
+        def change() -> Change:
+            counted = tuple(sorted({*checked_strings(prefixes, "prefixes", "a prefix")}))
+            size = checked_integer("size in bytes", memory)
+            return SetQuota(Quota(checked_string("a name", name), counted, size, checked_flag("evict", evict)))
+
+        return self._change(change, timeout)
+
+    def remove_quota(self, name: str, *, timeout: float | None = None) -> Deferred[Configuration]:
+        """Remove the quota called ``name``, if it exists. Its keys then count against any with a shorter prefix."""
+        return self._change(lambda: RemoveQuota(checked_string("a name", name)), timeout)
+
+    def quotas(self, *, timeout: float | None = None) -> Deferred[list[QuotaStatus]]:
+        """Fire with a list of all quotas and their usage, sorted by name."""
+        return ensureDeferred(self._quotas(timeout))
 
     def audit(self, first: int = -100, count: int = 100, *, timeout: float | None = None) -> Deferred[Audited]:
         """Read the audit log, which records administrators' requests. Fires with an Audited object.
@@ -418,6 +451,14 @@ class ControllerClerk:
         users: Users = await self._read(CTL_USERS, USER_QUERIES, QueryUsers(salt_of=salt_of), timeout)
         return users
 
+    async def _quotas(self, timeout: float | None) -> list[QuotaStatus]:
+        deadline = deadline_after(self._clock, timeout, self.timeout)
+        if not (quotas := (await self._users(timeout)).quotas):
+            return []
+        newest = (await self._fetch_configuration(-1, deadline)).configuration
+        loads = await ask_leaders(newest, self._clock, self._random, self._network, deadline)
+        return statuses_of(quotas, loads, len(newest.members))
+
     async def _audit(self, first: int, count: int, timeout: float | None) -> Audited:
         query = QueryAudit(checked_integer("number", first), checked_integer("count", count))
         audited: Audited = await self._read(CTL_AUDIT, AUDIT_QUERIES, query, timeout)
@@ -504,6 +545,12 @@ async def find_user(clerk: ControllerClerk, name: str, timeout: float) -> User |
     The user's verifier contains only the salt and the cost. Older controllers return no verifier.
     """
     return (await clerk._users(timeout, name if NAME_PATTERN.fullmatch(name) else "")).by_name.get(name)
+
+
+async def group_loads(clerk: ControllerClerk, timeout: float) -> list[GroupLoad]:
+    """Return the load of each group whose leader responds."""
+    newest = await clerk.query(timeout=timeout)
+    return await ask_leaders(newest, clerk._clock, clerk._random, clerk._network, clerk._clock.seconds() + timeout)
 
 
 def rotate_secret(clerk: ControllerClerk, change: RotateSecret, timeout: float) -> Deferred[Configuration]:

@@ -16,6 +16,7 @@ from twisted_kv.cluster_status.availability import outage_text
 from twisted_kv.cluster_status.hosts import critical_text, dead_hosts, host_of, server_title
 from twisted_kv.cluster_status.memory import fill_warning, is_full, shortages
 from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.cluster_status.quotas import quota_figures, quota_warning
 from twisted_kv.cluster_status.report import (
     NO_MEMBER,
     AffectedServer,
@@ -76,6 +77,7 @@ class ProblemKind(Enum):
     FAILED_READS = auto()
     OLD_LOCK = auto()  # a transaction over several groups keeps keys locked
     MEMORY = auto()  # a group or a member lacks memory or disk space, or soon will
+    QUOTA = auto()  # a quota rejects writes, or soon will
     THROTTLED = auto()  # a user has reached its rate limit; the message names the user, so it needs a login
     LEARNER = auto()
     LAGGING = auto()
@@ -120,7 +122,7 @@ def warning_lines(report: ClusterReport) -> list[str]:
     """Return the messages that ``status``, ``top`` and ``host list`` print."""
     return [
         f"WARNING: {problem.details}"
-        if problem.severity is Severity.DANGER or problem.kind is ProblemKind.MEMORY
+        if problem.severity is Severity.DANGER or problem.kind in (ProblemKind.MEMORY, ProblemKind.QUOTA)
         else problem.details
         for problem in problems(report)
         if problem.kind not in SHOWN_IN_TABLES
@@ -197,6 +199,8 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
         lock = leader_of(members).oldest_lock
         if lock is not None and lock.seconds >= LOCK_SECONDS_MAX:
             yield Problem(ProblemKind.OLD_LOCK, Severity.DEGRADED, old_lock_text(gid, lock), gid)
+    for text in filter(None, map(quota_warning, quota_figures(report))):
+        yield Problem(ProblemKind.QUOTA, Severity.DEGRADED, text)
     for user in throttled_users(report):
         yield Problem(ProblemKind.THROTTLED, Severity.NOTICE, user.describe())
 

@@ -13,6 +13,8 @@ from typing import Any, Final, Literal, Self, TypeVar
 import msgspec
 from msgspec import Struct
 
+from twisted_kv.transport.protocol import QuotaFigures
+
 GroupName = int | Literal["controller"]
 """A gid, or "controller" for the group of the controllers."""
 
@@ -236,6 +238,7 @@ class MemberStatus(ServerFields):
     full_by_disk: bool = False  # the cause is disk space, not memory
     disk_spare: int | None = None  # bytes of disk space for new data; negative within the margin (memory/disk_space)
     throttled: dict[str, int] = {}  # the rate limit of each user who has recently had to wait, by name
+    quotas: list[QuotaFigures] = []  # only from a leader
     waiting_for_memory: list[int] = []  # shards that this leader does not receive, because they do not fit
     waiting_for_disk: list[int] = []  # the same, if only disk space is missing
     writes: int | None = None  # this and the next five fields are counted since the server started

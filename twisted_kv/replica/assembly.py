@@ -34,6 +34,7 @@ from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member import Member, Service
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.quota_ledger import QuotaLedger
 from twisted_kv.replica.request_meter import RequestMeter
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.coordinator import Coordinator
@@ -136,7 +137,8 @@ def assemble_group(
         waits = WaitHandlers(context, machine, keys, queue, turns, coordinator.subscribe)
         hashes = HashHandlers(context, machine)
         watches = WatchHandlers(context, machine, history_limits)
-        load = LoadHandlers(context, machine, parts.memory)
+        ledger = QuotaLedger(machine, parts.random)
+        load = LoadHandlers(context, machine, parts.memory, ledger)
         check = ConsistencyCheck(
             context, parts, machine, hashes, compare_seconds, lambda failure: member.on_failed(failure)
         )
@@ -147,7 +149,7 @@ def assemble_group(
 
         def make_tasks(replica: Replica) -> GroupTasks:
             context.long_polls.observe(coordinator.poke)
-            return GroupTasks(parts, replica, machine, ask, asked_at, check, stop, pauses, coordinator)
+            return GroupTasks(parts, replica, machine, ask, asked_at, check, stop, pauses, coordinator, ledger)
 
         return Service(handlers, make_tasks)
 

@@ -94,17 +94,22 @@ def _or_never(raw: Any, unit: str) -> int:
     return read
 
 
-def read_memory(raw: Any) -> int:
-    """Parse a memory size into bytes. K, M, G and T are powers of 1,024, as in systemd; KB, MB … are powers of 1,000.
+def read_size(raw: Any) -> int:
+    """Parse a size into bytes. K, M, G and T are powers of 1,024, as in systemd; KB, MB … are powers of 1,000.
 
-    >>> read_memory("1.5G"), read_memory("512 MiB"), read_memory("2gb")
+    >>> read_size("1.5G"), read_size("512 MiB"), read_size("2gb")
     (1610612736, 536870912, 2000000000)
     """
     found = _SIZE.fullmatch(str(raw).strip().lower()) if type(raw) in (str, int) else None
     if found is None:
         raise ValueError(f"{_format_value(raw)} is not a size: write it like 512M or 4G")
     base: int = 1000 if found["ending"] == "b" else 1024
-    size = int(float(found["number"]) * base ** (1 + "kmgt".index(found["prefix"]) if found["prefix"] else 0))
+    return int(float(found["number"]) * base ** (1 + "kmgt".index(found["prefix"]) if found["prefix"] else 0))
+
+
+def read_memory(raw: Any) -> int:
+    """Parse a server's memory limit into bytes."""
+    size = read_size(raw)
     if not LIMIT_BYTES_MIN <= size < 1 << 60:
         raise ValueError(f"{size:,} bytes are out of range: give {LIMIT_BYTES_MIN // MIB}M or more, with the unit")
     return size

@@ -28,6 +28,7 @@ from twisted_kv.state_machine.controller_commands import (
     RotateSecret,
     SetUser,
 )
+from twisted_kv.state_machine.quotas import RemoveQuota, SetQuota
 from twisted_kv.state_machine.quoting import quote
 
 RECORDS_MAX: Final = 10_000
@@ -150,6 +151,11 @@ def _describe_change(change: Change, quoted: Callable[[str], str]) -> str:
             return f"rotate the password of user {quoted(name)}, with a grace period of {seconds} s"
         case RemoveUser(name=name):
             return f"remove user {quoted(name)}"
+        case SetQuota(quota=quota):
+            limit = f"{quota.memory} bytes{', evicting' if quota.evict else ''}"
+            return f"set quota {quoted(quota.name)}: {limit}, for {_join_all(quota.prefixes, quoted)}"
+        case RemoveQuota(name=name):
+            return f"remove quota {quoted(name)}"
 
 
 def _number_after(texts: Sequence[str]) -> int:

@@ -36,6 +36,7 @@ from twisted_kv.state_machine.outcomes import Expired as Expired
 from twisted_kv.state_machine.outcomes import Outcome as Outcome
 from twisted_kv.state_machine.outcomes import Undecided as Undecided
 from twisted_kv.state_machine.outcomes import WrongGroup as WrongGroup
+from twisted_kv.state_machine.quotas import EvictKeys, SetQuotaUsage
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.users import Users
@@ -138,8 +139,8 @@ class Configure(msgspec.Struct, frozen=True, array_like=True, tag="c"):
 class AdoptUsers(msgspec.Struct, frozen=True, array_like=True, tag="u"):
     """Replace the group's copy of the user table. ``cluster`` is as in Configure.
 
-    The command is ignored unless the table is newer than the current one, or restores the previous passwords or rate
-    limits that the group discarded while it was at a lower feature level.
+    The command is ignored unless the table is newer than the current one, or restores the previous passwords, rate
+    limits or quotas that the group discarded while it was at a lower feature level.
     """
 
     cluster: str
@@ -264,6 +265,8 @@ GroupCommand = (
     | RaiseLevel
     | CommitSteps
     | SetFull
+    | SetQuotaUsage
+    | EvictKeys
     | Begin
     | Fragment
 )

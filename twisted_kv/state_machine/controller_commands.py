@@ -13,6 +13,7 @@ from twisted_kv.state_machine.commands import RaiseLevel, SetMembers
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
 from twisted_kv.state_machine.hosts import HostEvent, HostsChange
 from twisted_kv.state_machine.members import Membership
+from twisted_kv.state_machine.quotas import RemoveQuota, SetQuota
 from twisted_kv.state_machine.revisions import REVISION_MAX
 from twisted_kv.state_machine.users import User, Users, Verifier
 
@@ -141,7 +142,7 @@ class Abandon(msgspec.Struct, frozen=True, array_like=True, tag="O"):
 
 
 ConfigurationChange = Join | Leave | Move | Exchange | Readdress
-UserChange = SetUser | EditUser | RotateSecret | RemoveUser
+UserChange = SetUser | EditUser | RotateSecret | RemoveUser | SetQuota | RemoveQuota
 Change = ConfigurationChange | UserChange | RecordRestore | ReserveRevisions | Abandon
 
 

@@ -15,7 +15,7 @@ of Redis' collections, and consumer groups; and the memory limit. Level 3 divide
 older listeners from erasing consumer groups, and has bulk writes, maintenance and the settings for leaders. Level 4 can
 cancel moves, abandon lost groups, rotate passwords, and conclude transactions without a lock in their coordinating
 group. Level 5 records finished moves, the revision floor and the number of groups in the controllers, keeps histories
-only for watched ranges, lets a new group skip old configurations, and has rate limits for users.
+only for watched ranges, lets a new group skip old configurations, and has rate limits and quotas.
 
 Apart from a few small cases, the code for older versions is in the modules below. Two of them are also used between
 current versions: older_listeners, because a server cannot tell a listener's version, and Redis' older_servers, which
@@ -90,6 +90,8 @@ SKIPPING_LEVEL: Final = 5
 """A new group skips the configurations from before it joined."""
 RATES_LEVEL: Final = 5
 """A user can be edited, and the user table stores rate limits."""
+QUOTAS_LEVEL: Final = 5
+"""The user table stores quotas, and a group enforces them and evicts keys."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

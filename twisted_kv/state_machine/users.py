@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from twisted_kv.constants import MIB, VALUE_BYTES_CEILING
 from twisted_kv.errors import KVError, NotAuthorized, Unavailable
+from twisted_kv.state_machine.quotas import Quota
 
 USERS_MAX: Final = 1000
 TABLE_BYTES_MAX: Final = VALUE_BYTES_CEILING - 1 * MIB
@@ -105,6 +106,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
         previous: the passwords that rotations have replaced, oldest first. Their verifiers are blank in responses to
             clients.
         rates: the name and rate limit of each user who has one, sorted by name (replica/handlers/rate_limits).
+        quotas: the memory quotas, sorted by name. They apply with or without users.
 
     >>> bob = User("bob", reads=("",), writes=("bob/",))
     >>> users = Users(1, (bob,))
@@ -119,6 +121,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
     pepper: bytes = b""
     previous: tuple[PreviousSecret, ...] = ()
     rates: tuple[tuple[str, int], ...] = ()
+    quotas: tuple[Quota, ...] = ()
 
     @cached_property
     def by_name(self) -> Mapping[str, User]:
@@ -174,7 +177,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
         """
         others = self.without_user(user.name)
         users = tuple(sorted([*others.users, user], key=_name_of))
-        return Users(self.version + 1, users, self.pepper, (*others.previous, *previous), self.rates)
+        return replace(self, version=self.version + 1, users=users, previous=(*others.previous, *previous))
 
     def with_rate(self, name: str, rate: int) -> Users:
         """Return the same version of the table with another rate limit for a user. A rate of 0 removes the limit."""
@@ -207,7 +210,7 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
 
         Empty fields at the end are omitted. The text is then the same as in earlier versions, so state digests agree.
         """
-        newer = [self.previous, self.rates]
+        newer = [self.previous, self.rates, self.quotas]
         while newer and not newer[-1]:
             newer.pop()
         return msgspec.json.encode(("us", self.version, self.users, self.pepper, *newer)).decode()

@@ -27,6 +27,7 @@ Called by other groups:
 
 - ``shard_pull``, ``shard_drop``: fetch a moving shard, and have the source delete it.
 - ``shard_lock``, ``shard_finish``, ``shard_ask``: commit a transaction across several groups.
+- ``shard_usage``: exchange the usage of quotas.
 
 Called by Clerks:
 
@@ -106,6 +107,7 @@ from twisted_kv.state_machine.controller_commands import (
 )
 from twisted_kv.state_machine.members import Membership
 from twisted_kv.state_machine.move_commands import OldPullAnswer, PullAnswer
+from twisted_kv.state_machine.quotas import ShardUsage
 from twisted_kv.state_machine.rows import Row, RowKey
 from twisted_kv.state_machine.runs import Run
 from twisted_kv.state_machine.users import Users
@@ -123,6 +125,7 @@ SHARD_DROP = "shard_drop"  # Drop → Done | ErrorOutcome | Refusal
 SHARD_LOCK = "shard_lock"  # CommitSteps → Outcomes | Refusal
 SHARD_FINISH = "shard_finish"  # CommitSteps → Outcomes | Refusal
 SHARD_ASK = "shard_ask"  # CommitSteps → Outcomes | Refusal
+SHARD_USAGE = "shard_usage"  # UsageRequest → UsageAnswer | Refusal
 KV_WRITE = "kv_write"  # Write → Outcomes | Refusal
 KV_READ = "kv_read"  # Read → Outcomes | Refusal
 KV_WAIT = "kv_wait"  # WaitRequest → Outcomes, or as KV_SCAN
@@ -156,7 +159,7 @@ FIND_LEADER = "find_leader"  # FindLeader → ReachableLeader | Busy
 RELAY = "relay"  # Relay → as for its verb
 
 RELAYED_VERBS: Final = frozenset(
-    {SHARD_PULL, SHARD_DROP, SHARD_LOCK, SHARD_FINISH, SHARD_ASK}
+    {SHARD_PULL, SHARD_DROP, SHARD_LOCK, SHARD_FINISH, SHARD_ASK, SHARD_USAGE}
     | {KV_WRITE, KV_READ, KV_WAIT, KV_OPEN, KV_CLOSE, KV_SCAN, KV_WATCH, KV_CONTROLLERS}
     | {CTL_ENROLL, CTL_CHANGE, CTL_QUERY, CTL_NEXT, CTL_CLAIM, CTL_END_EPOCH, CTL_USERS, CTL_AUDIT, HOST_REPORT}
     | {ADM_PAUSE, ADM_HOSTS, ADM_CUT, ADM_ROWS, ADM_REVISIONS, ADM_DIGESTS, ADM_MEMBERS, ADM_LOAD}
@@ -610,6 +613,51 @@ class CutRows(msgspec.Struct, frozen=True, array_like=True, tag="cr"):
     created: dict[str, int] = {}
 
 
+class UsageRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Pass usage reports to the leader of group ``gid``, and ask for its newer ones (replica/quota_ledger).
+
+    Attributes:
+        ledger: the ID of the sender's ledger.
+        known: the ``ledger`` and ``position`` of the last answer from this group.
+    """
+
+    gid: int
+    cluster: str
+    ledger: int
+    known: tuple[int, int]
+    reports: tuple[ShardUsage, ...]
+
+
+class UsageAnswer(msgspec.Struct, frozen=True, array_like=True, tag="ua"):
+    """The reports that the ledger with the ID ``ledger`` has received up to ``position``, and the sender lacks."""
+
+    ledger: int
+    position: int
+    reports: tuple[ShardUsage, ...]
+
+
+class QuotaFigures(msgspec.Struct, frozen=True):
+    """A quota as one group's leader sees it.
+
+    Attributes:
+        name, memory, evict: as in Quota.
+        used: the bytes that it uses in the cluster, as far as they have been reported.
+        used_here: the bytes that it uses in this group.
+        exhausted: whether this group rejects writes that add to it.
+        rejections, evictions: the writes that this server has rejected since it started, and the keys that it has
+            evicted while it was the leader.
+    """
+
+    name: str
+    memory: int
+    evict: bool = False
+    used: int = 0
+    used_here: int = 0
+    exhausted: bool = False
+    rejections: int = 0
+    evictions: int = 0
+
+
 class GroupLoad(msgspec.Struct, frozen=True, array_like=True, tag="gl"):
     """A group's shards, as seen by its leader ``node``.
 
@@ -619,6 +667,7 @@ class GroupLoad(msgspec.Struct, frozen=True, array_like=True, tag="gl"):
         shards: a tuple of (shard, keys, bytes, operations since the server got the shard) for each shard.
         needs: the estimated memory use of each of these shards. It is empty from an older server.
         capacity_bytes: the group's capacity in the same terms, or 0 if unknown.
+        quotas: the figures of each quota.
     """
 
     node: int
@@ -627,6 +676,7 @@ class GroupLoad(msgspec.Struct, frozen=True, array_like=True, tag="gl"):
     shards: tuple[tuple[int, int, int, int], ...]
     needs: tuple[int, ...] = ()
     capacity_bytes: int = 0
+    quotas: tuple[QuotaFigures, ...] = ()
 
     @property
     def room(self) -> GroupRoom:
@@ -695,6 +745,7 @@ CUT_REQUEST: Codec[CutRequest] = Codec(CutRequest, 1 << 10)
 DIGESTS_REQUEST: Codec[DigestsRequest] = Codec(DigestsRequest, 1 << 10)
 INDEX_REQUESTS: Codec[IndexRequest] = Codec(IndexRequest, 1 << 10)
 MAJORITY_HASHES: Codec[MajorityHashes] = Codec(MajorityHashes, 1 << 20)
+USAGE_REQUESTS: Codec[UsageRequest] = Codec(UsageRequest, 1 << 20)
 EVENTS_REQUEST: Codec[EventsRequest] = Codec(EventsRequest, 1 << 10)
 EVENTS: Codec[Events] = Codec(Events, 1 << 22)
 WHO_REQUEST: Codec[Who] = Codec(Who, 1 << 10)
@@ -731,6 +782,7 @@ Answer = (
     | CutRows
     | Digests
     | GroupLoad
+    | UsageAnswer
 )
 ANSWERS: Codec[Any] = Codec(Answer, WIRE_BODY_BYTES_MAX)
 ENROLL: Codec[OpenAdminSession] = Codec(OpenAdminSession, 1 << 12)

@@ -16,6 +16,7 @@ from twisted_kv.cluster_status.hosts import dead_hosts, host_cells, host_of
 from twisted_kv.cluster_status.memory import fill_of, fullest_member
 from twisted_kv.cluster_status.poll import StatusSample
 from twisted_kv.cluster_status.problems import Problem, ProblemKind, Severity, problems
+from twisted_kv.cluster_status.quotas import quota_figures, quota_warning
 from twisted_kv.cluster_status.redundancy import survival_text, survived_texts
 from twisted_kv.cluster_status.report import (
     ClusterReport,
@@ -54,7 +55,7 @@ Loads = Mapping[int, Sequence[int]]
 
 
 def state_parts(seen: StatusSample, loads: Loads, loads_before: Loads) -> Parts:
-    """Return the parts ``cluster``, ``hosts``, ``groups``, ``moves``, ``loads``.
+    """Return the parts ``cluster``, ``hosts``, ``groups``, ``moves``, ``loads`` and ``quotas``.
 
     Args:
         loads: the loads that the leaders report now.
@@ -76,6 +77,7 @@ def state_parts(seen: StatusSample, loads: Loads, loads_before: Loads) -> Parts:
         ],
         "moves": moving_shards(report),
         "loads": _loads(len(report.config.shards), loads, loads_before, seen.seconds),
+        "quotas": [msgspec.to_builtins(each) | {"trouble": quota_warning(each)} for each in quota_figures(report)],
     }
 
 

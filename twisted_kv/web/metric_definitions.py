@@ -398,6 +398,18 @@ _OF_GROUPS: Final = (
         "Estimated memory used by the data.",
         act_when="above 80% of capacity: free or add memory",
     ),
+    Metric(
+        "twisted_kv_quota_used_bytes",
+        "gauge",
+        "Cluster-wide usage; from leaders.",
+        ("quota",),
+        act_when="above 80% of the limit, unless it evicts",
+    ),
+    Metric("twisted_kv_quota_limit_bytes", "gauge", "The quota's limit.", ("quota",)),
+    Metric("twisted_kv_quota_evicts", "gauge", "1 for a cache.", ("quota",)),
+    Metric("twisted_kv_quota_exhausted", "gauge", "1 while rejecting writes.", ("quota",), act_when="1"),
+    Metric("twisted_kv_quota_rejections_total", "counter", "Rejected writes.", ("quota",)),
+    Metric("twisted_kv_quota_evictions_total", "counter", "Evicted keys.", ("quota",)),
     Metric("twisted_kv_memory_full", "gauge", "1 if the group is rejecting new data.", act_when="1"),
     Metric(
         "twisted_kv_memory_lacking",

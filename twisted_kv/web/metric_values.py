@@ -251,6 +251,13 @@ def _of_group(view: MemberView, status: MemberStatus, probes: Probes) -> Values:
     yield "shards_waiting_for_memory", (), len(status.waiting_for_memory)
     for user, throttling in counts.throttled.items():
         yield "throttled_requests_total", (user,), throttling.requests
+    for quota in status.quotas:
+        yield "quota_used_bytes", (quota.name,), quota.used
+        yield "quota_limit_bytes", (quota.name,), quota.memory
+        yield "quota_evicts", (quota.name,), quota.evict
+        yield "quota_exhausted", (quota.name,), quota.exhausted
+        yield "quota_rejections_total", (quota.name,), quota.rejections
+        yield "quota_evictions_total", (quota.name,), quota.evictions
     yield "shards", (), status.shards
     yield "migrations", (), status.migrations
     yield "expiring_keys", (), status.expiring

@@ -29,6 +29,7 @@ from twisted_kv.admin.import_export import leased_text
 from twisted_kv.admin.import_formats import read_lines
 from twisted_kv.admin.key_pages import encode_page
 from twisted_kv.admin.passwords import wait_for_servers
+from twisted_kv.admin.quota_changes import restore_quotas
 from twisted_kv.admin.redis_copy import RedisCopy
 from twisted_kv.admin.restore import (
     RestoreCounts,
@@ -63,6 +64,7 @@ from twisted_kv.cluster_status.number_ranges import counted, format_ranges
 from twisted_kv.errors import CommandRefused, GroupFull, NotAuthorized
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.keys.job_partitions import other_partitions_prefix
+from twisted_kv.state_machine.quotas import Quota
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.users import User
 
@@ -268,7 +270,7 @@ def _utc_time() -> str:
 @click.argument("target", metavar="DIR", type=_TargetParameter(file_okay=False))
 @pass_connection_options
 def backup_command(options: ConnectionOptions, target: str) -> int:
-    """Back up the running cluster's keys and users to DIR.
+    """Back up the running cluster's keys, users and quotas to DIR.
 
     DIR is a new or empty directory, or an object storage URL. Each shard is a point-in-time snapshot that includes
     every write acknowledged before the backup began. Leased keys, such as locks, are skipped, because their owners
@@ -384,6 +386,7 @@ def verify_backup_command(options: ConnectionOptions, target: str) -> int:
 @click.option("--prefix", "prefixes", multiple=True, help="Restore only keys with this prefix (repeatable).")
 @click.option("--queue", "queues", multiple=True, metavar="NAME", help="Restore only this queue (repeatable).")
 @click.option("--users", is_flag=True, help="Also create missing users. If keys are overwritten, so are users.")
+@click.option("--quotas", is_flag=True, help="Likewise for quotas, after the keys. Their caches then start to evict.")
 @click.option("--check", is_flag=True, help="Write nothing; exit with 1 unless the cluster has the backup's data.")
 @click.option("--yes", is_flag=True, help="Do not prompt before --replace.")
 @pass_connection_options
@@ -393,6 +396,7 @@ def restore_command(
     prefixes: tuple[str, ...],
     queues: tuple[str, ...],
     users: bool,
+    quotas: bool,
     check: bool,
     yes: bool,
     **modes: bool,
@@ -424,9 +428,9 @@ def restore_command(
         saved_users = archive.read_users() if users else None
         if saved_users == []:
             write_error("this backup has no users: its cluster had none, or a version before 0.3 has taken it")
-        request = _Restore(
-            archive, chosen[0] if chosen else "empty", names, prefixes, queues, saved_users, yes, options
-        )
+        mode: RestoreMode = chosen[0] if chosen else "empty"
+        saved_quotas = archive.read_quotas() if quotas else None
+        request = _Restore(archive, mode, names, prefixes, queues, saved_users, saved_quotas, yes, options)
         return run_with_clients(options, request.check if check else request.write)
 
 
@@ -437,7 +441,7 @@ class _Restore:
     Attributes:
         names: the name used in messages for each prefix, including queue prefixes.
         prefixes, queues: the values of ``--prefix`` and ``--queue``.
-        users: the users to restore, or None if they were not requested.
+        users, quotas: the users and the quotas to restore, or None if they were not requested.
     """
 
     archive: Archive
@@ -446,6 +450,7 @@ class _Restore:
     prefixes: tuple[str, ...]
     queues: tuple[str, ...]
     users: list[User] | None
+    quotas: list[Quota] | None
     is_confirmed: bool
     options: ConnectionOptions
     _problems: _Problems = field(default_factory=_Problems)
@@ -478,6 +483,7 @@ class _Restore:
             users = None
             if self.users is not None:
                 users = await restore_users(admin, self.users, replaces, timeout, self.archive.read_rates())
+            quotas = None if self.quotas is None else await restore_quotas(admin, self.quotas, replaces, timeout)
             for other in await delete_marks(clerk, self._marks, self._selection.prefixes, timeout):
                 write_error(f"warning: {other}")
         if manifest.cluster not in ("", clerk.cluster) and is_all:
@@ -487,9 +493,10 @@ class _Restore:
         done.leased += manifest.leased if is_all else 0
         if self.options.as_json:
             facts = {"from": manifest.cluster, "content": manifest.content, "users": users and users._asdict()}
-            render.write_json({**vars(done), **facts, **self._facts()})
+            restored = {} if quotas is None else {"quotas": quotas}
+            render.write_json({**vars(done), **facts, **restored, **self._facts()})
         else:
-            self._write_summary(done, users)
+            self._write_summary(done, users, quotas)
         return self._problems.status
 
     def _confirm(self, plan: RestoreCounts) -> None:
@@ -527,7 +534,7 @@ class _Restore:
                 raise CommandRefused(f"{text}; nothing was changed") from None
             write_error(f"warning: {text}")
 
-    def _write_summary(self, done: RestoreCounts, users: RestoredUsers | None) -> None:
+    def _write_summary(self, done: RestoreCounts, users: RestoredUsers | None, quotas: list[str] | None) -> None:
         render.write_line(
             f"{done.keys} keys{self._scope} in the backup: {done.written} written ({done.replaced} replaced another "
             f"value or time to live), {done.same} were there, {done.kept} were different and were left"
@@ -547,6 +554,10 @@ class _Restore:
             render.write_line(f"{len(users.written)} users written; {len(users.kept)} were there and were left")
         elif "users" in self._manifest.configuration and self._selection.is_all:
             render.write_line("the users of the backup were not restored: add --users for that")
+        if quotas is not None:
+            render.write_line(f"{counted(len(quotas), 'quota')} written")
+        elif "quotas" in self._manifest.configuration and self._selection.is_all:
+            render.write_line("the quotas of the backup were not restored: add --quotas for that")
         render.write_line(f"restored from {self._origin}")
 
     def _facts(self) -> dict[str, Any]:
@@ -576,8 +587,11 @@ class _Restore:
             group = (await wait_for_a_group(clerk, clients.reactor, timeout)).members[0]
             present = await read_users(clients.network, clients.reactor, group, version, timeout)
             wrong_users = differing_users(self.users, present, self.archive.read_rates())
+        present_quotas = (await _admin_of(clients).users(timeout=timeout)).quotas if self.quotas else ()
+        wrong_quotas = [quota.name for quota in self.quotas or () if quota not in present_quotas]
         if self.options.as_json:
-            render.write_json({**vars(found), "different_users": wrong_users, **self._facts()})
+            facts = self._facts() | ({} if self.quotas is None else {"different_quotas": wrong_quotas})
+            render.write_json({**vars(found), "different_users": wrong_users, **facts})
         else:
             render.write_line(
                 f"{found.keys} keys in the backup: the cluster has {found.same} with the same value and "
@@ -591,8 +605,13 @@ class _Restore:
             if self.users:
                 differing = ", ".join(wrong_users) or "none"
                 render.write_line(f"{len(self.users)} users in the backup; missing or different: {differing}")
+            if self.quotas:
+                differing = ", ".join(wrong_quotas) or "none"
+                render.write_line(
+                    f"{counted(len(self.quotas), 'quota')} in the backup; missing or different: {differing}"
+                )
             render.write_line(f"compared with {self._origin}")
-        return ExitStatus.NO if found.examples or wrong_users else self._problems.status
+        return ExitStatus.NO if found.examples or wrong_users or wrong_quotas else self._problems.status
 
 
 def _admin_of(clients: CommandClients) -> ControllerClerk:

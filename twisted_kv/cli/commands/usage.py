@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 import click
+import msgspec
 
 from twisted_kv.admin.prefix_usage import Size, UsageReport, measure_usage
 from twisted_kv.cli import render
@@ -14,9 +15,10 @@ from twisted_kv.cli.command_clients import CommandClients, pass_clients
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.commands.data import DATA
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange
+from twisted_kv.client.quota_usage import QuotaStatus
 from twisted_kv.cluster_status.collector import StatusCollector
+from twisted_kv.cluster_status.quotas import format_size, quota_line
 from twisted_kv.cluster_status.throttled_users import ThrottledUser, throttled_users
-from twisted_kv.constants import KIB
 from twisted_kv.errors import KVError
 
 _OWNERS: Final = {
@@ -41,7 +43,7 @@ async def usage(options: ConnectionOptions, clients: CommandClients, prefix: str
     collection is stored as many keys, but appears once among the largest keys.
 
     Only keys that you may read are counted, and no values are transferred. The result is not a point-in-time snapshot.
-    Administrators also see which users are throttled.
+    Administrators also see the quotas, and which users are throttled.
 
     \b
     twisted-kv usage
@@ -53,14 +55,24 @@ async def usage(options: ConnectionOptions, clients: CommandClients, prefix: str
     if report.is_restricted:
         write_error("only the keys that this user may read are counted")
     throttled = [] if report.is_restricted else await _find_throttled(options, clients)
+    quotas = [] if report.is_restricted else await _find_quotas(options, clients)
     if options.as_json:
         users = {"throttled": [each._asdict() for each in throttled]} if throttled else {}
-        render.write_json(_json_report(prefix, report) | users)
+        render.write_json(
+            _json_report(prefix, report) | users | ({"quotas": msgspec.to_builtins(quotas)} if quotas else {})
+        )
     else:
         render.write_line("\n".join(_report_lines(report)))
-        if throttled:
-            render.write_line("\n".join(["", *map(ThrottledUser.describe, throttled)]))
+        if quotas or throttled:
+            render.write_line("\n".join(["", *map(quota_line, quotas), *map(ThrottledUser.describe, throttled)]))
     return ExitStatus.DONE
+
+
+async def _find_quotas(options: ConnectionOptions, clients: CommandClients) -> list[QuotaStatus]:
+    """Return the quotas, or an empty list if the caller is not an administrator."""
+    with suppress(KVError):
+        return await clients.admin.quotas(timeout=options.timeout_seconds)
+    return []
 
 
 async def _find_throttled(options: ConnectionOptions, clients: CommandClients) -> list[ThrottledUser]:
@@ -90,23 +102,13 @@ def _report_lines(report: UsageReport) -> list[str]:
         rows.append((f"(other keys{cut})", report.other))
     lines = [f"{'memory':>10}  {'bytes':>10}  {'keys':>11}  prefix"]
     for name, size in [*rows, ("(total)", report.total)]:
-        lines.append(f"{_format_bytes(size.memory):>10}  {_format_bytes(size.bytes):>10}  {size.keys:>11,}  {name}")
+        lines.append(f"{format_size(size.memory):>10}  {format_size(size.bytes):>10}  {size.keys:>11,}  {name}")
     if report.largest_keys:
         lines += ["", f"{'bytes':>10}  largest keys"]
-        lines += [f"{_format_bytes(size):>10}  {render.one_line(key)}" for key, size in report.largest_keys.items()]
+        lines += [f"{format_size(size):>10}  {render.one_line(key)}" for key, size in report.largest_keys.items()]
     return lines
 
 
 def _describe(prefix: str) -> str:
     notes = [f"  ({found.expand(text)})" for form, text in _OWNERS.items() if (found := re.fullmatch(form, prefix))]
     return render.one_line(prefix) + "".join(notes)
-
-
-def _format_bytes(size: int) -> str:
-    """Return a size with a binary unit.
-
-    >>> _format_bytes(0), _format_bytes(1023), _format_bytes(1536), _format_bytes(5 << 30)
-    ('0 B', '1023 B', '1.5 KiB', '5.0 GiB')
-    """
-    power = (size.bit_length() - 1) // 10
-    return f"{size} B" if size < KIB else f"{size / KIB**power:.1f} {'KMGTPE'[power - 1]}iB"

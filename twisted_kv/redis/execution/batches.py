@@ -20,7 +20,7 @@ from twisted_kv.client.calls.attempts import turn_seconds
 from twisted_kv.client.calls.turns import Turn, Wanted
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, ENTRY_BYTES_MAX
-from twisted_kv.errors import BadRequest, GroupFull, KVError, Unavailable, ValueTooLarge
+from twisted_kv.errors import BadRequest, GroupFull, KVError, QuotaExceeded, Unavailable, ValueTooLarge
 from twisted_kv.redis.execution.channels import PREFIX as CHANNELS
 from twisted_kv.redis.execution.commits import Commit, ViewChanges
 from twisted_kv.redis.execution.full_groups import run_without_growth
@@ -33,6 +33,7 @@ from twisted_kv.redis.older_servers import WITHDRAW_SECONDS, may_refuse_edits, w
 from twisted_kv.redis.replies import Reply
 from twisted_kv.state_machine.feature_level import EDITS_LEVEL
 from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.transactions import Condition, Step
 
 CONFLICTS_BEFORE_TURN: Final = 4
@@ -96,6 +97,8 @@ class CommandBatch:
         self._replies: list[Reply] = []
         # The error of each group that has refused the batch because it is full, by gid.
         self._full: dict[int, GroupFull] = {}
+        # The error for each key prefix whose quota has refused the batch.
+        self._exceeded: dict[str, QuotaExceeded] = {}
         self._turn: Turn | None = None
         self._renewal: IDelayedCall | None = None
         self._turn_count = 0
@@ -171,7 +174,7 @@ class CommandBatch:
         self._reader.guesses.forget([*view.used, *view.guessed])
 
     async def _run(self, view: View, jobs: Sequence[QueuedCommand]) -> bool:
-        if self._full:
+        if self._full or self._exceeded:
             await run_without_growth(view, jobs, self._refusal_for, self._serve, self._replies)
         else:
             await run_all(view, jobs, self._serve, self._replies)
@@ -187,6 +190,11 @@ class CommandBatch:
         try:
             if not await self._commit(view, changes.steps, changes.paged, changes.gates):
                 return False
+        except QuotaExceeded as error:
+            if error.prefix in self._exceeded:  # its reserve is used up, too
+                raise
+            self._exceeded[error.prefix] = error
+            return False
         except GroupFull as error:
             if error.gid in self._full:  # its reserve is used up, too
                 raise
@@ -205,7 +213,8 @@ class CommandBatch:
         return all(leader is not None and leader.feature_level >= EDITS_LEVEL for leader in leaders)
 
     def _refusal_for(self, key: str) -> GroupFull | None:
-        return self._full.get(self._clerk.router.gid_of(key))
+        exceeded = [error for prefix, error in self._exceeded.items() if key.startswith(prefix)]
+        return exceeded[0] if exceeded else self._full.get(self._clerk.router.gid_of(key))
 
     async def _is_unchanged(self, view: View) -> bool:
         """Return whether the keys that the view used form a consistent snapshot, reading them again if necessary."""
@@ -227,6 +236,8 @@ class CommandBatch:
         self, view: View, steps: Sequence[Step], paged: Sequence[str], gates: Sequence[Condition] = ()
     ) -> bool:
         shard_count = await self._reader.count_shards()
+        if prefixes := tuple(self._exceeded):
+            steps = [from_reserve(step) if step.key.startswith(prefixes) else step for step in steps]
 
         def encode(view: View) -> Commit:
             spend(len(view.used) + len(steps))

@@ -18,6 +18,7 @@ from twisted.python.failure import Failure
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.constants import CONFIGURATION_POLL_SECONDS, NO_CLUSTER
+from twisted_kv.errors import Reason
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
 from twisted_kv.memory.group_room import OVERFLOW_ADVICE, find_overflow
 from twisted_kv.replica.handlers.base import (
@@ -65,10 +66,12 @@ from twisted_kv.state_machine.feature_level import (
     HOSTS_LEVEL,
     LOSSES_LEVEL,
     MOVES_LEVEL,
+    QUOTAS_LEVEL,
     RATES_LEVEL,
     RESTORES_LEVEL,
     ROTATION_LEVEL,
 )
+from twisted_kv.state_machine.quotas import RemoveQuota, SetQuota
 from twisted_kv.transport.protocol import (
     ANSWERS,
     CTL_AUDIT,
@@ -108,6 +111,8 @@ _LEVELS: Final[Mapping[type, int]] = {
     EditUser: RATES_LEVEL,
     RotateSecret: ROTATION_LEVEL,
     ReserveRevisions: LOSSES_LEVEL,
+    SetQuota: QUOTAS_LEVEL,
+    RemoveQuota: QUOTAS_LEVEL,
 }
 
 
@@ -224,6 +229,10 @@ class ControllerHandlers(Handlers):
             return not_yet if runs is None else ErrorAnswer(self._node, "BadRequest", NOT_LOST) if runs else None
         newest = QueryConfiguration(-1)
         known: Configuration = replica.query(newest).configuration
+        if isinstance(command.change, SetQuota):
+            older = [gid for gid in known.groups if reports.levels.get(gid, QUOTAS_LEVEL) < QUOTAS_LEVEL]
+            text = f"group {older[0]} would ignore the quota: {Reason.OLD_SERVERS.value}" if older else ""
+            return ErrorAnswer(self._node, "Unavailable", text) if text else None
         if not isinstance(command.change, Join | Leave | Move | Exchange) or not known.num:
             return None
         if not reports.are_complete(known.groups.keys()):

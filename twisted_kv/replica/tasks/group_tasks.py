@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+import msgspec
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -18,12 +19,14 @@ from twisted_kv.replica.handlers.backup_pauses import BackupPauses
 from twisted_kv.replica.handlers.group_reports import NO_CONFIGURATION
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import AskControllers, MemberParts
+from twisted_kv.replica.quota_ledger import QuotaLedger
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.coordinator import Coordinator
 from twisted_kv.replica.tasks.loss_reporter import LossReporter
 from twisted_kv.replica.tasks.memory_watch import MemoryWatch
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS
+from twisted_kv.replica.tasks.quota_watch import QuotaWatch
 from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, REPEATED_ERRORS, ClaimState, NotReady, Tasks
 from twisted_kv.replica.tasks.reporter import Reporter
 from twisted_kv.replica.tasks.session_eviction import SessionEviction
@@ -75,6 +78,7 @@ class GroupTasks(Tasks):
         on_failed: called if the server must stop, because the group was recovered without it.
         pauses: the backup pauses, during which no shard is copied.
         coordinator: the transaction coordinator. It runs separately from the other tasks, whose concurrency is limited.
+        ledger: the usage of the quotas, which the request handlers update too.
     """
 
     def __init__(
@@ -88,6 +92,7 @@ class GroupTasks(Tasks):
         on_failed: Callable[[StartRefused], None],
         pauses: BackupPauses,
         coordinator: Coordinator,
+        ledger: QuotaLedger,
     ) -> None:
         gid, clock, ask_controllers = parts.gid, parts.clock, parts.ask_controllers
         assert ask_controllers is not None
@@ -100,7 +105,9 @@ class GroupTasks(Tasks):
         self._clock = clock
         self._machine = machine
         self._asked_at = asked_at
-        self._memory_watch = MemoryWatch(parts, replica, machine)
+        self._ledger = ledger
+        self._quota_watch = QuotaWatch(parts, replica, machine, ledger, ask)
+        self._memory_watch = MemoryWatch(parts, replica, machine, self._quota_watch.eviction.evict_bytes)
         self._session_eviction = SessionEviction(parts, replica, machine)
         self._pulls = ShardPulls(
             parts, replica, machine, ask, pauses, self._memory_watch, self._configuration, self._find_blocking
@@ -129,6 +136,7 @@ class GroupTasks(Tasks):
         return {kind: partial(self._with_claim, function) for kind, function in functions.items()}
 
     def start(self) -> None:
+        self._quota_watch.start()
         self._memory_watch.start()
         self._session_eviction.start()
         self._reporter.start()
@@ -138,6 +146,7 @@ class GroupTasks(Tasks):
 
     def stop(self) -> None:
         self._memory_watch.stop()
+        self._quota_watch.stop()
         self._session_eviction.stop()
         self._reporter.stop()
         self._loss_reporter.stop()
@@ -145,6 +154,7 @@ class GroupTasks(Tasks):
         self._consistency_check.stop()
 
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
+        self._quota_watch.on_applied()
         self._memory_watch.on_applied(entries)
         self._loss_reporter.poke()
 
@@ -167,6 +177,7 @@ class GroupTasks(Tasks):
             found["cut_off"] = silent_seconds > CUT_OFF_SECONDS
             found |= {"gone": self._pulls.recovered.gone, "contradicted": self._is_contradicted}
             found["oldest_lock"] = self._coordinator.oldest_lock()
+            found["quotas"] = msgspec.to_builtins([*self._ledger.figures()])
         return {name: value for name, value in found.items() if value} | self._memory_watch.status()
 
     async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
@@ -259,9 +270,9 @@ class GroupTasks(Tasks):
     async def _fetch_configuration(self, num: int, users: int) -> ConfigurationAnswer:
         """Wait for configuration ``num``, or for a user table newer than version ``users``, which is then logged."""
         known = self._machine.controllers.num
-        # A lower feature level drops previous passwords and rate limits, so fetch the table again at each new level.
+        # A lower feature level drops parts of the table, so fetch it again at each new level.
         level = self._machine.level
-        refetches = level >= ROTATION_LEVEL and users > 1 and level > self._users_level
+        refetches = level >= ROTATION_LEVEL and users > 0 and level > self._users_level
         group = (self._identity, self._replica.members.epoch)
         query = QueryConfiguration(
             num,
@@ -275,8 +286,9 @@ class GroupTasks(Tasks):
             (self._peers.get(self._node, ""), sum([node < self._node for node in self._peers])),
         )
         answer = await self._query(CTL_NEXT, query, CONFIGURATION_POLL_SECONDS + ASK_SECONDS)
-        if answer.users is not None and (answer.users.version > users or answer.users.previous or answer.users.rates):
-            await self._replica.submit(GROUP_COMMANDS.encode(AdoptUsers(answer.cluster, answer.users)))
+        table = answer.users
+        if table is not None and (table.version > users or table.previous or table.rates or table.quotas):
+            await self._replica.submit(GROUP_COMMANDS.encode(AdoptUsers(answer.cluster, table)))
         self._users_level = level
         if answer.controllers_num > known:
             adopt = AdoptControllers(answer.cluster, answer.controllers_num, answer.controllers)

@@ -11,6 +11,7 @@ A group is also full while no majority has disk space to spare (memory/disk_spac
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import ceil
 from typing import Any, Final
 
@@ -40,6 +41,8 @@ RESERVE_DIVISOR: Final = 16
 """In a full group, locks and queues can grow by the capacity divided by this."""
 DISK_RESERVE_BYTES: Final = 4 * MIB
 """The reserve of a small group that is short of disk space. It is well within the margin that the disks keep free."""
+CACHE_MARGIN_DIVISOR: Final = 16
+"""Caches are evicted to keep the capacity divided by this free, so that they shrink before the group is full."""
 REPORTED_SHARDS_MAX: Final = 256
 LOG_SECONDS: Final = 60.0
 """A group at its limit can become full several times a second. The warning is logged at most this often."""
@@ -49,10 +52,17 @@ Copy = tuple[int, int]
 
 
 class MemoryWatch:
-    """Monitors one member's memory and disk space. It does nothing if the server has no memory limit."""
+    """Monitors one member's memory and disk space. It does nothing if the server has no memory limit.
 
-    def __init__(self, parts: MemberParts, replica: Replica, machine: GroupMachine) -> None:
+    Args:
+        evict: called on the leader with the number of bytes that the caches should free.
+    """
+
+    def __init__(
+        self, parts: MemberParts, replica: Replica, machine: GroupMachine, evict: Callable[[int], None] = lambda _: None
+    ) -> None:
         self._parts = parts
+        self._evict = evict
         self._memory = parts.memory
         self._disk = parts.disk_space
         self._replica = replica
@@ -192,6 +202,9 @@ class MemoryWatch:
             self._submit(wanted, planned)
         elif not self._memory.can_hold(demanded):
             self._replica.transfer_leadership()
+        capacity = self._memory.group.data_bytes
+        if (excess := planned - capacity + capacity // CACHE_MARGIN_DIVISOR) > 0:
+            self._evict(excess)
 
     def _wanted_state(self, planned_bytes: int) -> SetFull:
         """Return the SetFull command that describes the group's state at this data size.

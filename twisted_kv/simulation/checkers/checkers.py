@@ -58,6 +58,9 @@ UNFROZEN_AVAILABLE: Final = "unfrozen shards stay available"
 LIGHT_CALLS: Final = "light calls go on"
 LARGE_WORK_ENDS: Final = "large work ends"
 ALL_ADVANCE: Final = "every party advances"
+QUOTA_ACCOUNTING: Final = "quota accounting"
+QUOTAS_ENFORCED: Final = "quotas enforced"
+EVICTIONS: Final = "evictions"
 DECIDED: Final = "decided"
 EXACTLY_ONCE: Final = "exactly once"
 DURABLE: Final = "durable"
@@ -125,6 +128,9 @@ CHECKERS: Final[Mapping[str, str]] = {
     LIGHT_CALLS: "while something is slow, large or cut off, small calls on other keys succeed in bounded time",
     LARGE_WORK_ENDS: "large requests succeed, and a member catches up under writes, also over slow links",
     ALL_ADVANCE: "under too much long work, each caller finishes some, and the group does its own duties in time",
+    QUOTA_ACCOUNTING: "each member's counts match its keys, and every leader learns the exact usage of each quota",
+    QUOTAS_ENFORCED: "a quota rejects or evicts at its limit, also while other servers are down, and spares other keys",
+    EVICTIONS: "only keys of caches are evicted: no lock, job or key with a lease, and no part of a Redis collection",
     DECIDED: "the search for this order ended within its limit of steps",
     EXACTLY_ONCE: "an appended token is stored once at most, and the tokens of a client are in the order of its calls",
     DURABLE: "every acknowledged token is stored at the end",

@@ -45,6 +45,7 @@ from twisted_kv.state_machine.feature_level import MOVES_LEVEL, RANGES_LEVEL
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.keys.lock_table import COORDINATOR_SPACE, LOCK_SPACE
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
+from twisted_kv.state_machine.quotas import EvictKeys
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.sessions import COUNTER_ROW
 from twisted_kv.state_machine.shards.migration import Leaving, Pulling
@@ -206,6 +207,8 @@ class MigrationChecker:
                 self.model.check_close(value, reply, machine, name)
             case EvictSessions():
                 self.model.check_eviction(value, reply, machine, name)
+            case EvictKeys():
+                self.model.check_evicted_keys(value, reply.value, machine, name)
             case AdvanceClock() if reply == Done(True):
                 self.model.check_clock(value.now, machine, name, value.shards)
             case KeepHistory():

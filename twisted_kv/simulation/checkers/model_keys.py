@@ -17,6 +17,7 @@ from twisted_kv.entry import Entry
 from twisted_kv.redis_values.stored_keys import from_stored
 from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute, room_needed
 from twisted_kv.simulation.checkers.model_history import ModelHistory
+from twisted_kv.simulation.checkers.model_quotas import NO_QUOTAS, ExhaustedQuotas
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import LOCKED, Done, ErrorOutcome, SetFull, WrongGroup
 from twisted_kv.state_machine.keys import expiry
@@ -248,11 +249,22 @@ class ModelKeys:
     # ── operations ─────────────────────────────────────────────────────────────────────────────────
 
     def execute(
-        self, verb: str, key: str, value: Any, value_bytes_max: int, caller: str = "", full: SetFull | None = None
+        self,
+        verb: str,
+        key: str,
+        value: Any,
+        value_bytes_max: int,
+        caller: str = "",
+        full: SetFull | None = None,
+        quotas: ExhaustedQuotas = NO_QUOTAS,
     ) -> Done | ErrorOutcome:
         """Execute an operation, and return its outcome. ``full`` is given if the group rejects growth."""
         if verb == "b":
-            return self._execute_singly(BULK_WRITES.decode(value), value_bytes_max, full)
+            bulk = BULK_WRITES.decode(value)
+            if any(quotas.covers(each) for each, new in bulk.values.items() if new is not None):
+                self.changed = set()
+                return FULL
+            return self._execute_singly(bulk, value_bytes_max, full)
         before = self.begin()
         try:
             if full and verb == "l" and not full.has_reserve and LEASE_CHANGES.decode(value).action == "grant":
@@ -266,8 +278,10 @@ class ModelKeys:
                 outcome = Done(self._change_lease(LEASE_CHANGES.decode(value), key, caller))
             else:
                 outcome = Done(self._change(verb, key, value, value_bytes_max))
-            named = TRANSACTIONS.decode(value).parts() if verb == "t" else [Step(verb, key)]
+            named = [*TRANSACTIONS.decode(value).parts()] if verb == "t" else [Step(verb, key)]
             if full and verb not in "lj" and self.growth(before, named, full.has_reserve and verb == "t") > 0:
+                raise _OperationRefused(FULL.error)
+            if verb not in "lj" and quotas.grows(named, lambda own, has: self.growth(before, own, has and verb == "t")):
                 raise _OperationRefused(FULL.error)
         except _OperationRefused as refused:
             self.present = before
@@ -360,6 +374,12 @@ class ModelKeys:
         numbers = (revision, old.created or revision, old.version + 1)
         self.present[key] = ModelKey(value, *numbers, *(() if verb in ENDS_TTL and not keeps_end else old[4:]))
         return outcome.value
+
+    def evict(self, keys: Iterable[str]) -> None:
+        """Delete existing keys in one revision."""
+        before = self.begin()
+        self._delete(keys)
+        self.conclude(before)
 
     def _delete(self, keys: Iterable[str]) -> None:
         for key in keys:

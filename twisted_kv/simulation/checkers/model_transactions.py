@@ -11,6 +11,7 @@ from typing import Any
 
 from twisted_kv.simulation.checkers.independent_rules import is_refused_as_full
 from twisted_kv.simulation.checkers.model_keys import FULL, ModelKeys, ModelLock
+from twisted_kv.simulation.checkers.model_quotas import NO_QUOTAS, ExhaustedQuotas
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, SetFull
 from twisted_kv.state_machine.commit_commands import ABORTED, Conclude, Decide, ReadDecisions
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, Transaction
@@ -36,11 +37,16 @@ def execute_together(
     caller: str,
     is_kept: bool = True,
     full: SetFull | None = None,
+    quotas: ExhaustedQuotas = NO_QUOTAS,
 ) -> Done | ErrorOutcome:
     """Execute a transaction in all its shards, and return its outcome. Its changes are undone unless ``is_kept``."""
     before = {keys: keys.begin() for keys in shards_used(transaction, keys_of)}
     outcome = ModelKeys.execute_steps(transaction, keys_of, value_bytes_max, caller)
-    if full and sum(keys.growth(before[keys], transaction.parts(), full.has_reserve) for keys in before) > 0:
+
+    def growth(parts: Iterable[Any], has_reserve: bool) -> int:
+        return sum([keys.growth(present, parts, has_reserve) for keys, present in before.items()])
+
+    if (full and growth([*transaction.parts()], full.has_reserve) > 0) or quotas.grows(transaction.parts(), growth):
         outcome = FULL if isinstance(outcome, Done) else outcome
     for keys, present in before.items():
         if is_kept and isinstance(outcome, Done):
@@ -104,7 +110,8 @@ def conclude(
     if branch != "abort":
         steps = Transaction((), tuple([each for part in last.values() for each in getattr(part, branch)]))
         is_full = any(is_refused_as_full(getattr(vote, branch).refusal) for vote in step.votes)
-        if is_full or execute_together(steps, keys_of, value_bytes_max, caller, full=machine.full) == FULL:
+        quotas = ExhaustedQuotas(machine)
+        if is_full or execute_together(steps, keys_of, value_bytes_max, caller, True, machine.full, quotas) == FULL:
             expected, branch = FULL, "abort"
     row = machine.cross_shard.row_of(step.id)
     if (row and (row.branch, [*row.tokens])) != ((branch, tokens) if tokens else None):

@@ -20,10 +20,17 @@ from typing import Any, Final
 import msgspec
 
 from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
-from twisted_kv.simulation.checkers.checkers import DECIDED_ONCE, MATCHES_MODEL, REVISIONS_GROW, ReportViolation
+from twisted_kv.simulation.checkers.checkers import (
+    DECIDED_ONCE,
+    EVICTIONS,
+    MATCHES_MODEL,
+    REVISIONS_GROW,
+    ReportViolation,
+)
 from twisted_kv.simulation.checkers.independent_rules import is_permitted, may_execute, shard_of_key
 from twisted_kv.simulation.checkers.model_history import ModelHistory, wrong_changes
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
+from twisted_kv.simulation.checkers.model_quotas import NO_QUOTAS, ExhaustedQuotas, wrong_eviction
 from twisted_kv.simulation.checkers.model_transactions import (
     conclude,
     execute_together,
@@ -56,6 +63,7 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps, Conclude, Decide, FinishPart, LockPart, TransactionId
 from twisted_kv.state_machine.group import cross_shard_transactions
+from twisted_kv.state_machine.quotas import EvictKeys
 from twisted_kv.state_machine.transactions import LEVEL_1_STEPS_MAX, READ_LEASE, TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import Users
 
@@ -76,6 +84,7 @@ class ReferenceModel:
     Attributes:
         sessions_max, results_max: limits of a shard's table of sessions.
         lost_changes: the number of watch responses that reported lost changes.
+        evictions: the number of evicted keys.
         rolled_back: the shards that have lost changes with an abandoned group.
         early_revisions: (shard, revision) of the changes that were visible to a watch while a long command held their
             shard. The model executes that command only when it ends.
@@ -84,7 +93,7 @@ class ReferenceModel:
     def __init__(self, report: ReportViolation) -> None:
         self.sessions_max = SESSIONS_PER_SHARD_MAX
         self.results_max = SESSION_RESULTS_MAX
-        self.lost_changes = 0
+        self.lost_changes = self.evictions = 0
         self.early_revisions: set[tuple[int, int]] = set()
         self.rolled_back: set[int] = set()
         self._report = report
@@ -159,6 +168,7 @@ class ReferenceModel:
     def check_write(self, write: Write, outcomes: Sequence[Outcome], machine: Any, name: str) -> None:
         """Check the outcomes of a write at the first replica that applies it."""
         configuration, serving = machine.configuration, machine.serving
+        quotas = ExhaustedQuotas(machine)
         changed: defaultdict[int, set[str]] = defaultdict(set)
         for operation, outcome in zip(write.operations, outcomes, strict=True):
             shard = shard_of_key(operation.key, len(configuration.shards))
@@ -185,7 +195,7 @@ class ReferenceModel:
             self._follow_level(shards & serving, machine)
             allowed = may_execute(machine.users, write.caller, operation)
             limit = configuration.value_bytes_max
-            expected = self._shard(shard).execute(operation, limit, write.caller, allowed, run, machine.full)
+            expected = self._shard(shard).execute(operation, limit, write.caller, allowed, run, machine.full, quotas)
             self._compare(_is_equal(expected, outcome), operation, outcome, expected, name)
             changed[shard].add(operation.key)
             # Begin uses only its coordinator shard. It may overtake a long command that has changed a part of another
@@ -208,7 +218,8 @@ class ReferenceModel:
             return UNDECIDED if len(self._shard(coordinator).begun) < limit else _OVERLOADED
         if any(keys.must_wait(part.parts()) for keys, part in shards_used(transaction, keys_of).items()):
             return LOCKED
-        return execute_together(transaction, keys_of, machine.configuration.value_bytes_max, caller, full=machine.full)
+        limit = machine.configuration.value_bytes_max
+        return execute_together(transaction, keys_of, limit, caller, True, machine.full, ExhaustedQuotas(machine))
 
     def check_steps(self, command: CommitSteps, outcomes: Sequence[Outcome], machine: Any, name: str) -> None:
         """Check steps of two-phase commit at the first replica that applies them."""
@@ -326,6 +337,22 @@ class ReferenceModel:
         removed = sum([self._shard(shard).evict(number, used) for shard, number, used in served])
         is_right = outcome == Done(removed) or any(shard in self._forgotten for shard, _, _ in served)
         self._compare(is_right and machine.level >= 3, eviction, outcome, f"{removed} sessions evicted", name)
+
+    def check_evicted_keys(self, command: EvictKeys, evicted: Sequence[str], machine: Any, name: str) -> None:
+        """Check that each evicted key could be evicted under the quotas in force, and that no other key has changed."""
+        self.evictions += len(evicted)
+        for shard in sorted(machine.serving.intersection(command.keys) - self._forgotten):
+            keys = self._shard(shard).keys
+            before, own = keys.present, [key for key in evicted if key in command.keys[shard]]
+            keys.evict(own)
+            for key in own:
+                is_locked = keys.must_wait([Step("d", key)])
+                if wrong := wrong_eviction(key, before[key].lease, is_locked, keys.present, machine.users.quotas):
+                    self._report(EVICTIONS, f"{name} evicts {key!r}, although {wrong}")
+            # Reading the keys would make them look recently used.
+            if wrong_keys := keys.present.keys() ^ {*machine.shard_table.serving[shard].contents.keys}:
+                self._report(EVICTIONS, f"{name} reports the eviction of {own}, and differs in {sorted(wrong_keys)}")
+            self._compare_keys(shard, own, machine, name)
 
     def check_clock(self, now: int, machine: Any, name: str, shards: Sequence[int] = ()) -> None:
         """Check which keys and leases expire when a group's clock advances in these shards, or in all by default."""
@@ -556,6 +583,7 @@ class _ShardModel:
         allowed: bool = True,
         run: Callable[[], Outcome] | None = None,
         full: SetFull | None = None,
+        quotas: ExhaustedQuotas = NO_QUOTAS,
     ) -> Outcome:
         """Return an operation's expected outcome, executing it if it is permitted and neither a retry nor too late.
 
@@ -587,7 +615,7 @@ class _ShardModel:
         elif self.keys.is_locked(*request):
             outcome = LOCKED
         else:
-            outcome = self.keys.execute(*request, value_bytes_max, caller, full)
+            outcome = self.keys.execute(*request, value_bytes_max, caller, full, quotas)
         if outcome is UNDECIDED:
             self.begun[operation.session, operation.sequence] = (request, caller)
         elif outcome is not LOCKED and outcome is not _OVERLOADED:

@@ -31,6 +31,7 @@ from twisted_kv.simulation.runner.neighbours_run import (
     run_neighbours,
 )
 from twisted_kv.simulation.runner.overload_run import OVERLOAD_PLAN, OverloadPlan, run_overload
+from twisted_kv.simulation.runner.quotas_run import QUOTAS_PLAN, QuotasPlan, run_quotas
 from twisted_kv.simulation.runner.reports import Report
 from twisted_kv.simulation.world.world import Event
 
@@ -41,16 +42,17 @@ ALL: Final = "all"
 CORE_SUFFIXES: Final = ("paxos", MIXED)
 """The plan name suffixes that select consensus cores other than Raft. Core-only plans do not support "mixed"."""
 
-AnyPlan = Plan | HostsPlan | CorePlan | NeighboursPlan | OverloadPlan
+AnyPlan = Plan | HostsPlan | CorePlan | NeighboursPlan | OverloadPlan | QuotasPlan
 
 PLANS: Final[Mapping[str, AnyPlan]] = {
     **plans.PLANS,
     HOSTS_PLAN.name: HOSTS_PLAN,
     NEIGHBOURS_PLAN.name: NEIGHBOURS_PLAN,
     OVERLOAD_PLAN.name: OVERLOAD_PLAN,
+    QUOTAS_PLAN.name: QUOTAS_PLAN,
     CORES_PLAN.name: CORES_PLAN,
 }
-"""The plans of ``ALL`` by name: those for clusters, hosts, neighbours, overload, and consensus cores alone."""
+"""The plans of ``ALL`` by name: those for clusters, hosts, neighbours, overload, quotas, and consensus cores alone."""
 NAMED_PLANS: Final[Mapping[str, AnyPlan]] = {**PLANS, **NEIGHBOURS_PLANS}
 """All plans, including the ones that run only when they are named."""
 
@@ -78,6 +80,8 @@ def _run_plan(seed: int, plan: AnyPlan, sink: Callable[[Event], None] | None) ->
         return run_neighbours(seed, plan, sink)
     if isinstance(plan, OverloadPlan):
         return run_overload(seed, plan, sink)
+    if isinstance(plan, QuotasPlan):
+        return run_quotas(seed, plan, sink)
     return single_run.run_seed(seed, plan, sink)
 
 

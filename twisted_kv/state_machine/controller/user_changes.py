@@ -5,7 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from twisted_kv.state_machine.commands import ErrorOutcome
+from twisted_kv.state_machine.controller.quota_changes import apply_quota_change
 from twisted_kv.state_machine.controller_commands import EditUser, RemoveUser, RotateSecret, SetUser, UserChange
+from twisted_kv.state_machine.quotas import RemoveQuota, SetQuota
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.users import (
     GRACE_SECONDS_MAX,
@@ -21,6 +23,8 @@ from twisted_kv.state_machine.users import (
 
 def apply_user_change(users: Users, change: UserChange, at: float = 0.0) -> Users | ErrorOutcome:
     """Return the next user table, or an equal one if nothing has to change. ``at``: as in AdminCommand."""
+    if isinstance(change, SetQuota | RemoveQuota):
+        return apply_quota_change(users, change)
     if isinstance(change, RemoveUser):
         return users.without_user(change.name)
     if isinstance(change, EditUser):

@@ -126,7 +126,7 @@ class ClientRequests:
         """
         configuration = self.group_state.applied.configuration
         shards, value_bytes_max = len(configuration.shards), configuration.value_bytes_max
-        serving, caller, full = self.shard_table.serving, command.caller, self.group_state.full
+        serving, caller, limits = self.shard_table.serving, command.caller, self.group_state.limits
         level, writable = self.group_state.levels.level, self.group_state.users.prefixes_to_write(caller)
         self.writes += len(command.operations)
         outcomes: list[Outcome] = []
@@ -138,8 +138,12 @@ class ClientRequests:
                 # Not recorded in the session: the group that serves the shard must execute the retry.
                 outcomes.append(self._wrong_group(shard))
                 continue
-            is_plain = operation.verb == PUT and full is None and (not caller or operation.key.startswith(writable))
-            if is_plain and copy.contents.put_new(operation, caller):
+            is_plain = operation.verb == PUT and (not caller or operation.key.startswith(writable))
+            if (
+                is_plain
+                and (limits is None or limits.is_free(operation.key))
+                and copy.contents.put_new(operation, caller)
+            ):
                 outcomes.append(_DONE)
                 puts += 1
                 if puts == _PUTS_AT_ONCE:
@@ -157,7 +161,7 @@ class ClientRequests:
             if operation.verb == TRANSACT_CROSS_SHARD:
                 outcome = yield from self.cross_shard.execute(operation, shard, refused, caller, type(command) is Begin)
             else:
-                outcome = yield from copy.contents.execute(operation, value_bytes_max, refused, caller, full, level)
+                outcome = yield from copy.contents.execute(operation, value_bytes_max, refused, caller, limits, level)
             denied += outcome is refused
             outcomes.append(outcome)
         if denied:
@@ -223,6 +227,8 @@ class ClientRequests:
                     outcomes.append(LOCKED)
                     continue
                 contents.reads += 1
+                if keys.meter is not None and keys.meter.has_caches:
+                    keys.note_read(key)
                 if known:
                     version = keys.version_of(key)
                     if version < 0 or version == known[len(outcomes)]:
@@ -295,6 +301,8 @@ class ClientRequests:
         if not all(users.may_read(caller, key) for key in keys):
             self._on_event(AccessDenied(caller, "read", 1))
             return ErrorOutcome("NotAuthorized", missing_right_text(caller, "read this key"))
+        if self.group_state.quotas.caches:
+            self._note_reads(keys)
         if query.is_cross_shard:
             self.shard_table.count_reads(shards_of(keys, len(configuration.shards)))
             return (yield from self.cross_shard.read(transaction, caller, query.versions))
@@ -304,6 +312,11 @@ class ClientRequests:
             return LOCKED
         effect = yield from execute_transaction(transaction, copy.contents.keys, configuration.value_bytes_max, caller)
         return effect.outcome
+
+    def _note_reads(self, keys: Sequence[str]) -> None:
+        for key, shard in zip(keys, shards_of(keys, len(self.group_state.applied.configuration.shards)), strict=True):
+            if (copy := self.shard_table.serving.get(shard)) is not None:
+                copy.unchecked.keys.note_read(key)
 
     def read_at(self, query: ReadAt) -> Work[PageAt | WrongGroup | ErrorOutcome]:
         """Return keys of one shard in order, as they were at a revision."""

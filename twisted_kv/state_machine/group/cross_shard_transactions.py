@@ -260,7 +260,7 @@ class CrossShardTransactions:
                 return None
             tokens.append((shard, lock.token))
         holds, results = yield from try_part(part, tables, self._value_bytes_max, step.caller, self._level)
-        if self.group_state.full is not None:  # a part can be rejected only now: a decided transaction must finish
+        if self.group_state.limits is not None:  # a part can be rejected only now: a decided transaction must finish
             for index, steps in enumerate((part.then, part.otherwise)):
                 branch = Transaction((), steps)
                 effect = yield from execute_cross_shard(branch, tables, self._value_bytes_max, step.caller, self._level)
@@ -271,10 +271,9 @@ class CrossShardTransactions:
     def _refuse_growth(
         self, transaction: Transaction, effect: Effect, tables: Mapping[str, KeyTable]
     ) -> ErrorOutcome | None:
-        full = self.group_state.full
-        if full is None or not full.refuses_changes(transaction, effect.changed, lambda key: tables[key].record(key)):
+        if (limits := self.group_state.limits) is None:
             return None
-        return full.refusal
+        return limits.refuse_changes(transaction, effect.changed, lambda key: tables[key].record(key))
 
     def _decide(self, step: Decide) -> Work[Outcome]:
         coordinator = self._served(step.id[0])

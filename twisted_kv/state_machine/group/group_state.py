@@ -7,6 +7,7 @@ delete that copy.
 from __future__ import annotations
 
 import zlib
+from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
@@ -14,10 +15,12 @@ import msgspec
 
 from twisted_kv.state_machine.commands import SetFull
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
-from twisted_kv.state_machine.feature_level import LEVEL_SPACE, RATES_LEVEL, ROTATION_LEVEL, LevelState
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE, QUOTAS_LEVEL, RATES_LEVEL, ROTATION_LEVEL, LevelState
 from twisted_kv.state_machine.fragments import FRAGMENT_SPACE, Fragments
-from twisted_kv.state_machine.keys.growth import FullGroup
+from twisted_kv.state_machine.keys.growth import GrowthLimits
 from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
+from twisted_kv.state_machine.quota_index import QuotaIndex
+from twisted_kv.state_machine.quotas import SetQuotaUsage, ShardUsage
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, Value
 from twisted_kv.state_machine.users import Users
 
@@ -29,6 +32,8 @@ _PENDING_DROPS_SPACE: Final = "owed"
 _USERS_SPACE: Final = "users"
 _CONTROLLERS_SPACE: Final = "controllers"
 _FULL_SPACE: Final = "full"
+_EXHAUSTED_SPACE: Final = "exhausted"
+_USAGE_SPACE: Final = "usage"
 _SESSION_AGES_SPACE: Final = "ages"
 
 SESSION_PERIOD_MS = 30 * 60 * 1000
@@ -95,7 +100,12 @@ class GroupState:
         claimed_num: the number of the configuration in which the recovered group resumed serving, or 0 if unknown.
         clock: the replicated clock in ms. It advances only while the group has a leader, and has sessions or expiring
             keys (state_machine/keys/expiry).
-        full: the rules for a full group, or None if the group is not full.
+        full: the command that marked the group as full, or None if it is not full.
+        quotas: finds a key's quota. The object is replaced only when the quotas change.
+        quota_usage: the exhausted quotas, without reports.
+        usage_reports: the last logged report on each shard of the cluster (replica/quota_ledger).
+        limits: the rules that follow from ``full`` and ``quota_usage``, or None if all keys may grow.
+        rejections: the writes that each quota has rejected since this object was created; not replicated.
         fragments: the fragments of a large command received so far.
     """
 
@@ -107,13 +117,18 @@ class GroupState:
     claimed_identity: str
     claimed_num: int
     clock: int
-    full: FullGroup | None
+    full: SetFull | None
+    quotas: QuotaIndex
+    quota_usage: SetQuotaUsage
+    usage_reports: dict[int, ShardUsage]
+    limits: GrowthLimits | None
     session_ages: SessionAges
     fragments: Fragments
     _pending_drops: dict[tuple[int, int], PendingDrop]
     _changed: dict[tuple[str, str], str | None]
 
     def __init__(self) -> None:
+        self.rejections: Counter[str] = Counter()
         self.clear()
 
     @property
@@ -158,8 +173,30 @@ class GroupState:
         """Replace the user table. The fields of higher feature levels are dropped, as older members do."""
         level = self.levels.level
         previous, rates = users.previous if level >= ROTATION_LEVEL else (), users.rates if level >= RATES_LEVEL else ()
-        self.users = msgspec.structs.replace(users, previous=previous, rates=rates)
+        quotas = users.quotas if level >= QUOTAS_LEVEL else ()
+        self.users = msgspec.structs.replace(users, previous=previous, rates=rates, quotas=quotas)
         self._changed[_USERS_SPACE, "table"] = self.users.to_json()
+        if self.quotas.quotas and not quotas:
+            self._changed.update({(_USAGE_SPACE, str(shard)): None for shard in self.usage_reports})
+            self._changed[_EXHAUSTED_SPACE, "current"] = None
+            self.quota_usage, self.usage_reports = SetQuotaUsage(), {}
+        self._derive_limits()
+
+    def set_quota_usage(self, command: SetQuotaUsage) -> None:
+        """Store the exhausted quotas and the usage reports."""
+        self.quota_usage = SetQuotaUsage(command.gid, command.exhausted) if command.exhausted else SetQuotaUsage()
+        self._changed[_EXHAUSTED_SPACE, "current"] = _to_json(self.quota_usage) if command.exhausted else None
+        for report in command.reports:
+            self.usage_reports.pop(report.shard, None)  # the least recently saved ones come first
+            self.usage_reports[report.shard] = report
+            self._changed[_USAGE_SPACE, str(report.shard)] = _to_json(report)
+        self._derive_limits()
+
+    def _derive_limits(self) -> None:
+        if self.quotas.quotas != self.users.quotas:
+            self.quotas = QuotaIndex(self.users.quotas)
+        limits = GrowthLimits(self.full, self.quota_usage, self.quotas, self.rejections)
+        self.limits = None if limits.is_empty else limits
 
     def set_recoveries(self, recoveries: Recoveries) -> None:
         """Store that the group was recovered."""
@@ -183,7 +220,8 @@ class GroupState:
 
     def set_full(self, state: SetFull) -> None:
         """Store that the group is full, or is no longer full."""
-        self.full = FullGroup(state) if state.limit_bytes else None
+        self.full = state if state.limit_bytes else None
+        self._derive_limits()
         self._changed[_FULL_SPACE, "current"] = _to_json(state) if state.limit_bytes else None
 
     def add_pending_drop(self, shard: int, num: int, drop: PendingDrop) -> None:
@@ -206,7 +244,10 @@ class GroupState:
         self.claimed_identity = ""
         self.claimed_num = 0
         self.clock = 0
-        self.full = None
+        self.full = self.limits = None
+        self.quotas = QuotaIndex()
+        self.quota_usage = SetQuotaUsage()
+        self.usage_reports = {}
         self.session_ages = SessionAges()
         self.fragments = Fragments()
         self._pending_drops = {}
@@ -229,6 +270,7 @@ class GroupState:
             self._pending_drops[int(shard), int(num)] = msgspec.json.decode(value, type=PendingDrop)
         elif row.space == _USERS_SPACE:
             self.users = msgspec.json.decode(value, type=Users)
+            self._derive_limits()
         elif row.space == LEVEL_SPACE:
             self.levels.load(row.name, value)
         elif row.space == RECOVERIES_SPACE:
@@ -246,7 +288,13 @@ class GroupState:
         elif row.space == FRAGMENT_SPACE:
             self.fragments.load(row.name, value)
         elif row.space == _FULL_SPACE:
-            self.full = FullGroup(msgspec.json.decode(value, type=SetFull))
+            self.full = msgspec.json.decode(value, type=SetFull)
+            self._derive_limits()
+        elif row.space == _EXHAUSTED_SPACE:
+            self.quota_usage = msgspec.json.decode(value, type=SetQuotaUsage)
+            self._derive_limits()
+        elif row.space == _USAGE_SPACE:
+            self.usage_reports[int(row.name)] = msgspec.json.decode(value, type=ShardUsage)
         else:
             assert row.space == _CONFIGURATION_SPACE, f"a group has no space {row.space!r}"
             self.applied = msgspec.json.decode(value, type=AppliedConfiguration)
@@ -265,7 +313,11 @@ class GroupState:
         if self.clock:
             total = zlib.crc32(str(self.clock).encode(), total)
         if self.full is not None:
-            total = zlib.crc32(_to_json(self.full.state).encode(), total)
+            total = zlib.crc32(_to_json(self.full).encode(), total)
+        if self.quota_usage.exhausted:
+            total = zlib.crc32(_to_json(self.quota_usage).encode(), total)
+        for _, report in sorted(self.usage_reports.items()):
+            total = zlib.crc32(_to_json(report).encode(), total)
         if self.session_ages.began:
             total = zlib.crc32(_to_json(self.session_ages).encode(), total)
         if self.users.version:

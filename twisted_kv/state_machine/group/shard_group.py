@@ -42,9 +42,10 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
-from twisted_kv.state_machine.feature_level import EVICTION_LEVEL, RATES_LEVEL, ROTATION_LEVEL
+from twisted_kv.state_machine.feature_level import EVICTION_LEVEL, QUOTAS_LEVEL, RATES_LEVEL, ROTATION_LEVEL
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
 from twisted_kv.state_machine.group.client_requests import ClientRequests
+from twisted_kv.state_machine.group.evictions import evict_keys
 from twisted_kv.state_machine.group.extents import Extent
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers, GroupState, SessionAges
 from twisted_kv.state_machine.group.older_commands import OLD_MARK, OldGroupCommands
@@ -60,6 +61,8 @@ from twisted_kv.state_machine.leader_tasks import Task
 from twisted_kv.state_machine.members import RECOVERIES_SPACE, Recoveries
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.parted_dict import UnchangedRows
+from twisted_kv.state_machine.quota_index import QuotaIndex
+from twisted_kv.state_machine.quotas import EvictKeys, SetQuotaUsage
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Rows, SpaceKey
 from twisted_kv.state_machine.shards.memory_need import index_need, memory_need
@@ -113,6 +116,7 @@ class GroupMachine:
             Install: self._moves.install,
             AdvanceClock: self._advance_clock,
             KeepHistory: self._keep_history,
+            EvictKeys: lambda command: evict_keys(command, self.shard_table, self.quotas),
             CommitSteps: self.cross_shard.take_steps,
             Read: self._client_requests.read,
             ReadRange: self._client_requests.read_range,
@@ -135,6 +139,7 @@ class GroupMachine:
             SetMembers: self._set_members,
             RaiseLevel: self._raise_level,
             SetFull: self._set_full,
+            SetQuotaUsage: self._set_quota_usage,
             PullRows: self._moves.export_rows,
         }
         self._old_commands = OldGroupCommands(self.shard_table, self.group_state, self._moves, self._handle)
@@ -306,8 +311,12 @@ class GroupMachine:
     @property
     def full(self) -> SetFull | None:
         """The command that marked the group as full, or None if it is not full."""
-        full = self.group_state.full
-        return None if full is None else full.state
+        return self.group_state.full
+
+    @property
+    def quotas(self) -> QuotaIndex:
+        """The quotas in the user table. The object is replaced only when they change."""
+        return self.group_state.quotas
 
     def memory_need(self) -> int:
         """Return an estimate of the memory needed by all the shards stored here. The estimate is not replicated."""
@@ -498,7 +507,9 @@ class GroupMachine:
         new, known = command.users, self.group_state.users
         adds_previous = self.level >= ROTATION_LEVEL and new.previous and not known.previous
         adds_rates = self.level >= RATES_LEVEL and new.rates and not known.rates
-        if new.version < known.version or (new.version == known.version and not (adds_previous or adds_rates)):
+        adds_quotas = self.level >= QUOTAS_LEVEL and new.quotas and not known.quotas
+        is_more_complete = adds_previous or adds_rates or adds_quotas
+        if new.version < known.version or (new.version == known.version and not is_more_complete):
             return IGNORED
         self.group_state.set_users(command.users)
         self._moves.forget_tasks()
@@ -548,6 +559,12 @@ class GroupMachine:
 
     def _set_full(self, command: SetFull) -> Done:
         self.group_state.set_full(command)
+        return APPLIED
+
+    def _set_quota_usage(self, command: SetQuotaUsage) -> Done:
+        if not self.quotas.quotas:
+            return IGNORED
+        self.group_state.set_quota_usage(command)
         return APPLIED
 
     def _set_members(self, command: SetMembers) -> SetMembers:

@@ -27,6 +27,7 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.commit_commands import CommitStep, CommitSteps, Conclude, Decide, FinishPart, LockPart
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullRows
+from twisted_kv.state_machine.quotas import EvictKeys
 from twisted_kv.state_machine.transactions import TRANSACT_CROSS_SHARD, TRANSACTIONS
 
 
@@ -61,6 +62,8 @@ def used_shards(value: Any, count: int) -> Collection[int]:
             return value.shards
         case CloseSessions() | EvictSessions():
             return [session[0] for session in value.sessions]
+        case EvictKeys():
+            return value.keys
         case Scan() | PullRows() | Install() | Freeze() | Drop() | Dropped():
             return (value.shard,)
     return range(count)

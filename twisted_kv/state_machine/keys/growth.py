@@ -1,25 +1,29 @@
-"""Decides which writes a group refuses when it is *full*, that is, at its memory limit (docs/operate/memory.md).
+"""Decides which writes a group refuses when it is *full* or a quota is *exhausted* (docs/operate/memory.md).
 
-A write is rejected if it increases the total size of the keys that it names. While the group still has *reserve*
-memory, locks and the bookkeeping keys of queues are not counted, so that programs can still coordinate and finish their
-jobs.
+A write is rejected if it increases the total size of the keys that it names. While the group or quota still has
+*reserve* memory, locks and the bookkeeping keys of queues are not counted, so that programs can still coordinate and
+finish their jobs.
 
 All members must make the same decision, so these rules belong to a feature level. Only the leader estimates real memory
-use (replica/tasks/memory_watch).
+use (replica/tasks/memory_watch and quota_watch).
 """
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
-from twisted_kv.errors import FULL_TEXT
+from twisted_kv.errors import FULL_TEXT, QUOTA_TEXT
 from twisted_kv.state_machine.commands import ErrorOutcome, SetFull
 from twisted_kv.state_machine.keys.records import value_size
 from twisted_kv.state_machine.operations import PUT, size_of
+from twisted_kv.state_machine.quota_index import QuotaIndex
+from twisted_kv.state_machine.quotas import SetQuotaUsage
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import Step, Transaction
 
@@ -38,39 +42,102 @@ def from_reserve(step: Step) -> Step:
     return msgspec.structs.replace(step, lacks_values=True) if step.verb == PUT else step
 
 
-class FullGroup:
-    """The rules of a group that is full.
+class GrowthLimits:
+    """The rules of a group that is full, or knows of exhausted quotas.
 
-    Attributes:
-        state: the command that marked it as full.
-        refusal: the outcome of a write that needs more memory. Its error is Unavailable, which older clients
-            understand. Newer clients recognize the text, and raise GroupFull.
+    Each ``refuse_`` method returns the outcome of a write that must be rejected, or None. The outcome's error is
+    Unavailable, which older clients understand. Newer clients recognize the text, and raise GroupFull or QuotaExceeded.
+
+    Args:
+        full: the command that marked the group as full, or None.
+        usage: the exhausted quotas. One whose keys have changed since, or whose limit was raised, is ignored.
+        rejections: counts the rejected writes, by the name of the quota.
     """
 
-    def __init__(self, state: SetFull) -> None:
-        self.state = state
-        self.refusal = ErrorOutcome("Unavailable", FULL_TEXT.format(gid=state.gid, mib=state.limit_bytes >> 20))
+    def __init__(self, full: SetFull | None, usage: SetQuotaUsage, index: QuotaIndex, rejections: Counter[str]) -> None:
+        self._full = full
+        self._full_refusal = _refusal(FULL_TEXT.format(gid=full.gid, mib=full.limit_bytes >> 20)) if full else None
+        self._gid = usage.gid
+        self._index = index
+        self._rejections = rejections
+        self._exhausted = {
+            each.id: each
+            for each in usage.exhausted
+            if each.id in index.by_id and index.by_id[each.id].memory <= each.memory
+        }
 
-    def refuses_value(self, old: Value | None, new: Value | None) -> bool:
-        """Return whether replacing ``old`` with ``new`` must be refused because it adds data. None means absent."""
-        return new is not None and (old is None or size_of(new) > size_of(old))
+    @property
+    def is_empty(self) -> bool:
+        """Whether no write is rejected."""
+        return self._full is None and not self._exhausted
 
-    def refuses_changes(
+    def is_exhausted(self, id_: int) -> bool:
+        """Return whether the quota with this ID rejects writes."""
+        return id_ in self._exhausted
+
+    def is_free(self, key: str) -> bool:
+        """Return whether a key may grow."""
+        return self._full is None and self._index.id_of(key) not in self._exhausted
+
+    def refuse_value(self, key: str, old: Value | None, new: Value | None) -> ErrorOutcome | None:
+        """Reject replacing ``old`` with ``new`` if that adds data. None means absent."""
+        if new is None or (old is not None and size_of(new) <= size_of(old)) or self.is_free(key):
+            return None
+        return self._refuse_in_quota(key) or self._full_refusal
+
+    def refuse_bulk(self, values: Mapping[str, Value | None]) -> ErrorOutcome | None:
+        """Reject a bulk write that puts a key which may not grow. The client then writes the keys one by one."""
+        key = next((key for key, value in values.items() if value is not None and not self.is_free(key)), None)
+        return None if key is None else self._full_refusal or self._quota_refusal(key)
+
+    def refuse_lease(self) -> ErrorOutcome | None:
+        """Reject a new lease if a full group has used up its reserve. Leases do not count against quotas."""
+        return None if self._full is None or self._full.has_reserve else self._full_refusal
+
+    def refuse_changes(
         self, transaction: Transaction, changed: Mapping[str, Value | None], record_of: Callable[[str], Value | None]
-    ) -> bool:
-        """Return whether a transaction must be refused because it adds data. Range deletions do not offset puts.
+    ) -> ErrorOutcome | None:
+        """Reject a transaction that adds data to a full group or an exhausted quota. Range deletions offset nothing.
 
         Args:
             changed: key → its new record; None: it is deleted.
             record_of: returns the current record of a key.
         """
         steps = [step for step in transaction.parts() if isinstance(step, Step) and step.key in changed]
-        counted = {step.key for step in steps} - {step.key for step in steps if self._uses_reserve(step)}
-        return sum([_size(key, changed[key]) - _size(key, record_of(key)) for key in counted]) > 0
 
-    def _uses_reserve(self, step: Step) -> bool:
-        is_marked = step.verb == PUT and step.lacks_values
-        return self.state.has_reserve and (is_marked or _COORDINATION_KEY.match(step.key) is not None)
+        def grown_key(own: Sequence[Step], has_reserve: bool) -> str | None:
+            """Return the key that grows most, if the keys of these steps grow in total."""
+            exempt = {step.key for step in own if _uses_reserve(step)} if has_reserve else ()
+            keys = [step.key for step in own if step.key not in exempt]
+            growth = {key: _size(key, changed[key]) - _size(key, record_of(key)) for key in keys}
+            return max(growth, key=growth.__getitem__) if sum(growth.values()) > 0 else None
+
+        by_quota: dict[int, list[Step]] = {}
+        for step in steps if self._exhausted else ():
+            if (id_ := self._index.id_of(step.key)) in self._exhausted:
+                by_quota.setdefault(id_, []).append(step)
+        for id_, own in by_quota.items():
+            if (key := grown_key(own, self._exhausted[id_].has_reserve)) is not None:
+                return self._refuse_in_quota(key)
+        return None if self._full is None or grown_key(steps, self._full.has_reserve) is None else self._full_refusal
+
+    def _refuse_in_quota(self, key: str) -> ErrorOutcome | None:
+        if (id_ := self._index.id_of(key)) not in self._exhausted:
+            return None
+        self._rejections[self._index.by_id[id_].name] += 1
+        return self._quota_refusal(key)
+
+    def _quota_refusal(self, key: str) -> ErrorOutcome:
+        quota, prefix = self._index.by_id[self._index.id_of(key)], json.dumps(self._index.scope_of(key))
+        return _refusal(QUOTA_TEXT.format(gid=self._gid, name=quota.name, bytes=quota.memory, prefix=prefix))
+
+
+def _refusal(text: str) -> ErrorOutcome:
+    return ErrorOutcome("Unavailable", text)
+
+
+def _uses_reserve(step: Step) -> bool:
+    return (step.verb == PUT and step.lacks_values) or _COORDINATION_KEY.match(step.key) is not None
 
 
 def _size(key: str, record: Value | None) -> int:

@@ -28,6 +28,7 @@ from twisted_kv.state_machine.keys.lock_table import (
     LockTable,
     TransactionRows,
 )
+from twisted_kv.state_machine.keys.quota_meters import KEY_BYTES, ShardMeter
 from twisted_kv.state_machine.keys.recorded_ranges import ALL_KEYS, RecordedRanges
 from twisted_kv.state_machine.keys.records import (
     FIRST_REVISION,
@@ -110,6 +111,7 @@ class KeyTable:
         wide_bytes: the memory that non-ASCII keys need in addition to their size in UTF-8.
         databases: the number of keys in each Redis database.
         may_have_queues: False if the table has never had a queue's key. It is not stored.
+        meter: the memory that each quota uses, or None if there are no quotas.
     """
 
     __slots__ = (
@@ -127,6 +129,7 @@ class KeyTable:
         "leases",
         "locks",
         "may_have_queues",
+        "meter",
         "records",
         "revision",
         "tables",
@@ -139,6 +142,7 @@ class KeyTable:
         self.bytes = self.wide_bytes = 0
         self.databases = DatabaseCounts()
         self.may_have_queues = False
+        self.meter: ShardMeter | None = None
         self.expiries = ExpiryTable()
         self.leases = ExpiryTable()
         self.history = History()
@@ -231,6 +235,7 @@ class KeyTable:
 
     def _replace(self, records: dict[str, Value], key: str, old: Value | None, record: Value | None) -> None:
         self._changed_records[key] = record
+        before = self.bytes
         if record is not None:
             records[key] = record
             self.bytes += value_size(record)
@@ -257,6 +262,14 @@ class KeyTable:
             if self.group_order is not None:
                 self.group_order.record(key)
             self._split_if_large()
+            before -= sign * KEY_BYTES
+        if self.meter is not None:
+            self.meter.on_write(key, self.bytes - before, record is not None)
+
+    def note_read(self, key: str) -> None:
+        """Record that a client reads a key, which makes a cache keep it longer."""
+        if self.meter is not None and key in self.records.part(key):
+            self.meter.on_read(key)
 
     def store_all(self, changed: Mapping[str, Value | None], ends: Mapping[str, End]) -> Work[None]:
         """Store the records of a transaction, which all have the next revision; None deletes a key.
@@ -427,6 +440,8 @@ class KeyTable:
         self.bytes += sign * (size_of(names) + sum(map(len, values)) - sum(map(line_length, values)))
         if not names.isascii():
             self.wide_bytes += sign * (sum(map(memory_size, records)) - size_of(names))
+        if self.meter is not None:
+            self.meter.on_rows(records, sign)
         self.may_have_queues |= "queue/{" in names
         if COUNTED_MARK in names and count_alike(records):  # faster
             self.databases.add(next(iter(records)), sign * len(records))

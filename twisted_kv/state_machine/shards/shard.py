@@ -18,7 +18,7 @@ from twisted_kv.state_machine.commit_commands import Branch, TransactionId
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.keys.footprints import access_of_write
-from twisted_kv.state_machine.keys.growth import FullGroup
+from twisted_kv.state_machine.keys.growth import GrowthLimits
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, row_name
 from twisted_kv.state_machine.keys.job_execution import finish_job, take_job
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, FinishJob
@@ -186,7 +186,7 @@ class Shard:
         value_bytes_max: int,
         refused: ErrorOutcome | None = None,
         caller: str = "",
-        full: FullGroup | None = None,
+        limits: GrowthLimits | None = None,
         level: int = FEATURE_LEVEL,
     ) -> Work[Outcome]:
         """Execute an operation once; a retry gets the outcome of the first attempt.
@@ -197,7 +197,7 @@ class Shard:
             refused: a permission error, which is returned unless the operation was executed before.
             caller: the user who requests the operation. Sessions of other users count as unknown, since their numbers
                 can be guessed.
-            full: the rules for a full group, or None if the group is not full.
+            limits: the rules for a full group and exhausted quotas, or None if all keys may grow.
             level: the feature level of the group.
         """
         sessions, session, sequence = self.sessions, operation.session, operation.sequence
@@ -211,15 +211,15 @@ class Shard:
         if self.keys.locks.rows and self.keys.locks.blocks(access_of_write(operation), level):
             return LOCKED
         if operation.verb == TRANSACT:
-            outcome = yield from self._transact(operation, value_bytes_max, caller, full, level)
+            outcome = yield from self._transact(operation, value_bytes_max, caller, limits, level)
         elif operation.verb == CHANGE_LEASE:
-            outcome = yield from self._change_lease(operation, caller, full)
+            outcome = yield from self._change_lease(operation, caller, limits)
         elif operation.verb == CHANGE_JOB:
-            outcome = yield from self._change_job(operation, caller, full)
+            outcome = yield from self._change_job(operation, caller, limits)
         elif operation.verb == WRITE_BULK:
-            outcome = yield from self._write_bulk(operation, full)
+            outcome = yield from self._write_bulk(operation, limits)
         else:
-            outcome = yield from self._change_key(operation, value_bytes_max, full)
+            outcome = yield from self._change_key(operation, value_bytes_max, limits)
         if outcome is not TOO_MANY_RESULTS:
             sessions.record(session, sequence, digest, outcome)
         return outcome
@@ -253,7 +253,7 @@ class Shard:
             due = [key for key in overdue if key not in locked]
             yield from self._expire(due, sorted([lease for lease in leases if keys.leases.is_overdue(lease)]))
 
-    def _change_key(self, operation: Operation, value_bytes_max: int, full: FullGroup | None) -> Work[Outcome]:
+    def _change_key(self, operation: Operation, value_bytes_max: int, limits: GrowthLimits | None) -> Work[Outcome]:
         key, rules = operation.key, RULES[operation.verb]
         old = self.keys.get(key)
         if (
@@ -268,8 +268,8 @@ class Shard:
             new, outcome = rules.execute(old, operation.value, value_bytes_max)
         else:
             new, outcome = yield from rules.in_slices(old, operation.value)
-        if full is not None and full.refuses_value(old, new):
-            return full.refusal
+        if limits is not None and (refusal := limits.refuse_value(key, old, new)):
+            return refusal
         # Writing an equal value counts as a change. Object identity cannot decide this, because it differs between
         # processes.
         if new is not old or (new is not None and type(outcome) is Done):
@@ -277,11 +277,11 @@ class Shard:
             self.keys.change(key, new, keeps_ttl=not rules.ends_ttl)
         return outcome
 
-    def _write_bulk(self, operation: Operation, full: FullGroup | None) -> Work[Outcome]:
+    def _write_bulk(self, operation: Operation, limits: GrowthLimits | None) -> Work[Outcome]:
         """Change many keys, each in its own revision. Their number is limited, so this needs no pause."""
         bulk, keys, deleted = BULK_WRITES.decode(operation.value), self.keys, 0
-        if full is not None and any(value is not None for value in bulk.values.values()):
-            return full.refusal
+        if limits is not None and (refusal := limits.refuse_bulk(bulk.values)):
+            return refusal
         is_observed = self._change_log is not None or self._hash_job is not None
         for (key, value), ttl_ms in zip(bulk.values.items(), bulk.ttls_ms or repeat(0), strict=False):
             if value is None:
@@ -295,30 +295,30 @@ class Shard:
         return Done(deleted)
 
     def _transact(
-        self, operation: Operation, value_bytes_max: int, caller: str, full: FullGroup | None, level: int
+        self, operation: Operation, value_bytes_max: int, caller: str, limits: GrowthLimits | None, level: int
     ) -> Work[Outcome]:
         """Execute a transaction: all of its changes have one revision."""
         transaction = TRANSACTIONS.decode(operation.value)
         effect = yield from execute_transaction(transaction, self.keys, value_bytes_max, caller, level)
         changed, ends, outcome = effect
-        if full is not None and full.refuses_changes(transaction, changed, self.keys.record):
-            return full.refusal
+        if limits is not None and (refusal := limits.refuse_changes(transaction, changed, self.keys.record)):
+            return refusal
         if type(outcome) is Done and not self.sessions.has_room_for(operation.session, len(outcome.value)):
             return TOO_MANY_RESULTS
         yield from self.change_keys(changed, ends)
         return outcome
 
-    def _change_lease(self, operation: Operation, caller: str, full: FullGroup | None) -> Work[Outcome]:
+    def _change_lease(self, operation: Operation, caller: str, limits: GrowthLimits | None) -> Work[Outcome]:
         change = LEASE_CHANGES.decode(operation.value)
-        if full is not None and not full.state.has_reserve and change.action == "grant":
-            return full.refusal
+        if limits is not None and change.action == "grant" and (refusal := limits.refuse_lease()):
+            return refusal
         outcome = change_lease(self.keys.leases, change, caller)
         if change.action == "revoke" and type(outcome) is Done:
             leased = yield from self._sort_leased(change.lease)
-            yield from self._delete_keys(leased)
+            yield from self.delete_keys(leased)
         return outcome
 
-    def _change_job(self, operation: Operation, caller: str, full: FullGroup | None) -> Work[Outcome]:
+    def _change_job(self, operation: Operation, caller: str, limits: GrowthLimits | None) -> Work[Outcome]:
         """Take a job from a queue and grant its lease, or finish a job and revoke its lease."""
         change, keys = JOB_CHANGES.decode(operation.value), self.keys
         if isinstance(change, FinishJob):
@@ -327,8 +327,8 @@ class Shard:
             if not keys.expiries.keys_of(change.lease):
                 change_lease(keys.leases, LeaseChange("revoke", change.lease), caller)
             return outcome
-        if full is not None and not full.state.has_reserve:
-            return full.refusal
+        if limits is not None and (refusal := limits.refuse_lease()):
+            return refusal
         changed, ends, outcome = yield from take_job(keys, operation.key, change)
         if type(outcome) is Done and not self.sessions.has_room_for(operation.session, len(outcome.value)):
             return TOO_MANY_RESULTS
@@ -359,7 +359,7 @@ class Shard:
             self.keys.leases.set(lease, 0)
             leased = yield from self._sort_leased(int(lease))
             due += leased
-        yield from self._delete_keys(due)
+        yield from self.delete_keys(due)
 
     def _sort_leased(self, lease: int) -> Work[list[str]]:
         """Return a lease's keys in order. Sorting can pause, because a transaction can exceed KEYS_PER_LEASE_MAX."""
@@ -371,7 +371,8 @@ class Shard:
         yield STEP_WORK
         return keys
 
-    def _delete_keys(self, keys: Collection[str]) -> Work[None]:
+    def delete_keys(self, keys: Collection[str]) -> Work[None]:
+        """Delete these keys in one revision."""
         deleted: MutableMapping[str, Value | None] = with_room({}, len(keys))
         ends: MutableMapping[str, End] = with_room({}, len(keys))
         for key in keys:

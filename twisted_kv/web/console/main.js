@@ -7,6 +7,7 @@ import * as hosts from "./hosts.js";
 import * as map from "./shard_map.js";
 import * as moves from "./moving_shards.js";
 import * as plots from "./request_plots.js";
+import * as quotas from "./quotas.js";
 import * as slow from "./slow_requests.js";
 import * as timeline from "./timeline.js";
 import { byId, formatBytes, formatInteger, formatRate, h, setAttribute, setText } from "./formats_and_elements.js";
@@ -14,7 +15,7 @@ import { byId, formatBytes, formatInteger, formatRate, h, setAttribute, setText 
 const TICKS_MISSED_MS = 8000;
 const SAMPLE_STALE_MS = 10000;
 const RETRY_MS = 2000;
-const data = {};
+const data = { quotas: [] };
 let state = "wait";
 let lastMessageAt = 0;
 let lastSampleAt = 0;
@@ -52,6 +53,7 @@ function draw(parts) {
   if (parts.timeline) timeline.show(data.timeline, data.seen);
   else timeline.strip(data.seen);
   if (parts.seen) plots.add(data.trouble ? null : data.requests, data.seen);
+  if (parts.quotas) quotas.show(parts.quotas);
   if (parts.slow) slow.show(data.slow);
   placeKeys(groupList.filter((group) => group.group !== "controller" && group.listed).length <= 1);
   drawFigures(cluster, groupList);
@@ -103,6 +105,7 @@ function drawFigures(cluster, groupList) {
 function drawProblems(cluster, groupList, here) {
   const lines = groupList.filter((group) => group.trouble).map((group) => [`#g${group.group}`, group.trouble]);
   lines.unshift(...hosts.troubles(data.hosts, data.placement).map((text) => ["#hosts-title", text]));
+  lines.push(...quotas.troubles(data.quotas).map((text) => ["#quotas-title", text]));
   if (cluster.trouble) lines.unshift(["", cluster.trouble]);
   for (const text of here.wrong) lines.push(["", `here: ${text}`]);
   for (const each of cluster.strangers) lines.push(["", `${each.endpoint} is listed in group ${each.listed}, but belongs to ${each.gid === each.listed ? "another group with this gid" : each.gid ? `group ${each.gid}` : "the controllers"}`]);

@@ -269,6 +269,16 @@ groups:
           summary: "Node {{ $labels.node }} of group {{ $labels.gid }} has used more than 80% of its data capacity"
           description: At 100%, the group rejects new data. Add a group or a host, or give the servers more memory.
 
+      - alert: TwistedKvQuotaFillsUp
+        expr: >-
+          max by (quota) (twisted_kv_quota_used_bytes / twisted_kv_quota_limit_bytes and twisted_kv_quota_evicts == 0) > 0.8
+          or max by (quota) (twisted_kv_quota_exhausted) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Quota {{ $labels.quota }} has used more than 80% of its memory"
+          description: At 100%, it rejects new data. Delete keys, or raise the limit with twisted-kv quota set.
+
       - alert: TwistedKvDiskStalled
         expr: twisted_kv_disk_stalled == 1 and twisted_kv_disk_full == 0
         for: 15s

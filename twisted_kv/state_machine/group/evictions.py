@@ -1,0 +1,45 @@
+"""Applies an eviction that the leader has chosen (replica/tasks/cache_eviction).
+
+The keys and the quotas can change while the command is on its way into the log, so each key is checked again here.
+"""
+
+from __future__ import annotations
+
+from twisted_kv.constants import REDIS_PAGE_MARK
+from twisted_kv.state_machine.commands import Done
+from twisted_kv.state_machine.keys.key_table import KeyTable
+from twisted_kv.state_machine.keys.records import revision_in
+from twisted_kv.state_machine.quota_index import QuotaIndex
+from twisted_kv.state_machine.quotas import EvictKeys
+from twisted_kv.state_machine.shards.shard_table import ShardTable
+from twisted_kv.state_machine.slices import STEP_WORK, Work
+
+
+def can_evict(key: str, keys: KeyTable, index: QuotaIndex) -> bool:
+    """Return whether a key belongs to a cache, and is neither attached to a lease nor locked by a transaction."""
+    is_locked = bool(keys.locks.rows) and key in keys.locks.locked
+    return index.may_evict(key) and not keys.expiries.lease_of(key) and not is_locked
+
+
+def evict_keys(command: EvictKeys, shard_table: ShardTable, index: QuotaIndex) -> Work[Done]:
+    """Delete the keys that may still be evicted, in one revision per shard.
+
+    A Redis collection ceases to exist with its own key. Its pages are deleted only with that key or after it, so that
+    clients never see a part of a collection.
+    """
+    evicted: list[str] = []
+    for shard, revisions in command.keys.items():
+        if shard not in shard_table.serving:
+            continue
+        contents = shard_table.serving[shard].contents
+        keys = contents.keys
+        chosen: dict[str, None] = {}
+        for key, revision in revisions.items():
+            record, (collection, is_page, _) = keys.record(key), key.partition(REDIS_PAGE_MARK)
+            is_needed = is_page and collection in keys and collection not in chosen
+            if record is not None and revision_in(record) == revision and can_evict(key, keys, index) and not is_needed:
+                chosen[key] = None
+            yield STEP_WORK
+        yield from contents.delete_keys(chosen)
+        evicted += chosen
+    return Done(evicted)
