@@ -10,8 +10,11 @@ from decimal import Decimal
 import pytest
 from django.core.cache import cache, caches
 
+from tests.support.real_processes import wait_until
 from twisted_kv import GroupFull, Unavailable
+from twisted_kv.blocking import ControllerClerk
 from twisted_kv.django import get_clerk
+from twisted_kv.django.sessions import SessionStore
 
 pytestmark = [pytest.mark.usefixtures("app"), pytest.mark.filterwarnings("ignore:Cache key")]
 OURS = {"BACKEND": "twisted_kv.django.Cache"}
@@ -101,6 +104,17 @@ def test_a_full_store_is_like_an_oversized_value_but_an_outage_is_an_error(monke
     error = GroupFull("full")
     cache.set("k", "new")
     assert cache.get("k") is None
+
+
+@pytest.mark.slow
+def test_an_evicting_quota_limits_the_cache_and_keeps_sessions(app: str) -> None:
+    (session := SessionStore()).create()
+    with ControllerClerk() as admin:
+        admin.set_quota(app, prefixes=[f"{app}/cache/"], memory=1 << 20, evict=True)
+    for number in range(100):
+        cache.set(f"page/{number}", b"x" * 100_000)
+    wait_until(lambda: get_clerk().count(f"{app}/cache/") <= 11, "the cache fits its quota")
+    assert session.exists(session.session_key)
 
 
 class Exploit:

@@ -23,8 +23,9 @@ from django.utils import timezone
 
 from tests.adapters.test_telemetry import recorder  # noqa: F401
 from tests.support.real_processes import LIMIT_SECONDS, wait_until
-from twisted_kv import GroupFull, OutcomeUnknown, Unavailable
+from twisted_kv import GroupFull, OutcomeUnknown, QuotaExceeded, Unavailable
 from twisted_kv.admin.app_permissions import app_prefixes
+from twisted_kv.blocking import ControllerClerk
 from twisted_kv.django import get_clerk, task_runs
 from twisted_kv.django.task_runs import REDELIVERIES_MAX, WorkersDied, run_job
 from twisted_kv.django.worker import TaskWorker
@@ -303,10 +304,23 @@ def test_an_outage_after_the_end_does_not_repeat_the_task(enqueue, faults) -> No
 
 def test_a_full_store_does_not_stop_the_worker(enqueue, queue, faults) -> None:
     runs = []
-    enqueue(runs.append)
+    result = enqueue(runs.append)
     faults += [GroupFull("full")] * 2
     work()
     assert len(runs) == 1 and queue.jobs() == []
+    with pytest.raises(TaskResultDoesNotExist):  # instead of staying READY
+        result.refresh()
+
+
+@pytest.mark.slow
+def test_the_worker_drains_a_queue_that_has_used_up_its_quota(app: str, tasks, queue) -> None:
+    with ControllerClerk() as admin:
+        admin.set_quota(app, prefixes=app_prefixes(app), memory=1 << 20)
+    with pytest.raises(QuotaExceeded):
+        wait_until(lambda: not tasks.echo.enqueue("x" * 50_000), "the quota is used up", 0.01)
+    assert queue.count() > 0
+    work()
+    assert queue.jobs() == []
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
-from twisted_kv.blocking import Get, GroupFull, Is, Job, KVError, OutcomeUnknown, Put, ValueTooLarge
+from twisted_kv.blocking import Delete, Get, GroupFull, Is, Job, KVError, OutcomeUnknown, Put, ValueTooLarge
 from twisted_kv.django.connection import get_clerk, log
 from twisted_kv.django.task_backend import TaskBackend
 from twisted_kv.django.task_records import TaskRecord
@@ -122,7 +122,7 @@ class TaskRun:
         """Change the result key by compare-and-swap, which usually takes one request.
 
         If the store has no space for the result, the task continues without it, so that workers can drain the queue.
-        Only a return value that is too large is an error.
+        A finished task's outdated result is then deleted. Only a return value that is too large is an error.
         """
         while self._record.status != "SUCCESSFUL":
             changed = change(self._record)
@@ -134,6 +134,8 @@ class TaskRun:
                     raise
                 log.warning("The result of task %s was not updated: %s", changed.id, error.text)
                 self._record = changed
+                if changed.finished_at is not None and self._stored is not None:
+                    get_clerk().transact([Is(self._key, value=self._stored)], [Delete(self._key)])
                 return
             self._stored = found
             if found == encoded:
