@@ -29,7 +29,7 @@ def test_the_readme_lists_every_plan():
 
 
 def test_only_plans_without_faults_are_gentle():
-    assert [name for name, plan in PLANS.items() if plan.has_no_faults] == ["calm", "churn"]
+    assert [name for name, plan in PLANS.items() if plan.has_no_faults] == ["calm", "churn", "crossings"]
 
 
 @pytest.mark.parametrize("plan", PLANS.values(), ids=PLANS)

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from twisted_kv.entry import Entry
-from twisted_kv.simulation.checkers.independent_rules import is_permitted
-from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, ReadChanges, ShardPosition
+from twisted_kv.simulation.checkers.independent_rules import is_permitted, shard_of_key
+from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, Done, KeyRange, Read, ReadChanges, ShardPosition
 from twisted_kv.state_machine.keys import history
 from twisted_kv.state_machine.keys.recorded_ranges import EXACT_RANGES_MAX
 
@@ -105,6 +105,20 @@ class ModelHistory:
 
 def _bytes_of(change: LoggedChange) -> int:
     return sum([len(entry.value) for entry in change[2:] if entry is not None]) + len(change.key) + CHANGE_BYTES_MAX
+
+
+def wrong_versions(
+    query: Read, outcomes: Sequence[Any], machine: Any, history_of: Callable[[int], ModelHistory]
+) -> Iterator[str]:
+    """Yield a text for each absent key whose version, which is negative, is from before its last deletion."""
+    for key, known, outcome in zip(query.keys, query.versions, outcomes, strict=False):
+        version = (known if outcome.value is True else outcome.value) if isinstance(outcome, Done) else None
+        if type(version) is int and version < 0:
+            shard = shard_of_key(key, len(machine.configuration.shards))
+            (applied,) = machine.revisions([shard])
+            for change in history_of(shard).by_key.get(key, ()):
+                if -version < change.revision <= applied:
+                    yield f"the absent key {key} has the version {version}, from before {change}"
 
 
 def wrong_changes(

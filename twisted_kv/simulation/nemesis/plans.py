@@ -64,6 +64,8 @@ class ShapeHints(msgspec.Struct, frozen=True):
         users: whether clients are users with permissions, which administrators change.
         coordination: probability that some clients use watches, leases and locks.
         cross_shard: whether some clients use transactions over several shards, and one takes backups.
+        fresh_keys: whether some clients check the fast paths across groups. No acknowledged write may be lost.
+        unaware_join: probability that the last group joins while it is cut off from the controllers.
         bystanders: whether a client checks that a group that is down delays no other calls. All limits have their
             defaults.
         replacements: whether an operator replaces servers by new ones.
@@ -106,6 +108,8 @@ class ShapeHints(msgspec.Struct, frozen=True):
     is_short: bool = False
     self_changing: float = 0.2
     cross_shard: bool = False
+    fresh_keys: bool = False
+    unaware_join: float = 0.0
     bystanders: bool = False
     seconds: tuple[float, ...] = (4.0, 8.0, 12.0)
 
@@ -420,6 +424,21 @@ PLANS: Final[Mapping[str, Plan]] = {
                 chunk_bytes=(250, 1000, ROWS_CHUNK_BYTES),
                 coordination=0.2,
                 cross_shard=True,
+                fresh_keys=True,
+            ),
+            consensus=MIXED,
+        ),
+        Plan(
+            "crossings",
+            shape=ShapeHints(
+                controllers=(1,),
+                groups=(3, 4),
+                members=(1, 3),
+                seconds=(3.0,),
+                log_bytes_max=(1 << 20,),
+                coordination=0.0,
+                fresh_keys=True,
+                unaware_join=0.5,
             ),
             consensus=MIXED,
         ),

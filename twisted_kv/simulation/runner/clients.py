@@ -9,7 +9,16 @@ from math import inf
 from typing import Any, Final
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.simulation.checkers.checkers import FAILURE_STAYS, KEYS_EXPIRE, LEASES, LOCKS, READ_YOUR_WRITES, WATCHES
+from twisted_kv.simulation.checkers.checkers import (
+    CALLS_RETURN,
+    FAILURE_STAYS,
+    KEYS_EXPIRE,
+    LEASES,
+    LOCKS,
+    READ_YOUR_WRITES,
+    SERIALIZABLE,
+    WATCHES,
+)
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.serializability import TransactionHistory
 from twisted_kv.simulation.checkers.watched_changes import WatchedChanges
@@ -36,6 +45,12 @@ from twisted_kv.simulation.workloads.cross_shard import (
     RandomStepsClient,
     RangeClient,
     TransferClient,
+)
+from twisted_kv.simulation.workloads.fresh_keys import (
+    CrossingClient,
+    OtherRangeClient,
+    PrefixDeletionClient,
+    SnapshotClient,
 )
 from twisted_kv.simulation.workloads.keys import (
     FULL_MIX,
@@ -80,6 +95,9 @@ _CHECKERS: Final[dict[type, str]] = {
     LockClient: LOCKS,
     QueueClient: LOCKS,
     Bystander: FAILURE_STAYS,
+    SnapshotClient: SERIALIZABLE,
+    OtherRangeClient: WATCHES,
+    CrossingClient: CALLS_RETURN,
 }
 
 
@@ -122,6 +140,7 @@ class RunClients:
             *self._make_clients(),
             *self._choose(chain(self._make_scanning_clients(), self._make_coordinating_clients())),
             *(self._make_cross_shard_clients() if plan.shape.cross_shard else ()),
+            *(self._make_fresh_key_clients() if plan.shape.fresh_keys else ()),
         ]
         self.watchers = [client for client in self.callers if isinstance(client, WatchingClient)]
         self.administrators = list(self._make_administrators())
@@ -236,6 +255,14 @@ class RunClients:
             self._context("backup"), self.transactions, controllers, self._cluster.path, self._on_backup
         )
         yield backups
+
+    def _make_fresh_key_clients(self) -> Iterator[Actor]:
+        """Yield clients that check the fast paths across groups."""
+        yield SnapshotClient(self._context("snapshots"))
+        yield PrefixDeletionClient(self._context("prefixes", 1))
+        yield OtherRangeClient(self._context("ranges", 2))
+        if self._plan.has_no_faults and self._plan.churn_seconds is None:
+            yield CrossingClient(self._context("crossings"))
 
     def _on_backup(self) -> None:
         self._world.reach("backup during transactions")

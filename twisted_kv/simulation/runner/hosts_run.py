@@ -173,6 +173,7 @@ class HostsRun:
         if self._groups and self._request_seconds and self._places > 1:  # the first fault interrupts a growth
             world.run_until(self._has_grown, GROWTH_SECONDS, CHECK_SECONDS)
             world.run_for(between(random, 0.0, 5.0))
+        self._check_group_count()
         self.cluster.hub.conditions = one_of(random, (RELIABLE, RELIABLE, UNRELIABLE))
         for _ in range(int(between(random, self._plan.faults[0], self._plan.faults[1] + 1))):
             name = weighted(random, FAULTS)
@@ -363,6 +364,13 @@ class HostsRun:
 
     def _has_grown(self) -> bool:
         return bool(self.cluster.controller_machine().hosts.header.used_slots)
+
+    def _check_group_count(self) -> None:
+        """Before any fault, check that ``--groups auto`` has created only the groups that its slots in use allow."""
+        if self._groups and (table := self.cluster.controller_machine()) is not None:
+            used, count = table.hosts.header.used_slots, table.hosts.header.last_gid
+            if count > (most := (used.count if used else 1) * len(self.cluster.machines) // VOTERS):
+                self.report(PLACEMENT, f"--groups auto has created {count} groups, although its slots allow {most}")
 
     def _has_recent_backup(self) -> bool:
         last = self.cluster.controller_machine().hosts.header.last_backup

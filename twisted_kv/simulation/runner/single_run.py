@@ -56,6 +56,7 @@ from twisted_kv.simulation.workloads.hostile_clients import HostileClient
 from twisted_kv.simulation.workloads.lost_destination import LostDestination
 from twisted_kv.simulation.workloads.mistakes import MISTAKES, wipe_founder
 from twisted_kv.simulation.workloads.operators import GroupRecoverer, Operator, ServerReplacer
+from twisted_kv.simulation.workloads.unaware_join import join_unaware
 from twisted_kv.simulation.workloads.users import UserWorkload
 from twisted_kv.simulation.world.disk import InjectedDiskFull, InjectedError
 from twisted_kv.simulation.world.tcp_network import TcpHub
@@ -251,6 +252,8 @@ class SingleRun(ClusterRun):
         self.world.trace.record_notable(RUN, "begins", plan=self._plan.name, shape=self._shape)
         if self._plan.consensus != RAFT.name:
             self.world.trace.record_notable(RUN, "uses cores", cores=self._consensus)
+        if chance(self.world.random_for("kind of join"), self._plan.shape.unaware_join):
+            join_unaware(self.world, self._cluster)
         self._recovery.form_cluster(without=None if self._loss is None else self._loss.gid)
         if self._users is not None:
             self._users.permit_everything()
