@@ -13,7 +13,7 @@ import pytest_twisted
 from twisted.internet import reactor
 from twisted.internet.defer import ensureDeferred
 
-from tests.access.listener_clients import JsonClient, RedisClient
+from tests.access.listener_clients import BrokerClient, JsonClient, RedisClient
 from tests.access.waiting_calls import ETCD, SECONDS, Node, until
 from twisted_kv import Credentials
 from twisted_kv.cli import all_commands, command_runner
@@ -111,3 +111,25 @@ async def test_redis_and_etcd_clients_are_throttled_and_operators_see_it(node: O
     assert (await redis.exchange(b"SET shop:1 x\r\n")).startswith(b"-NOPERM")
     await ask_redis("SELECT 3")
     await ask_redis("SET other x")
+
+
+@pytest_twisted.ensureDeferred
+async def test_user_list_shows_the_grace_period_and_the_last_use_of_the_old_password(node: Operated) -> None:
+    async def listed() -> dict[str, Any]:
+        return json.loads(await node.kv("user", "list", "--json"))["users"][0]
+
+    await node.wait_for_users()
+    clients = [await node.log_in(kind) for kind in (RedisClient, JsonClient, BrokerClient)]
+    assert "grace_until" not in await listed()
+    began = reactor.seconds()
+    new = (await node.kv("user", "rotate", "shop", "--grace=3600")).strip()
+    await (await node.log_in(RedisClient, new)).exchange(b"PING\r\n")
+    assert began + 3600 <= (await listed())["grace_until"] <= reactor.seconds() + 3600
+    assert "(no use recorded)" in await node.kv("user", "list")
+    for client in clients:
+        began = reactor.seconds()
+        await (client.exchange(b"PING\r\n") if isinstance(client, RedisClient) else client.request())
+        assert (await listed())["old_password_used_at"] >= began
+    assert "(last used 20" in await node.kv("user", "list")
+    await node.kv("user", "rotate", "shop", "--grace=0")
+    assert "grace_until" not in await listed()

@@ -286,6 +286,7 @@ class ControllerClerk:
 
         Args:
             name: the user's name.
+            name: the name of an existing user.
             add_reads, add_writes: the key prefixes to grant.
             remove_reads, remove_writes: the key prefixes to revoke, together with any longer prefixes that they cover.
                 They are removed before the others are added.

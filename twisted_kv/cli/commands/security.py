@@ -469,6 +469,12 @@ async def list_users(options: ConnectionOptions, clients: CommandClients) -> int
     table = await clients.admin.users(timeout=options.timeout_seconds)
     ends = dict(sorted([(each.name, each.until) for each in table.previous if each.until > time.time()]))
     uses: dict[str, float] = {}
+    if ends and options.credentials is not None:
+        endpoints = await passwords.server_endpoints(clients.admin, options.timeout_seconds)
+        endpoints = [*dict.fromkeys(endpoints + await _hosts(options, clients))]
+        uses, silent = await passwords.find_old_password_uses(clients.network, endpoints)
+        if silent:
+            _warn(f"these servers did not report the use of old passwords: {', '.join(silent)}")
     rows = [_user_fields(each, table, ends, uses) for each in table.users]
     if options.as_json:
         render.write_json({"version": table.version, "users": rows})
@@ -517,7 +523,9 @@ def _user_fields(user: User, table: Users, ends: Mapping[str, float], uses: Mapp
 def _settings_text(row: Mapping[str, Any]) -> str:
     text = f"; at most {row['rate']:,} keys per second in each group" if "rate" in row else ""
     if "grace_until" in row:
-        text += f"; old password valid until {_time_text(row['grace_until'])}"
+        used_at = row["old_password_used_at"]
+        use = "no use recorded" if used_at is None else f"last used {_time_text(used_at)}"
+        text += f"; old password valid until {_time_text(row['grace_until'])} ({use})"
     return text
 
 
