@@ -119,7 +119,7 @@ async def test_user_list_shows_the_grace_period_and_the_last_use_of_the_old_pass
         return json.loads(await node.kv("user", "list", "--json"))["users"][0]
 
     await node.wait_for_users()
-    clients = [await node.log_in(kind) for kind in (RedisClient, JsonClient, BrokerClient)]
+    clients = [await node.log_in(kind) for kind in (JsonClient, BrokerClient)]
     assert "grace_until" not in await listed()
     began = reactor.seconds()
     new = (await node.kv("user", "rotate", "shop", "--grace=3600")).strip()
@@ -128,8 +128,12 @@ async def test_user_list_shows_the_grace_period_and_the_last_use_of_the_old_pass
     assert "(no use recorded)" in await node.kv("user", "list")
     for client in clients:
         began = reactor.seconds()
-        await (client.exchange(b"PING\r\n") if isinstance(client, RedisClient) else client.request())
-        assert (await listed())["old_password_used_at"] >= began
+        await client.request()
+        ended = reactor.seconds()
+        assert began <= (await listed())["old_password_used_at"] <= ended
+    await node.log_in(RedisClient)
+    began = reactor.seconds()
+    assert (await listed())["old_password_used_at"] >= began, "an idle connection still depends on it"
     assert "(last used 20" in await node.kv("user", "list")
     await node.kv("user", "rotate", "shop", "--grace=0")
     assert "grace_until" not in await listed()

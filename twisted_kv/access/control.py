@@ -280,21 +280,26 @@ class AccessControl:
         expiry = max(ends, default=-inf)
         if (now := self.wall_time()) < expiry:  # every login and request is checked here
             if login.name not in self._old_password_uses:
-                self.old_passwords()
+                self._forget_expired_uses()
             self._old_password_uses[login.name] = login.verifier, now
         return expiry
 
     def old_passwords(self) -> dict[str, float]:
         """Return when this server last accepted each user's old password, if its grace period is still running.
 
-        The records of other passwords are discarded.
+        A Redis connection or a waiting call that has logged in with it counts as a current use, even if it is idle.
         """
+        for login in self.revocations.logins():
+            self.expiry_of(login)
+        self._forget_expired_uses()
+        return {name: at for name, (_, at) in self._old_password_uses.items()}
+
+    def _forget_expired_uses(self) -> None:
         now = self.wall_time()
         valid = {(each.name, each.verifier) for each in self.users().previous if now < each.until}
         self._old_password_uses = {
             name: use for name, use in self._old_password_uses.items() if (name, use[0]) in valid
         }
-        return {name: at for name, (_, at) in self._old_password_uses.items()}
 
     def retry_after(self, caller: str) -> float:
         """Count a request against the caller's rate limit. Return 0.0 if it is allowed, or else the seconds to wait."""

@@ -73,6 +73,10 @@ class Revocations:
         self._holders.pop(holder, None)
         self._revoked.pop(holder, None)
 
+    def logins(self) -> set[Login]:
+        """Return the logins of all holders."""
+        return {holder.login for holder in self._holders if holder.login is not None}
+
     def guard(
         self, login: Login, call: Deferred[T], is_permitted: Callable[[Users], bool] = lambda users: True
     ) -> Deferred[T]:
