@@ -29,6 +29,7 @@ from twisted_kv.state_machine.keys.job_partitions import (
     partition_prefix,
     split_partition_name,
 )
+from twisted_kv.state_machine.keys.jobs import NoJob, TakeJob
 from twisted_kv.testing import SimulatedCluster
 
 slow = pytest.mark.slow
@@ -435,6 +436,24 @@ def test_a_poll_that_cannot_add_partitions_ends_within_one_timeout(
     with pytest.raises(Unavailable):
         cluster.run(clerk.queue("q", partitions=8).next(wait=0))
     assert cluster.now - began < 1.05
+
+
+@slow
+def test_an_older_worker_that_only_polls_is_reported_for_a_minute(cluster: SimulatedCluster) -> None:
+    clerk = cluster.clerk()
+
+    def poll_and_count() -> int:
+        assert isinstance(cluster.run(clerk.router.change_job("queue/{q}/", TakeJob(1, 1000))), NoJob)
+        return cluster.run(StoredQueue(clerk, "q").count_older_workers())  # type: ignore[no-any-return]
+
+    assert poll_and_count() == 0 and cluster.run(clerk.count("queue/")) == 0
+    queue = clerk.queue("q", partitions=8)
+    cluster.run(queue.put("job", id=id_in(0, 8)))
+    assert cluster.run(drain(queue)) == ["job"] and cluster.run(StoredQueue(clerk, "q").count_older_workers()) == 0
+    assert poll_and_count() == poll_and_count() == 1
+    assert cluster.run(clerk.entry("queue/{q}/turn.older")).version == 1 and cluster.run(queue.count()) == 0
+    cluster.pass_time(62)
+    assert cluster.run(StoredQueue(clerk, "q").count_older_workers()) == 0
 
 
 @slow

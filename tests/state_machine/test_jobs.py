@@ -62,6 +62,17 @@ class Queue:
         return outcome
 
 
+@pytest.mark.parametrize(("level", "is_locked", "is_marked"), [(4, False, False), (5, True, False), (5, False, True)])
+def test_an_older_worker_is_marked_only_if_all_members_do_so(level: int, is_locked: bool, is_marked: bool) -> None:
+    queue = Queue()
+    queue.put(partitions="8")
+    if is_locked:
+        queue.lock("turn.older")
+    take = Operation("j", QUEUE, JOB_CHANGES.encode(TakeJob(1, 1000)), queue._session, 2, 2)
+    assert isinstance(JOB_RESULTS.decode(finish(queue.shard.execute(take, LIMIT, level=level)).value), NoJob)
+    assert (f"{QUEUE}turn.older" in queue.shard.keys) == is_marked and not [*queue.shard.keys.leases]
+
+
 @pytest.mark.slow
 @given(st.lists(st.sampled_from(["waits", "runs", "runs", "runs", "abandoned"]), max_size=40), st.data())
 def test_any_queue_is_worked_off_as_in_the_model(states: list[str], data: st.DataObject) -> None:

@@ -88,6 +88,8 @@ RANGES_LEVEL: Final = 5
 """A shard's history can record only the ranges that are watched."""
 SKIPPING_LEVEL: Final = 5
 """A new group skips the configurations from before it joined."""
+OLDER_WORKERS_LEVEL: Final = 5
+"""A worker that does not support partitions leaves a mark in a queue that has some."""
 RATES_LEVEL: Final = 5
 """A user can be edited, and the user table stores rate limits."""
 QUOTAS_LEVEL: Final = 5

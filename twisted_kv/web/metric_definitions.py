@@ -466,7 +466,7 @@ _OF_GROUPS: Final = (
     Metric(
         "twisted_kv_queue_older_workers",
         "gauge",
-        "Idle workers older than version 0.5 on a queue with partitions. They get only the first partition's jobs.",
+        "Lower bound on a partitioned queue's workers older than 0.5. They get only the first partition's jobs.",
         ("queue",),
         act_when="above 0: upgrade these workers",
     ),

@@ -7,6 +7,7 @@ to wait or takes longer than one slice of work, the metrics show the last comple
 from __future__ import annotations
 
 import time
+from itertools import starmap
 from typing import Final
 
 from twisted_kv.replica.member import Member
@@ -17,7 +18,7 @@ from twisted_kv.state_machine.keys.job_partitions import (
     LAYOUT_KEY,
     parse_layout,
     partition_prefix,
-    range_of_older_workers,
+    ranges_of_older_workers,
     split_partition_name,
 )
 from twisted_kv.state_machine.keys.jobs import queue_of, range_of_kind
@@ -34,8 +35,8 @@ class QueueCounts:
 
     Attributes:
         has_more: whether the last result leaves out some queues.
-        older_workers: for each partitioned queue whose partition 0 is in this group, the number of idle workers that do
-            not support partitions.
+        older_workers: for each partitioned queue whose partition 0 is in this group, a lower bound on the workers that
+            do not support partitions.
     """
 
     def __init__(self, member: Member) -> None:
@@ -88,7 +89,7 @@ class QueueCounts:
                             counted = {kind: order.count(*range_of_kind(prefix, kind)) for kind in COUNTED_KINDS}
                             parts.append((counted, next(order.range(*range_by_time(prefix)), "")))
                             if size > 1 and not partition:
-                                older_workers[queue] = order.count(*range_of_older_workers(prefix))
+                                older_workers[queue] = max(starmap(order.count, ranges_of_older_workers(prefix)))
                         yield 3 * STEP_WORK
                 yield STEP_WORK
         self._found, self.has_more = dict([*found.items()][:QUEUES_MAX]), len(found) > QUEUES_MAX

@@ -59,8 +59,8 @@ async def list_queues(options: ConnectionOptions, clients: CommandClients, name:
             render.write_json({"name": each, **msgspec.structs.asdict(counts)})
         if older := await StoredQueue(clients.clerk, each, options.timeout_seconds).count_older_workers():
             write_error(
-                f"warning: the queue {each!r} has partitions, but {older} of its workers are older than version 0.5 "
-                "and get only the jobs of the first partition: upgrade them"
+                f"warning: the queue {each!r} has partitions, but at least {older} of its workers are older than "
+                "version 0.5 and get only the jobs of the first partition: upgrade them"
             )
         numbers = [str(getattr(counts, state)) for state in JOB_STATES]
         age = f"{counts.oldest_seconds:.0f} s" if counts.oldest_seconds else "-"

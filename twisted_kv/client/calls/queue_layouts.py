@@ -33,7 +33,7 @@ from twisted_kv.state_machine.keys.job_partitions import (
     layout_of,
     parse_layout,
     partition_prefix,
-    range_of_older_workers,
+    ranges_of_older_workers,
     split_partition_name,
 )
 from twisted_kv.state_machine.keys.jobs import range_of_kind
@@ -240,15 +240,16 @@ class KnownQueue:
     async def _inspect(self) -> None:
         """Look for older clients, which use only partition 0."""
         prefix = self.prefix(0)
-        steps = counting(range_of_older_workers(prefix)), counting(range_of_kind(prefix, "id"))
-        (workers, _), (ids, _) = (await self._router.read_steps(prefix, Transaction((), steps))).results
+        steps = tuple(map(counting, (range_of_kind(prefix, "id"), *ranges_of_older_workers(prefix))))
+        (ids, _), *counted = (await self._router.read_steps(prefix, Transaction((), steps))).results
+        workers = max([count for count, _ in counted])
         if ids:
             self._without_ids.discard((1, 0))
         if workers and self._clock.seconds() - self._warned_at >= WARNING_SECONDS:
             self._warned_at = self._clock.seconds()
             log.warn(
-                "The queue {queue!r} has partitions, but {count} of its workers are older than version 0.5 and get "
-                "only the jobs of the first partition: upgrade them",
+                "The queue {queue!r} has partitions, but at least {count} of its workers are older than version 0.5 "
+                "and get only the jobs of the first partition: upgrade them",
                 event="queue_has_older_workers",
                 queue=self.name,
                 count=workers,

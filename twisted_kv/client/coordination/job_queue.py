@@ -576,7 +576,7 @@ class JobQueue(Generic[V, W]):
 
     async def _request_job(self, prefix: str, lease: Lease) -> TakenJob | NoJob | None:
         try:
-            taken = await self._router.change_job(prefix, TakeJob(lease.number, to_ms(self._ttl)))
+            taken = await self._router.change_job(prefix, TakeJob(lease.number, to_ms(self._ttl), True))
         except KVError as error:
             if error.definite:
                 lease.forget()

@@ -433,6 +433,10 @@ class ModelKeys:
             return self._finish_job(queue, change, caller)
         if full and not full.has_reserve:
             raise _OperationRefused(FULL.error)
+        mark = Step("p", f"{queue}turn.older", "", ttl_ms=60_000)
+        is_unmarked = f"{queue}partitions" in self.present and mark.key not in self.present
+        if is_unmarked and not change.knows_partitions and not self.must_wait([mark]):
+            self._execute_step(mark, _ANY_BYTES, caller)
         running = self._jobs(queue, "running")
         abandoned = [name for name in running if f"{queue}worker/{name}" not in self.present][:8]
         for name in abandoned:

@@ -8,6 +8,9 @@ from itertools import chain, islice
 from typing import Final
 
 from twisted_kv.state_machine.commands import Done
+from twisted_kv.state_machine.feature_level import OLDER_WORKERS_LEVEL
+from twisted_kv.state_machine.keys.footprints import Access, Footprint
+from twisted_kv.state_machine.keys.job_partitions import LAYOUT_KEY, OLDER_WORKER_KEY, parse_layout
 from twisted_kv.state_machine.keys.jobs import (
     JOB_RESULTS,
     FinishedJob,
@@ -66,6 +69,14 @@ def take_job(keys: KeyTable, prefix: str, change: TakeJob) -> Work[Effect]:
     text, data = (value, None) if isinstance(value, str) else (None, value)
     ends = dict.fromkeys(changed, NO_END) | {worker: End(0, change.lease)}
     return Effect(changed, ends, Done(JOB_RESULTS.encode(TakenJob(name, text, data, attempt, revision))))
+
+
+def mark_of_older_worker(keys: KeyTable, prefix: str, level: int) -> str | None:
+    """Return the key to put after a take by a worker that does not support partitions, or None if none is needed."""
+    key = prefix + OLDER_WORKER_KEY
+    if level < OLDER_WORKERS_LEVEL or key in keys or parse_layout(keys.get(prefix + LAYOUT_KEY)).size == 1:
+        return None
+    return None if keys.locks.rows and keys.locks.blocks(Access.exclusive(Footprint((key,))), level) else key
 
 
 def finish_job(keys: KeyTable, prefix: str, change: FinishJob) -> Effect:

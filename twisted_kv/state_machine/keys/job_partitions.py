@@ -8,6 +8,7 @@ name. These keys are added:
  id-N/ID      replaces ``id/ID`` for a job that was added while the queue had N partitions
  raising      in partition 0: exists while a client raises the count, so that the others wait for it
  idle/…       in the first partition that is not down: the idle lock, which replaces ``turn/…``
+ turn.older   in partition 0: exists for a minute after a worker that does not support partitions has asked for a job
 ===========  ===========================================================================================
 
 >>> name = partition_name("mail", 3)
@@ -29,6 +30,9 @@ PARTITIONS_MAX: Final = 128
 LAYOUT_KEY: Final = "partitions"
 NEWER_WORKER_MARK: Final = "p"
 """Starts the name of a key under ``turn/`` if its worker supports partitions. Older workers use hexadecimal digits."""
+OLDER_WORKER_KEY: Final = "turn.older"
+"""It is no longer than LAYOUT_KEY, so it is a valid key in any queue that has a layout."""
+OLDER_WORKER_TTL_MS: Final = 60_000
 _MARK: Final = "/#partition#"
 _SHARD_STRIDE: Final = 79
 """Odd, and near PARTITIONS_MAX divided by the golden ratio. The first N partitions are therefore spread evenly, whether
@@ -109,6 +113,10 @@ def partition_of_id(id: str, size: int) -> int:
     return shard_of(id.encode(errors="replace").hex(), size)
 
 
-def range_of_older_workers(prefix: str) -> tuple[str, str]:
-    """Return the range that has a key for each idle worker that does not support partitions."""
-    return f"{prefix}turn/", f"{prefix}turn/{NEWER_WORKER_MARK}"
+def ranges_of_older_workers(prefix: str) -> list[tuple[str, str]]:
+    """Return two ranges, whose larger key count is a lower bound on the workers that do not support partitions.
+
+    The first has a key for each idle worker. The second has the only key that busy and polling workers leave.
+    """
+    mark = prefix + OLDER_WORKER_KEY
+    return [(f"{prefix}turn/", f"{prefix}turn/{NEWER_WORKER_MARK}"), (mark, mark + "\0")]

@@ -46,10 +46,14 @@ class TakeJob(msgspec.Struct, frozen=True, array_like=True, tag="take"):
 
     This never waits for a transaction: it skips locked jobs. Result: TakenJob, or NoJob, in which case no lease is
     granted.
+
+    Older workers do not send ``knows_partitions``. In a queue with partitions, their takes leave a mark
+    (job_partitions).
     """
 
     lease: int
     ttl_ms: int
+    knows_partitions: bool = False
 
 
 class FinishJob(msgspec.Struct, frozen=True, array_like=True, tag="finish"):

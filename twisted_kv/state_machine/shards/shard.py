@@ -20,12 +20,13 @@ from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.keys.footprints import access_of_write
 from twisted_kv.state_machine.keys.growth import GrowthLimits
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, row_name
-from twisted_kv.state_machine.keys.job_execution import finish_job, take_job
+from twisted_kv.state_machine.keys.job_execution import finish_job, mark_of_older_worker, take_job
+from twisted_kv.state_machine.keys.job_partitions import OLDER_WORKER_TTL_MS
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, FinishJob
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE as KEY_SPACE
 from twisted_kv.state_machine.keys.key_table import NO_END, REVISION_ROW, REVISION_SPACE, KeyTable
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, End, LeaseChange, change_lease
-from twisted_kv.state_machine.keys.records import value_in
+from twisted_kv.state_machine.keys.records import next_record, value_in
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.large_dict import with_room
 from twisted_kv.state_machine.operations import CHANGE_JOB, RULES, WRITE_BULK, size_of
@@ -215,7 +216,7 @@ class Shard:
         elif operation.verb == CHANGE_LEASE:
             outcome = yield from self._change_lease(operation, caller, limits)
         elif operation.verb == CHANGE_JOB:
-            outcome = yield from self._change_job(operation, caller, limits)
+            outcome = yield from self._change_job(operation, caller, limits, level)
         elif operation.verb == WRITE_BULK:
             outcome = yield from self._write_bulk(operation, limits)
         else:
@@ -318,7 +319,7 @@ class Shard:
             yield from self.delete_keys(leased)
         return outcome
 
-    def _change_job(self, operation: Operation, caller: str, limits: GrowthLimits | None) -> Work[Outcome]:
+    def _change_job(self, operation: Operation, caller: str, limits: GrowthLimits | None, level: int) -> Work[Outcome]:
         """Take a job from a queue and grant its lease, or finish a job and revoke its lease."""
         change, keys = JOB_CHANGES.decode(operation.value), self.keys
         if isinstance(change, FinishJob):
@@ -336,6 +337,10 @@ class Shard:
             granted = change_lease(keys.leases, LeaseChange("grant", change.lease, change.ttl_ms), caller)
             if type(granted) is not Done:
                 return granted
+        if not change.knows_partitions and (mark := mark_of_older_worker(keys, operation.key, level)):
+            changed = {**changed, mark: next_record(None, "", keys.revision + 1)}
+            ends = {**ends, mark: End(OLDER_WORKER_TTL_MS)}
+        if changed:
             yield from self.change_keys(changed, ends)
         return outcome
 
