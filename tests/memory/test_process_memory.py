@@ -180,6 +180,8 @@ def test_one_member_can_fill_the_pooled_memory_but_not_exceed_the_host(members):
         assert sum(shares.values()) <= total
         need = capacity_of(shares[0])
     assert shares[0] > 0.99 * (total - (members - 1) * (total // members // 2))
+    claims = dict.fromkeys(range(members + 1), 0) | {0: int(0.9 * shares[0])}
+    assert sum(divide(total, claims, shares, is_pooled=True).values()) <= total, "after a member was added"
 
 
 @pytest.mark.parametrize(("members", "filling"), [(2, 1), (4, 1), (4, 3), (15, 2)])
