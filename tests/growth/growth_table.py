@@ -211,6 +211,7 @@ async def open_and_close(c: Cluster) -> None:
 
 async def change_users(c: Cluster) -> None:
     await c.admin.set_user("ann", reads=["a"])
+    await c.admin.edit_user("ann", rate=1000)
     await c.admin.users()
     await c.admin.remove_user("ann")
 
@@ -704,7 +705,7 @@ TABLE = [
             Row("configuration", lambda c: c.clerk.configuration()),
             Row("close: a new Clerk", open_and_close),
             Row("query, owner, audit, probe", read_controllers),
-            Row("set_user, users, remove_user", change_users),
+            Row("set_user, edit_user, users, remove_user", change_users),
             Row("readdress", lambda c: c.admin.readdress(GID, c.endpoints(GID))),
             Row("etcd kv: put, deleterange", etcd_put_and_delete),
             Row("etcd kv: range", lambda c: c.etcd("kv/range", key=b"key/", range_end=b"key0", limit=10)),
