@@ -117,22 +117,18 @@ class Summary:
 
     Attributes:
         next_ms: median, minimum and maximum.
-        p90_ms: of the same.
         longest_ms: longest gap of all.
     """
 
     count: int
     next_ms: Spread
-    p90_ms: float
     longest_ms: float
 
     @classmethod
     def of(cls, outages: Sequence[Outage]) -> Summary:
         """Return the summary of at least one outage."""
-        ranked = sorted(each.next_ms for each in outages)
-        tenths = [round(10 * figure) for figure in ranked]
         return cls(
-            len(outages), Spread.of(ranked), percentile(tenths, 90) / 10, max(each.longest_ms for each in outages)
+            len(outages), Spread.of([each.next_ms for each in outages]), max(each.longest_ms for each in outages)
         )
 
 
@@ -269,16 +265,16 @@ class Run:
 
 def table(peers: Sequence[Replicated], record: Record) -> Table:
     """Return a table with a line for each system."""
-    head = ("time to the next acknowledged put, ms", "failures", "median", "p90", "max", "longest gap", "put p99")
+    head = ("time to the next acknowledged put, ms", "failures", "median (range)", "longest gap", "put p99")
     lines: list[tuple[str, ...]] = []
     for peer in peers:
         outages = [each for each in record.outages if each.system == peer.name]
         if not outages:
-            lines.append((f"{peer.title}: {record.reasons.get(peer.name, 'nothing')}", *["–"] * 6))
+            lines.append((f"{peer.title}: {record.reasons.get(peer.name, 'nothing')}", *["–"] * 4))
             continue
         found = Summary.of(outages)
         p99 = percentile(sorted(record.latencies_us[peer.name]), 99) / 1000
-        figures = (found.next_ms.median, found.p90_ms, found.next_ms.greatest, found.longest_ms, p99)
+        figures = (found.next_ms, found.longest_ms, p99)
         lines.append((peer.title, str(found.count), *(f"{figure:,.0f}" for figure in figures)))
     return Table(head, lines)
 

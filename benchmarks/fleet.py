@@ -26,6 +26,7 @@ from benchmarks.shared.machine import cpu_seconds_with_children
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.shared.our_hosts import Hosts
 from benchmarks.shared.report import Table
+from benchmarks.shared.sample_statistics import Spread
 from benchmarks.shared.trees import Tree, against_option, trees_of
 
 OURS: Final = "twisted-kv"
@@ -177,10 +178,7 @@ def table_of(samples: Samples, sizes: Sizes) -> Table:
     """Return a line for each measure and a column for each version: the median, and the range if the rounds differ."""
 
     def cell(values: Sequence[float], places: int) -> str:
-        if not values:
-            return ""
-        middle, least, greatest = (f"{pick(values):,.{places}f}" for pick in (median, min, max))
-        return middle if least == greatest else f"{middle} ({least}–{greatest})"
+        return f"{Spread.of(values):,.{places}f}" if values else ""
 
     versions, lines = [*next(iter(samples.values()), {})], []
     for (scenario, rounds), (name, (title, places)) in product(samples.items(), MEASURES.items()):

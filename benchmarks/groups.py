@@ -22,6 +22,7 @@ from benchmarks.shared.cpu_quota import Quotas
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.shared.our_cluster import Cluster
 from benchmarks.shared.report import Table
+from benchmarks.shared.sample_statistics import Spread
 
 
 @dataclass(frozen=True)
@@ -75,42 +76,31 @@ def measure_groups(
     return samples
 
 
-def table(samples: Sequence[Sample]) -> Table:
-    """Return a table with a line for each workload and number of groups: medians of the rounds."""
-    head = (
-        "workload",
-        "groups",
-        "operations/s: median (min–max)",
-        "relative to the fewest groups",
-        "scaling efficiency",
-        "client CPU per operation, µs",
-        "p50, p99 ms",
-        "group servers, % of a core",
-        "errors",
-    )
-    lines = []
+def tables(samples: Sequence[Sample]) -> list[Table]:
+    """Return the tables of throughput and of details, with a line for each workload and number of groups."""
+    rates, details = [], []
     numbers = sorted({each.groups for each in samples})
     for workload, count in product(dict.fromkeys(each.workload for each in samples), numbers):
         same = [each for each in samples if each.workload == workload]
         own = [each for each in same if each.groups == count]
-        done = [each.done for each in own]
         bases = {each.round: each.done for each in same if each.groups == numbers[0]}
-        times = median(each.done / bases[each.round] for each in own if each.round in bases)
+        times = Spread.of([each.done / bases[each.round] for each in own if each.round in bases])
         used = [cores for each in own for name, cores in each.server_cores.items() if name.startswith("group")]
-        lines.append(
+        errors = sum(count for each in own for count in each.errors.values())
+        done = f"{Spread.of([each.done for each in own]):,.0f}" + (f"; {errors} failed" if errors else "")
+        rates.append((workload, str(count), done, f"{times:.2f}"))
+        details.append(
             (
-                workload,
-                str(count),
-                f"{median(done):,.0f} ({min(done):,.0f}–{max(done):,.0f})",
-                f"{times:.2f}",
-                f"{times * numbers[0] / count:.2f}",
-                f"{median(each.clerk_us for each in own):.0f}",
+                *(workload, str(count), f"{median(each.clerk_us for each in own):.0f}"),
                 f"{median(each.p50_ms for each in own):.0f}, {median(each.p99_ms for each in own):.0f}",
                 f"{100 * median(used):.1f} (max {100 * max(used):.1f})",
-                str(sum(count for each in own for count in each.errors.values())),
             )
         )
-    return Table(head, lines)
+    costs = ("client CPU per operation, µs", "p50, p99 ms", "group servers, % of a core")
+    return [
+        Table(("workload", "groups", "operations per second", "relative to the fewest groups"), rates),
+        Table(("workload", "groups", *costs), details),
+    ]
 
 
 @click.command()
@@ -156,6 +146,6 @@ def command(
             f"{KEYS:,} keys with {value}-byte values",
             *[f"{plan.workload}: {WORKLOADS[plan.workload]}" for plan in plans],
         ]
-        return Results(about, [table(samples)], [*map(asdict, samples)])
+        return Results(about, tables(samples), [*map(asdict, samples)])
 
     return run_measurement("groups", out, measure, get_results)

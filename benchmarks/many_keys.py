@@ -19,6 +19,7 @@ from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Task
 from benchmarks.shared.machine import bytes_on_disk, memory_bytes_of
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.shared.report import Table
+from benchmarks.shared.sample_statistics import Spread
 
 LOAD_SECONDS_MAX: Final = 900.0
 SETTLE_SECONDS_MAX: Final = 120.0
@@ -65,7 +66,7 @@ class StatusPoller:
 class Run:
     """Runs the benchmark, and appends its results to ``figures`` step by step."""
 
-    def __init__(self, workspace: Workspace, keys: int, value_bytes: int, figures: list[tuple[str, str]]) -> None:
+    def __init__(self, workspace: Workspace, keys: int, value_bytes: int, figures: dict[str, list[float]]) -> None:
         self._children = workspace.children
         self._directory = workspace.servers
         self._keys = keys
@@ -159,7 +160,7 @@ class Run:
         return max(memory_bytes_of(self._children.pids()[server]) for server in self._servers)
 
     def _add(self, title: str, value: float) -> None:
-        self._figures.append((title, f"{value:,.0f}" if value >= 20 else f"{value:.1f}"))
+        self._figures.setdefault(title, []).append(value)
 
 
 def _longest_pause_ms(statuses: list[Status]) -> float:
@@ -169,17 +170,25 @@ def _longest_pause_ms(statuses: list[Status]) -> float:
 @click.command()
 @click.option("--keys", default=1_000_000, type=click.IntRange(10), help="Number of keys.")
 @click.option("--value", default=256, type=click.IntRange(2), help="Bytes of a value.")
+@click.option("--rounds", default=1, type=click.IntRange(1), help="Each round uses a new group.")
 @out_option
-def command(keys: int, value: int, out: Path | None) -> int:
+def command(keys: int, value: int, rounds: int, out: Path | None) -> int:
     """Measure a group with many keys: memory, disk space, restarts, and the copy to a new member.
 
     Results go to a directory: large.txt, large.md, large.json, and the logs of all processes.
     """
-    figures: list[tuple[str, str]] = []
+    figures: dict[str, list[float]] = {}
     about = [f"one group of three servers with {keys:,} keys and {value}-byte values"]
-    return run_measurement(
-        "large",
-        out,
-        lambda workspace: Run(workspace, keys, value, figures).run(),
-        lambda: Results(about, [Table((f"{keys:,} keys", "measured"), figures)], figures),
-    )
+
+    def measure(workspace: Workspace) -> None:
+        for number in range(rounds):
+            directory = workspace.servers / f"round-{number}"
+            Run(Workspace(directory, workspace.children), keys, value, figures).run()
+            workspace.children.stop()
+            shutil.rmtree(directory)
+
+    def get_results() -> Results:
+        lines = [(title, format(Spread.of(own), ",.0f" if min(own) >= 20 else ".1f")) for title, own in figures.items()]
+        return Results(about, [Table((f"{keys:,} keys", "measured"), lines)], figures)
+
+    return run_measurement("large", out, measure, get_results)

@@ -10,7 +10,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from statistics import median
 from typing import Final, NamedTuple
 
 import click
@@ -23,6 +22,7 @@ from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.shared.our_hosts import Hosts
 from benchmarks.shared.report import Table
+from benchmarks.shared.sample_statistics import Spread
 from benchmarks.shared.trees import Tree, against_option, trees_of
 
 ROWS: Final = {
@@ -124,11 +124,12 @@ def measure_row(children: Children, work: Callable[[], object]) -> Sample:
 
 
 def tables_of(samples: Mapping[str, Mapping[str, Sequence[Sample]]], titles: Mapping[str, str] = ROWS) -> list[Table]:
-    """Return the tables of system → row → samples. Each figure is the median of the rounds; failures are added up."""
+    """Return the tables of system → row → samples. Each figure is a median with its range; failures are added up."""
 
     def latency(rounds: Sequence[Sample]) -> str:
-        typical, failed = Sample(*map(median, zip(*rounds, strict=True))), sum(sample.failed for sample in rounds)
-        return f"{typical.median_ms:.0f}, {typical.p99_ms:.0f}" + (f"; {failed} failed" if failed else "")
+        p50, p99 = Spread.of([each.median_ms for each in rounds]), Spread.of([each.p99_ms for each in rounds])
+        failed = sum(each.failed for each in rounds)
+        return f"{p50:.0f}, {p99:.0f}" + (f"; {failed} failed" if failed else "")
 
     def table(head: str, cell: Callable[[Sequence[Sample]], str], rows: Sequence[str]) -> Table:
         lines = [(titles[row], *[cell(own[row]) if row in own else "" for own in samples.values()]) for row in rows]
@@ -138,7 +139,7 @@ def tables_of(samples: Mapping[str, Mapping[str, Sequence[Sample]]], titles: Map
     work_rows = [row for row in rows if row != "nothing"]
     return [
         table("light client latency: p50, p99 ms", latency, rows),
-        table("duration, s", lambda rounds: f"{median([each.seconds for each in rounds]):.1f}", work_rows),
+        table("duration, s", lambda rounds: f"{Spread.of([each.seconds for each in rounds]):.1f}", work_rows),
     ]
 
 

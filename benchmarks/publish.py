@@ -1,6 +1,6 @@
 """Runs the published benchmarks on the checked-out commit, and writes the results to the manual.
 
-They measure the package as pip installs it by default. One of them compares the compiled build with it, by turns.
+They measure the package as pip installs it by default. Every figure comes from at least three rounds.
 
 To add a benchmark, give it a line in PROGRAMS, and put ``<!-- measured: NAME -->`` and ``<!-- end -->`` on two lines of
 docs/internals/benchmarks.md. The program must take ``--out DIRECTORY``, and write its tables by
@@ -31,8 +31,6 @@ from benchmarks.shared.published_text import NO_TLS, PLAIN, SECURED, Turn
 PACKAGE_SOURCES: Final = ("twisted_kv", "twisted", "setup.py", "pyproject.toml")
 PAGES: Final = ("README.md", "docs/internals/benchmarks.md")
 PLOT: Final = "docs/internals/benchmark.svg"
-COMPILED: Final = "compiled-build"
-"""The folder of that build, within the installation of the pure package."""
 
 
 @dataclass(frozen=True)
@@ -57,13 +55,11 @@ class Program:
 COMPARISON: Final = "throughput --rounds 3 --seconds 1.5 --warmup 0.5 --keys 10000"
 SHORT: Final = "--rounds 1 --seconds 0.7 --warmup 0.3"
 TINY_TURNS: Final = "--rounds 1 --seconds 0"
-FAILOVER: Final = "failover --peers hosts,secured-etcd --rounds 1 --times 9"
+FAILOVER: Final = "failover --peers hosts,secured-etcd --rounds 3 --times 3"
 WITH_USERS: Final = "the clients use authentication"
-ETCD_IS_PLAIN: Final = "the etcd members run without TLS"
 PROGRAMS: Final = (
     Program("throughput", f"{COMPARISON} --clients 1,64 --peers {','.join(SECURED | PLAIN)}", f"{SHORT} --keys 100"),
     Program("one-thread", "one-thread --rounds 5 --seconds 0.4", TINY_TURNS, security=""),
-    Program("new-client", "new-client --rounds 5", TINY_TURNS, security=""),
     Program("data-calls", f"{COMPARISON} --data-calls --peers ours,etcd", SHORT),
     Program("transactions", "transactions --rounds 3 --seconds 2", "--rounds 1 --seconds 0.2"),
     Program(
@@ -72,29 +68,25 @@ PROGRAMS: Final = (
         f"{TINY_TURNS} --workers 2",
         security="only the hosts use TLS",
     ),
-    Program("neighbours", "neighbours", "--keys 1000 --values 1 --transactions 1 --quiet 0.2", 2, ETCD_IS_PLAIN),
-    Program("overload", "overload", "--rows puts --callers 1 --seconds 0.1", security=""),
-    Program("bulk", "bulk", "--keys 1000 --pause 0", 2, ETCD_IS_PLAIN),
-    Program("failover", f"{FAILOVER} --period 10", "--times 1", security=WITH_USERS),
-    Program("silence", f"{FAILOVER} --period 12 --signal STOP", "--times 1", security=WITH_USERS),
-    Program("fleet", "fleet", "--scenarios start,steady,kill --starting 2 --running 2 --seconds 1", security=""),
+    Program("bulk", "bulk --rounds 3", "--rounds 1 --keys 1000 --pause 0", 2, "the etcd members run without TLS"),
+    Program("failover", f"{FAILOVER} --period 10", "--rounds 1 --times 1", security=WITH_USERS),
+    Program("silence", f"{FAILOVER} --period 12 --signal STOP", "--rounds 1 --times 1", security=WITH_USERS),
+    Program(
+        "fleet",
+        "fleet --rounds 3 --scenarios kill,freeze,restart,burst",
+        "--rounds 1 --scenarios kill --running 2 --seconds 1",
+        security="",
+    ),
     Program(
         "groups",
         "groups --groups 1,2,4 --rounds 3 --warmup 2 --seconds 5",
         "--groups 1 --rounds 1 --warmup 0 --seconds 1",
     ),
-    Program("many-keys", "many-keys --keys 1000000", "--keys 1000"),
-    Program(
-        "shard-move",
-        "shard-move --kill none --kill none --keys 300000 --rate 4250 --quiet 5 --saturation 1",
-        "--keys 2000 --quiet 1 --saturation 1",
-    ),
+    Program("many-keys", "many-keys --keys 1000000 --rounds 3", "--rounds 1 --keys 1000"),
     Program("redis", "redis-clients --rounds 3 --seconds 0.4 --keys 10000", f"{TINY_TURNS} --keys 99"),
-    Program("collections", "redis-collections --rounds 3", "--rounds 1 --members 2000 --commands 20"),
     Program("celery", "celery-tasks --rounds 4 --seconds 1.5", TINY_TURNS),
     Program("dramatiq", "dramatiq-tasks --rounds 4 --seconds 2", TINY_TURNS),
-    Program("mapreduce", "mapreduce --rounds 1 --texts 300", "--texts 2"),
-    Program("compiled", f"batches --against {COMPILED}", TINY_TURNS),
+    Program("django", "django-backends --rounds 5", TINY_TURNS),
 )
 
 
@@ -131,7 +123,7 @@ def run_turn(turn: Turn, installation: Path) -> bool:
     return True
 
 
-def install(target: Path, is_compiled: bool) -> None:
+def install(target: Path) -> None:
     """Install the package of the commit without its dependencies, unless that was done before, and add benchmarks/.
 
     Raises:
@@ -144,8 +136,7 @@ def install(target: Path, is_compiled: bool) -> None:
             shutil.rmtree(directory, ignore_errors=True)
         _git("checkout-index", "--all", f"--prefix={source}/")
         pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", f"--target={unfinished}", str(source)]
-        setting = {"TWISTED_KV_COMPILED": "required" if is_compiled else "0"}
-        if subprocess.run(pip, env=os.environ | setting, check=False).returncode != 0:
+        if subprocess.run(pip, env=os.environ | {"TWISTED_KV_COMPILED": "0"}, check=False).returncode != 0:
             raise Failed(f"pip could not install the package in {target}; its output is above")
         unfinished.rename(target)
         shutil.rmtree(source)
@@ -172,11 +163,9 @@ def publish(work: Path, prepare: bool, tiny: bool) -> None:
     """
     if changed := _git("status", "--porcelain", "--untracked-files=no", *PACKAGE_SOURCES, "benchmarks"):
         raise Failed(f"the figures must be those of a commit; commit or undo these changes first:\n{changed}")
-    # A commit that changes only other files can use the same installations and results.
+    # A commit that changes only other files can use the same installation and results.
     work /= _digest(_git("ls-tree", "HEAD", *PACKAGE_SOURCES) + sys.version)
-    installation = work / ("tiny-package" if tiny else "package")
-    install(installation, is_compiled=False)
-    install(installation / COMPILED, is_compiled=not tiny)
+    install(installation := work / "package")
     if prepare:
         return
     results = work / ("tiny" if tiny else "results")
@@ -208,8 +197,8 @@ def publish(work: Path, prepare: bool, tiny: bool) -> None:
     show_default=False,
     help="Directory for installations, servers and results; default: build/benchmarks.",
 )
-@click.option("--prepare", is_flag=True, help="Only install both builds, for a later run.")
-@click.option("--tiny", is_flag=True, help="Check the programs: tiny sizes, pure Python only, pages written to --work.")
+@click.option("--prepare", is_flag=True, help="Only install the package, for a later run.")
+@click.option("--tiny", is_flag=True, help="Check the programs: tiny sizes, pages written to --work.")
 def command(work: Path, prepare: bool, tiny: bool) -> int:
     """Run the benchmarks of the manual on the checked-out commit, and write their results into the manual.
 

@@ -21,6 +21,7 @@ from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.shared.our_cluster import Cluster
 from benchmarks.shared.report import Table
+from benchmarks.shared.sample_statistics import Spread
 
 GIDS: Final = (100, 200)
 
@@ -36,7 +37,7 @@ def table(samples: Sequence[TransferSample]) -> Table:
             lines.append(
                 (
                     placement,
-                    f"{median(rates):,.0f} ({min(rates):,.0f}–{max(rates):,.0f})",
+                    f"{Spread.of(rates):,.0f}",
                     f"{median(each.rate / bases[each.round] for each in own):.2f}",
                     f"{median(each.p50_ms for each in own):.0f}, {median(each.p99_ms for each in own):.0f}",
                     ", ".join(others),

@@ -65,7 +65,7 @@ def sections(turns: Sequence[Turn], description: Sequence[str]) -> dict[str, str
         description: the commit, then the lines of ``Machine``.
     """
     runs = {turn.name: turn for turn in turns}
-    throughput, data_calls = runs.pop("throughput"), runs.pop("data-calls")
+    throughput, data_calls, fleet = runs.pop("throughput"), runs.pop("data-calls"), runs.pop("fleet")
     versions = {system["name"]: system["version"] for system in throughput.read("results.json")["systems"]}
     machine = [*description, f"twisted-kv {versions['ours']}", versions["etcd"]]
     secured, plain = _rates(throughput, ROWS, SECURED), _rates(throughput, ROWS, PLAIN)
@@ -75,8 +75,10 @@ def sections(turns: Sequence[Turn], description: Sequence[str]) -> dict[str, str
         "throughput": f"{_command(throughput)}With TLS and authentication:\n\n{secured}\n"
         f"Without TLS or authentication:\n\n{plain}",
         "data-calls": f"{_command(data_calls)}{_sentence(NO_TLS)}\n{calls}",
+        "fleet": f"{_command(fleet)}{_about(fleet)}{_fleet_failures(fleet)}",
         "figures": _readme(description, versions["etcd"], secured, runs["failover"], runs["silence"])
-        + _fleet_failures(runs["fleet"]),
+        + _scaling(runs["groups"])
+        + _fleet_failures(fleet),
     }
 
 
@@ -99,16 +101,19 @@ def _sentence(line: str) -> str:
     return f"{line[0].upper()}{line[1:]}.\n"
 
 
+def _about(turn: Turn) -> str:
+    return "".join([_sentence(line) for line in (*turn.read("tables.json")["about"], turn.security) if line])
+
+
 def _own_tables(turn: Turn) -> str:
-    about = [_sentence(line) for line in (*turn.read("tables.json")["about"], turn.security) if line]
-    return "\n".join(["".join(about), *[table.markdown() for table in turn.tables()]])
+    return "\n".join([_about(turn), *[table.markdown() for table in turn.tables()]])
 
 
 def _rates(turn: Turn, rows: Sequence[Row], systems: Mapping[str, str]) -> str:
     """Return the table of a run of ``throughput``."""
 
     def rate(cell: Cell) -> str:
-        return f"{cell.throughput.median:,.0f}" + (f" ({cell.errors:,} failed)" if cell.errors else "")
+        return f"{cell.throughput:,.0f}" + (f" ({cell.errors:,} failed)" if cell.errors else "")
 
     cells = _cells(turn)
     lines = [(row.title, *(rate(cells[system, row.name]) for system in systems)) for row in rows]
@@ -118,25 +123,31 @@ def _rates(turn: Turn, rows: Sequence[Row], systems: Mapping[str, str]) -> str:
 def _readme(description: Sequence[str], etcd: str, rates: str, killed: Turn, silent: Turn) -> str:
     def medians(turn: Turn) -> list[str]:
         [times] = turn.tables()
-        return [line[times.head.index("median")] for line in times.lines]
+        return [line[times.head.index("median (range)")] for line in times.lines]
 
     lines = [("the leader is killed", *medians(killed)), ("its machine stops responding", *medians(silent))]
     cores, version = description[1].partition(" of ")[0], etcd.partition(",")[0].split()[-1]
     return (
         f"The machine had {cores}. twisted-kv and etcd {version} each had three replicas,\n"
         "with TLS and authentication.\n\n"
-        f"{rates}\n{Table(('median time until puts succeed again, ms', 'twisted-kv', 'etcd'), lines).markdown()}"
+        f"{rates}\n{Table(('time until puts succeed again, ms', 'twisted-kv', 'etcd'), lines).markdown()}"
+    )
+
+
+def _scaling(groups: Turn) -> str:
+    """Return the table of each workload's throughput with the most groups, relative to the fewest."""
+    lines = groups.tables()[0].lines
+    fewest, most = lines[0][1], lines[-1][1]
+    ratios = [(workload, ratio) for workload, count, _, ratio in lines if count == most]
+    return (
+        "\n" + Table(("workload", f"throughput of {most} groups ÷ {fewest}, equal CPU per server"), ratios).markdown()
     )
 
 
 def _fleet_failures(fleet: Turn) -> str:
-    """Return the table of what many client processes notice when a host fails."""
-    figures, columns = (
-        {line[0]: line[1] for line in fleet.tables()[0].lines},
-        ("longest wait, s", "failed calls", "lost locks"),
-    )
-    events = [
-        found for name in figures if (found := re.fullmatch(r"((\d+) running, (a host is \w+)): lost locks", name))
-    ]
+    """Return the table of what many client processes notice during each event."""
+    figures = {line[0]: line[1] for line in fleet.tables()[0].lines}
+    columns = ("longest wait, s", "failed calls", "lost locks")
+    events = [found for name in figures if (found := re.fullmatch(r"((\d+) running, (.+)): lost locks", name))]
     lines = [(event[3], *[figures[f"{event[1]}: {column}"] for column in columns]) for event in events]
     return "\n" + Table((f"twisted-kv with {events[0][2]} client processes", *columns), lines).markdown()

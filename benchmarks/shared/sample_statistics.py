@@ -103,6 +103,15 @@ class Spread:
         """
         return cls(median(figures), min(figures), max(figures))
 
+    def __format__(self, spec: str) -> str:
+        """Return the median, and the range if the rounds differ.
+
+        >>> f"{Spread.of([3, 1, 2]):.1f}", f"{Spread.of([1.9, 2.1]):.0f}"
+        ('2.0 (1.0–3.0)', '2')
+        """
+        middle, least, greatest = (format(each, spec) for each in (self.median, self.least, self.greatest))
+        return middle if least == greatest else f"{middle} ({least}–{greatest})"
+
 
 @dataclass(frozen=True)
 class Cell:

@@ -17,6 +17,7 @@ import click
 from benchmarks.shared.machine import cpu_seconds_with_children
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.shared.report import Table
+from benchmarks.shared.sample_statistics import Spread
 from benchmarks.shared.trees import Tree, against_option, trees_of
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -137,19 +138,19 @@ def take_turn(workspace: Workspace, turn: Turn, count: int) -> TurnSample:
 
 
 def table(figure: Figure, systems: Sequence[System], samples: Sequence[TurnSample]) -> Table:
-    """Return the medians of a figure for each system and load, and then those of the ratios within each round."""
+    """Return a figure's median and range for each system and load, and then the same for the ratios in each round."""
     loads = list(dict.fromkeys(sample.load for sample in samples))
     values: dict[tuple[str, str], list[float]] = {(system.title, load): [] for system in systems for load in loads}
     for sample in samples:
         values[sample.system, sample.load].append(getattr(sample, figure.field))
 
     def middle(system: System, load: str) -> str:
-        return format(median(own), figure.format) if (own := values[system.title, load]) else ""
+        return format(Spread.of(own), figure.format) if (own := values[system.title, load]) else ""
 
     def ratio(system: System, base: System, load: str) -> str:
         pairs = zip(values[system.title, load], values[base.title, load], strict=False)
         ratios = [one / other for one, other in pairs if other]
-        return f"{median(ratios):.2f} ({min(ratios):.2f}–{max(ratios):.2f})" if ratios else ""
+        return f"{Spread.of(ratios):.2f}" if ratios else ""
 
     lines = [(system.title, *(middle(system, load) for load in loads)) for system in systems]
     lines += [

@@ -148,7 +148,7 @@ def test_gaps_are_those_of_the_period(world: FakeRun, tmp_path: Path) -> None:
     assert [each.next_ms for each in record.outages][:2] == pytest.approx([400.0, 700.0])
     (line,) = table([FakePair("a")], record).lines
     assert line[:2] == ("a pair", "4")
-    assert line[4:] == ("700", "700", "5")
+    assert line[2].endswith("–700)") and line[3:] == ("700", "5")
 
 
 @pytest.mark.parametrize(

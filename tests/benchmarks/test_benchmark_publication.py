@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 
+from benchmarks import groups
 from benchmarks.__main__ import FILES
 from benchmarks.publish import PAGES, PROGRAMS, Program, run_turn, turn_of
 from benchmarks.shared.child_processes import ROOT
-from benchmarks.shared.published_text import SECTION, Turn, _fleet_failures, _own_tables, fill
+from benchmarks.shared.published_text import SECTION, Turn, _fleet_failures, _own_tables, _scaling, fill
 
 PROGRAM = """
 import pathlib, sys
@@ -51,13 +53,25 @@ def test_the_first_table_replaces_the_old_section_without_its_ratios(tmp_path: P
     )
 
 
-def test_the_readme_shows_only_the_host_failures_of_the_fleet(tmp_path: Path) -> None:
+def test_every_event_of_the_fleet_is_published(tmp_path: Path) -> None:
     figures = {"lost locks": "1", "failed calls": "2", "longest wait, s": "0.8", "connection attempts": "9"}
     events = ("a host is killed", "rolling restart")
     lines = [[f"150 running, {event}: {name}", value] for event in events for name, value in figures.items()]
     (tmp_path / "tables.json").write_text(json.dumps({"tables": [{"head": ["", "twisted-kv"], "lines": lines}]}))
-    head, _, row = _fleet_failures(Turn("fleet", (), tmp_path)).strip().splitlines()
-    assert "150 client processes" in head and row == "| a host is killed | 0.8 | 2 | 1 |"
+    head, _, *rows = _fleet_failures(Turn("fleet", (), tmp_path)).strip().splitlines()
+    assert "150 client processes" in head and rows == [f"| {event} | 0.8 | 2 | 1 |" for event in events]
+
+
+def test_the_readme_shows_how_each_workload_scales(tmp_path: Path) -> None:
+    rates = {("put", 1): 10, ("put", 2): 20, ("put", 4): 39, ("job", 1): 10, ("job", 2): 9, ("job", 4): 5}
+    samples = [groups.Sample(*place, 0, rate, 1, 1, 1, {}, {"group": 0.1}) for place, rate in rates.items()]
+    (tmp_path / "tables.json").write_text(json.dumps({"tables": [*map(asdict, groups.tables(samples))]}))
+    head, _, *rows = _scaling(Turn("groups", (), tmp_path)).strip().splitlines()
+    assert "4 groups ÷ 1" in head and rows == ["| put | 3.90 |", "| job | 0.50 |"]
+
+
+def test_every_figure_comes_from_three_rounds_or_more() -> None:
+    assert [each.name for each in PROGRAMS if not re.search(r"--rounds [3-9]", each.command)] == []
 
 
 def test_every_program_exists_and_has_its_section() -> None:

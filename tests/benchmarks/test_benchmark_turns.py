@@ -27,10 +27,10 @@ def test_ratios_are_taken_within_each_round() -> None:
     samples = [TurnSample(name, "put", rate, 0, 0, 0) for name, own in rates.items() for rate in own]
     samples.append(TurnSample("ours", "job", 7, 0, 0, 0))
     assert table(RATE, [PEER, OLD, NEW], samples).lines == [
-        ("peer", "20", ""),
-        ("ours (old)", "2", ""),
-        ("ours", "4", "7"),
-        ("ours (old) ÷ peer", "0.10 (0.10–0.10)", ""),
+        ("peer", "20 (10–40)", ""),
+        ("ours (old)", "2 (1–4)", ""),
+        ("ours", "4 (2–4)", "7"),
+        ("ours (old) ÷ peer", "0.10", ""),
         ("ours ÷ peer", "0.20 (0.10–0.20)", ""),
         ("ours ÷ ours (old)", "2.00 (1.00–2.00)", ""),
     ]

@@ -69,7 +69,7 @@ def test_the_site_lists_every_page_once() -> None:
 
 def test_the_figures_of_the_readme_are_those_of_the_benchmarks() -> None:
     benchmarks = (ROOT / "docs" / "internals" / "benchmarks.md").read_text()
-    figures = re.findall(r"\| ([\d,]+) (?=\|)", README.partition("## Performance")[2].partition("\n## ")[0])
+    figures = re.findall(r"\| (\d[^|]*) (?=\|)", README.partition("## Performance")[2].partition("\n## ")[0])
     assert len(figures) >= 10
     assert [figure for figure in figures if f"| {figure} |" not in benchmarks] == []
 
