@@ -109,6 +109,7 @@ def needs(*modules: str) -> pytest.MarkDecorator:
     ("words", "last_line"),
     [
         (f"batches --replicas=1 --against={ROOT}", f"twisted-kv ÷ twisted-kv ({ROOT})"),
+        ("batches --replicas=1 --quotas=2", "twisted-kv ÷ twisted-kv (2 caches)"),
         ("job-queue --systems=node --workers=2", "kv-node"),
         ("new-client", "twisted-kv get ÷ importing Twisted only"),
         ("one-thread --no-etcd", "twisted-kv"),
@@ -121,7 +122,19 @@ def needs(*modules: str) -> pytest.MarkDecorator:
             "django-backends", "twisted_kv.django ÷ Redis listener", marks=needs("django_tasks_rq", "django.tasks")
         ),
     ],
-    ids=["batches", "job-queue", "new-client", "one-thread", "etcd", "rq", "floor", "celery", "dramatiq", "django"],
+    ids=[
+        "batches",
+        "quotas",
+        "job-queue",
+        "new-client",
+        "one-thread",
+        "etcd",
+        "rq",
+        "floor",
+        "celery",
+        "dramatiq",
+        "django",
+    ],
 )
 def test_a_short_run_measures_every_system(tmp_path: Path, words: str, last_line: str) -> None:
     name, *options = words.split()

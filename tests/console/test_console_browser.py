@@ -72,6 +72,20 @@ def test_the_load_of_shards_is_shown(cluster: ServedCluster, console: Any) -> No
     assert sum(figures) == 240
 
 
+def test_quotas_are_shown_while_there_are_any(cluster: ServedCluster, console: Any) -> None:
+    page = ready(console(cluster.page()))
+    assert page.locator("#quotas-title").is_hidden()
+    cluster.kv("put", "shop/a", "x" * 3840)
+    try:
+        cluster.kv("quota", "set", "shop", "--prefix", "shop/", "--memory", "4K")
+        page.wait_for_selector('#quotas tr:has-text("shop") .wrong:text-is("100%")')
+        page.wait_for_selector('#troubles :text("quota shop is used up")')
+    finally:  # other tests share the cluster
+        cluster.kv("quota", "remove", "shop")
+        cluster.kv("delete", "shop/a")
+    page.wait_for_selector("#quotas-title", state="hidden")
+
+
 def test_the_map_can_be_used_by_keyboard(cluster: ServedCluster, console: Any) -> None:
     page = ready(console(cluster.page()))
     page.locator("#map").focus()

@@ -40,6 +40,17 @@ def listener(cluster: SimulatedCluster, name: str) -> Gateway:
 
 
 @pytest.mark.slow
+def test_an_exhausted_quota_exceeds_its_space(cluster: SimulatedCluster) -> None:
+    cluster.pass_time(1)
+    cluster.run(cluster.controller_clerk().set_quota("etcd", ["{etcd"], memory=10 * len(VALUE)))
+    put = listener(cluster, "only").calls["/v3/kv/put"]
+    with pytest.raises(GroupFull, match="quota etcd") as refused:
+        for number in range(100):
+            cluster.run(put(Asked(Fields({"key": b64(f"key {number}"), "value": b64(VALUE)}))))
+    assert str(translated(refused.value)) == "etcdserver: mvcc: database space exceeded"
+
+
+@pytest.mark.slow
 def test_a_full_group_exceeds_its_space_but_serves_locks_and_deletions() -> None:
     with limited_cluster(groups=1) as cluster:
         cluster.limit()

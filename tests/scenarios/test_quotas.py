@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
-from itertools import count, islice
+from itertools import count, islice, permutations
 
 import pytest
 
 from tests.support.limited_cluster import CAPACITY, VALUE, limited_cluster
-from twisted_kv import BadRequest, Delete, GroupFull, Put, QuotaExceeded, Unavailable, WrongType
+from tests.support.real_processes import wait_until
+from twisted_kv import BadRequest, Delete, GroupFull, Put, QuotaExceeded, Unavailable, WrongType, blocking, errors
 from twisted_kv.replica.tasks import cache_eviction, quota_watch
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.simulation.checkers.model_quotas import stored_items, usage_of
 from twisted_kv.state_machine.audit import parse_record
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.quotas import EvictKeys
-from twisted_kv.testing import SimulatedCluster
+from twisted_kv.testing import RealStore, SimulatedCluster
 from twisted_kv.transport.protocol import SHARD_USAGE
 
 pytestmark = pytest.mark.slow
@@ -105,6 +107,19 @@ def test_an_exhausted_quota_executes_what_needs_no_more_memory(cluster):
     cluster.run(work())
     with pytest.raises(QuotaExceeded, match="1 of the 2 keys were written"):
         cluster.run(clerk.put_many({"shop/{a}": "v", "api/{a}": "v"}))
+
+
+def test_every_group_of_a_transaction_can_reject_it(cluster):
+    set_quota(cluster)
+    fill(cluster)
+    cluster.pass_time(1)
+    clerk = cluster.clerk()
+    for gids in permutations(cluster.groups):
+        keys = [next(cluster.keys_in(gid, prefix)) for gid, prefix in zip(gids, ("api/", "shop/new"), strict=True)]
+        for ordered in permutations(keys):
+            with pytest.raises(QuotaExceeded):
+                cluster.run(clerk.transact([], [Put(key, "v") for key in ordered]))
+        assert cluster.run(clerk.get_many(keys)) == {}
 
 
 def test_locks_cannot_grow_without_a_limit(cluster, monkeypatch):
@@ -313,6 +328,31 @@ def test_changes_are_audited_and_leave_the_users_alone(cluster):
     cluster.pass_time(1)
     machine = cluster._open_cluster.machine(cluster.leader(100))
     assert cluster.run(admin.quotas()) == [] and not any(copy.unchecked.keys.meter for copy in machine.copies)
+
+
+def test_an_older_clerk_gets_a_definite_group_full(cluster, monkeypatch):
+    monkeypatch.setattr(errors, "_QUOTA", re.compile("(?!)"))  # older versions know only a full group's text
+    set_quota(cluster, memory=1024)
+    cluster.run(cluster.clerk().put("shop/a", VALUE))
+    cluster.pass_time(1)
+    with pytest.raises(GroupFull, match="quota shop has reached") as refused:
+        cluster.run(cluster.clerk().put("shop/b", VALUE))
+    assert type(refused.value) is GroupFull and refused.value.definite and refused.value.gid in cluster.groups
+
+
+def test_a_node_without_users_keeps_its_quotas():
+    with (
+        RealStore() as store,
+        blocking.Clerk(store.endpoint) as clerk,
+        blocking.ControllerClerk(store.endpoint) as admin,
+    ):
+        clerk.put("shop/a", VALUE)
+        admin.set_quota("shop", ["shop/"], memory=1024)
+        store.restart()
+        wait_until(lambda: admin.quotas()[0].exhausted, "the quota is exhausted")
+        with pytest.raises(QuotaExceeded):
+            clerk.put("shop/b", "v")
+        clerk.put("api/b", "v")
 
 
 def test_a_quota_waits_for_an_older_group(cluster, monkeypatch):

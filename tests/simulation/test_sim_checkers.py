@@ -38,6 +38,7 @@ from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.peer_messages import PeerMessenger
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.tasks import stale_copies
+from twisted_kv.replica.tasks.quota_watch import QuotaWatch
 from twisted_kv.replica.tasks.reconciler import NotReady
 from twisted_kv.replica.tasks.shard_pulls import ShardPulls
 from twisted_kv.simulation.checkers import checkers
@@ -52,6 +53,7 @@ from twisted_kv.simulation.runner.core_run import CorePlan, run_cores
 from twisted_kv.simulation.runner.hosts_run import HOSTS_PLAN, run_hosts
 from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, run_neighbours
 from twisted_kv.simulation.runner.overload_run import OverloadPlan, run_overload
+from twisted_kv.simulation.runner.quotas_run import QUOTAS_PLAN, run_quotas
 from twisted_kv.simulation.runner.single_run import run_seed
 from twisted_kv.simulation.workloads import cross_shard, lost_destination
 from twisted_kv.state_machine.claims import Claims
@@ -68,6 +70,8 @@ from twisted_kv.state_machine.controller_commands import (
 from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys import expiry
+from twisted_kv.state_machine.keys.quota_meters import ShardMeter
+from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.sessions import Sessions
 from twisted_kv.state_machine.shards import migration
 from twisted_kv.state_machine.shards.migration import ChunkReceived, Leaving, Pulling
@@ -510,6 +514,26 @@ def give_permits_to_all(monkeypatch):
     return run_overload(1, OverloadPlan("overload", ("one group",))).violations
 
 
+def count_no_deletions(monkeypatch):
+    on_write = ShardMeter.on_write
+    monkeypatch.setattr(
+        ShardMeter, "on_write", lambda self, key, size, is_stored: on_write(self, key, max(size, 0), is_stored)
+    )
+    return run_quotas(1, QUOTAS_PLAN).violations
+
+
+def exhaust_no_quota(monkeypatch):
+    log = QuotaWatch._log
+    monkeypatch.setattr(QuotaWatch, "_log", lambda self, exhausted, before: log(self, (), before))
+    return run_quotas(1, QUOTAS_PLAN).violations
+
+
+def evict_any_key(monkeypatch):
+    monkeypatch.setattr(QuotaIndex, "may_evict", lambda self, key: True)
+    monkeypatch.setattr(QuotaIndex, "evictable_ranges", lambda self, id_: [("", None)])
+    return run_quotas(1, QUOTAS_PLAN).violations
+
+
 def change_what_is_read(monkeypatch):
     get = Clerk.get
     garbled = lambda value: f"{value}?"  # noqa: E731
@@ -655,6 +679,9 @@ FAULTS = {
     checkers.DECIDED_ONCE: keep_open_transactions,
     checkers.LARGE_WORK_ENDS: never_send_a_snapshot,
     checkers.ALL_ADVANCE: give_permits_to_all,
+    checkers.QUOTA_ACCOUNTING: count_no_deletions,
+    checkers.QUOTAS_ENFORCED: exhaust_no_quota,
+    checkers.EVICTIONS: evict_any_key,
     checkers.EXACTLY_ONCE: store_a_token_twice,
     checkers.READ_YOUR_WRITES: change_what_is_read,
     checkers.DECIDED: give_up_searching,

@@ -103,17 +103,17 @@ class QuotaLedger:
         reports, position = self.news(position if known_id == self.id else 0, request.ledger)
         return UsageAnswer(self.id, position, reports)
 
-    def unsaved(self) -> tuple[ShardUsage, ...]:
-        """Return a page of the reports that are newer than the ones in the group's replicated state.
+    def unsaved(self) -> tuple[tuple[ShardUsage, ...], bool]:
+        """Return a page of the reports that are newer than the replicated ones, and whether there are more.
 
         The replicated reports are in the order in which they were saved, so every shard gets its turn.
         """
         saved = self._machine.group_state.usage_reports
         shards = [*[shard for shard in self._entries if shard not in saved], *saved]
         known = [self._entries[shard].report for shard in shards if shard in self._entries]
-        return tuple(
-            _first_page(each for each in known if each.shard not in saved or saved[each.shard].stamp < each.stamp)
-        )
+        newer = [each for each in known if each.shard not in saved or saved[each.shard].stamp < each.stamp]
+        page = tuple(_first_page(newer))
+        return page, len(page) < len(newer)
 
     def figures(self) -> tuple[QuotaFigures, ...]:
         """Describe each quota. Only a leader knows the usage in other groups."""

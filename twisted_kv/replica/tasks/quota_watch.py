@@ -36,6 +36,8 @@ GAP_SECONDS_MIN: Final = 0.02
 GAP_SECONDS_PER_GROUP: Final = 0.002
 """The least time between a leader's exchanges grows with the number of groups, which bounds the load on the hub."""
 SAVE_SECONDS: Final = 2.0
+NEXT_PAGE_SECONDS: Final = 0.4
+"""Reports that did not fit into one command are saved at the next tick."""
 LOG_SECONDS: Final = 60.0
 COUNTED_AT_ONCE = 10_000
 """About this many existing keys are counted in one reactor iteration. Some simulated runs lower it."""
@@ -65,7 +67,7 @@ class QuotaWatch:
         self.eviction = CacheEviction(parts, replica, machine, ledger, self._meter.recency)
         self._ticks = Periodic(parts.clock, TICK_SECONDS, self._tick)
         self._next_count, self._next_send = Timer(parts.clock), Timer(parts.clock)
-        self._sent_at = self._saved_at = 0.0
+        self._sent_at = self._saves_at = 0.0
         self._is_started = self._is_logging = self._shares_are_due = False
         self._seen: object = None
         # The least that each cache has used in this group since it went over its limit.
@@ -219,16 +221,16 @@ class QuotaWatch:
     def _log(self, exhausted: tuple[Exhausted, ...], before: Collection[int]) -> None:
         """Log a new decision. Log new reports with it, so that the next leader decides alike, and also now and then."""
         now, is_new = self._parts.clock.seconds(), exhausted != self._machine.group_state.quota_usage.exhausted
-        if self._is_logging or not (is_new or now >= self._saved_at + SAVE_SECONDS):
+        if self._is_logging or not (is_new or now >= self._saves_at):
             return
-        command = SetQuotaUsage(self._parts.gid, exhausted, self._ledger.unsaved())
-        if not (is_new or command.reports):
+        reports, has_more = self._ledger.unsaved()
+        if not (is_new or reports):
             return
         try:
-            logged = self._replica.submit(GROUP_COMMANDS.encode(command))
+            logged = self._replica.submit(GROUP_COMMANDS.encode(SetQuotaUsage(self._parts.gid, exhausted, reports)))
         except NotLeader:
             return
-        self._is_logging, self._saved_at = True, now
+        self._is_logging, self._saves_at = True, now + (NEXT_PAGE_SECONDS if has_more else SAVE_SECONDS)
         self._warned_at = {id_: at for id_, at in self._warned_at.items() if now < at + LOG_SECONDS}
         for id_ in [each.id for each in exhausted if each.id not in before and each.id not in self._warned_at]:
             self._warned_at[id_], quota = now, self._machine.quotas.by_id[id_]
