@@ -194,6 +194,8 @@ class ClusterState:
             if len(applied) > 1:
                 return f"members of group {gid} have applied different indexes: {sorted(applied)}"
             for name in names:
+                if (replica := self.replica(name)) and replica.status().commit > replica.applied:
+                    return f"{name} is still applying a committed entry"
                 if (name in self.checker.wiped or gid in self.self_changing) and self._will_vote(name):
                     return f"{name} does not vote yet, since it has lost its directory or its vote"
         configuration = self.newest_configuration()
