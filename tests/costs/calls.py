@@ -141,6 +141,7 @@ CALLS = [
     Call("entry", lambda clerk: clerk.entry("key")),
     Call("exists", lambda clerk: clerk.exists("key")),
     Call("put", lambda clerk: clerk.put("key", VALUE)),
+    Call("typed: put", lambda clerk: clerk.typed(list[int]).put("numbers", [1, 2])),
     Call("append", lambda clerk: clerk.append("text", "x")),
     Call("increment", lambda clerk: clerk.increment("counter")),
     Call("put_hash", lambda clerk: clerk.put_hash("hash", "x")),

@@ -216,6 +216,31 @@ async def change_users(c: Cluster) -> None:
     await c.admin.remove_user("ann")
 
 
+async def count_for_quota(c: Cluster) -> None:
+    await c.admin.set_quota("all", [KEYS], memory=1 << 40)
+    await c.sleep(2)
+    assert (await c.admin.quotas())[0].used > 250 * c.size
+    await remove_quota(c)
+
+
+async def fill_cache(c: Cluster) -> None:
+    await c.admin.set_quota("all", [KEYS], memory=1 << 40)
+    await c.sleep(2)
+    await c.admin.set_quota("all", [KEYS], memory=(await c.admin.quotas())[0].used, evict=True)
+    await c.sleep(2)
+
+
+async def evict_a_key(c: Cluster) -> None:
+    await c.clerk.put(f"{KEYS}{c.size:06}+", "value")
+    await c.sleep(2)
+    assert await c.clerk.count(KEYS) == c.size
+
+
+async def remove_quota(c: Cluster) -> None:
+    await c.admin.remove_quota("all")
+    await c.sleep(1)
+
+
 async def read_controllers(c: Cluster) -> None:
     await together([c.admin.query(), c.admin.owner(GID), c.admin.audit(-3), c.admin.probe(c.endpoints(GID))])
 
@@ -674,6 +699,7 @@ TABLE = [
         [
             PUT,
             Row("get, entry, exists", lambda c: together([c.clerk.get(KEY), c.clerk.entry(KEY), c.clerk.exists(KEY)])),
+            Row("typed", lambda c: c.clerk.typed(list[int]).put(TAG + "numbers", [1, 2])),
             Row("append, put_hash", lambda c: together([c.clerk.append(KEY, "1"), c.clerk.put_hash(KEY, "1")])),
             Row("increment, touch", lambda c: together([c.clerk.increment(TAG + "n"), c.clerk.touch(KEY, LONG)])),
             Row("update", lambda c: c.clerk.update(KEY, lambda _: "1")),
@@ -734,6 +760,7 @@ TABLE = [
             COMPARISON,
             BACKUP,
             linear("usage", lambda c: measure_usage(c.clerk.router, "", 10, 10, lambda *_: None)),
+            linear("set_quota, quotas, remove_quota", count_for_quota),
             linear("leave, join, move", leave, after=join),
             linear("trimming: of the history", lambda c: c.sleep(4), before=wait_for_trimming),
             linear(
@@ -756,6 +783,7 @@ TABLE = [
             linear("trimming: of a history of deletions", lambda c: c.sleep(4), before=trim_deletions),
         ],
     ),
+    Dimension("keys in a cache", 500, put_keys, [Row("eviction", evict_a_key, before=fill_cache, after=remove_quota)]),
     Dimension("keys, with three members", 300, put_keys, [PUT, SNAPSHOT], members=3),
     Dimension(
         "keys with a time to live",

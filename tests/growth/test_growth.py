@@ -16,7 +16,7 @@ PACKAGE = Path(twisted_kv.__file__).parent
 API = Path(__file__).parents[2] / "docs" / "reference" / "api.md"
 TASKS = (
     *("checkpoint", "restart", "snapshot", "expiry", "comparison", "move", "backup", "restore"),
-    *("status", "metrics", "trimming", "sweeper"),
+    *("status", "metrics", "trimming", "sweeper", "eviction"),
 )
 ROW = Row("", lambda _: None)
 

@@ -14,9 +14,10 @@ def systems():
     """Yield the names of the loggers of all modules and classes."""
     for module in import_modules("twisted_kv.simulation"):
         for value in vars(module).values():
-            if isinstance(value, type) and value.__module__ == module.__name__:
+            # isinstance would make Django load its settings.
+            if issubclass(type(value), type) and value.__module__ == module.__name__:
                 value = getattr(value, "log", None) or Logger(getattr(value, "_log_system", ""))
-            if isinstance(value, Logger) and value.namespace:
+            if type(value) is Logger and value.namespace:
                 yield value.namespace
 
 
