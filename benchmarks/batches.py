@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -16,6 +17,8 @@ from benchmarks.shared.trees import OWN, Tree
 from benchmarks.shared.turns import CLIENTS_CPU, RATE, SERVERS_CPU, Clients, System, Turn, run_by_turns, turn_options
 
 GID: Final = 100
+LEVEL_SECONDS: Final = 5.0
+"""Quotas are refused until a new group has raised its feature level and reported it."""
 
 
 @click.command()
@@ -38,6 +41,7 @@ def command(callers: int, replicas: int, quotas: int, **options: Any) -> int:
             cluster = Cluster([GID], replicas=replicas, tree=tree)
             cluster.start(workspace.children, workspace.servers)
             cluster.join([GID])
+            time.sleep(LEVEL_SECONDS if tree in options_of else 0)
             for number in range(quotas if tree in options_of else 0):  # together, they cover all of the load's keys
                 cluster.run_command("quota", "set", f"q{number}", f"--prefix=key{number or ''}", *options_of[tree])
             system = System("twisted-kv", tuple(cluster.commands(workspace.servers)), tree)

@@ -42,6 +42,10 @@ def access(hosts):
     return read_credentials_file(str(hosts.credentials()))
 
 
+def quota_of(hosts, name):
+    return next(each for each in json.loads(hosts.kv("quota", "list", "--json"))["quotas"] if each["name"] == name)
+
+
 @pytest.mark.parametrize("way", WAYS)
 def test_writing_ten_times_the_quota_harms_no_neighbour(hosts, access, way):
     hosts.kv("quota", "set", way, "--app", way, "--redis-prefix", f"{way}:", "--memory", "16M")
@@ -89,6 +93,20 @@ def test_writing_ten_times_the_quota_harms_no_neighbour(hosts, access, way):
             has_ended.set()
         assert working.result() == neighbour.count(f"neighbour/{way}/") > 0
         assert way != "transaction" or greedy.count("transaction/") == 2 * accepted
-    [quota] = [each for each in json.loads(hosts.kv("quota", "list", "--json"))["quotas"] if each["name"] == way]
+    quota = quota_of(hosts, way)
     assert quota["exhausted"] and quota["rejections"]
     assert 0.9 * LIMIT <= accepted * len(VALUE) <= quota["used"] <= 1.1 * LIMIT
+
+
+def test_a_cache_accepts_ten_times_its_quota_in_small_keys(hosts, access):
+    hosts.kv("quota", "set", "cache", "--prefix", "cache/", "--memory", "16M", "--evict")
+
+    def flood(name):
+        with Clerk(access[0], credentials=access[1], timeout=60) as clerk:
+            for batch in range(30):
+                clerk.put_many({f"cache/{name}/{batch}/{number}": "v" * 10 for number in range(5000)})
+
+    with ThreadPoolExecutor(THREADS) as pool:
+        [*pool.map(flood, range(THREADS))]
+    wait_until(lambda: 0.9 * LIMIT < quota_of(hosts, "cache")["used"] <= LIMIT, "the cache is at its limit")
+    assert quota_of(hosts, "cache")["rejections"] == 0

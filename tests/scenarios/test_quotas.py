@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import count, islice, permutations
 
@@ -224,6 +225,22 @@ def test_a_cache_evicts_unused_keys_instead_of_rejecting_writes(cluster):
     quota = status_of(cluster)
     assert 0.9 * LIMIT < quota.used == stored_bytes(cluster) <= LIMIT
     assert quota.rejections == 0 and 200 < quota.evictions < 225
+
+
+@pytest.mark.long
+def test_eviction_keeps_up_with_a_flood_of_small_keys():
+    """This needs a real store, because eviction takes more processor time than the writes."""
+
+    def flood(name):
+        with blocking.Clerk(store.endpoint, timeout=120) as clerk:
+            for batch in range(10):
+                clerk.put_many({f"cache/{name}/{batch}/{number}": "v" for number in range(5000)})
+
+    with RealStore() as store, blocking.ControllerClerk(store.endpoint) as admin, ThreadPoolExecutor(4) as pool:
+        admin.set_quota("cache", ["cache/"], memory=8 << 20, evict=True)
+        [*pool.map(flood, "abcd")]
+        wait_until(lambda: admin.quotas()[0].used <= 8 << 20, "the cache is within its limit")
+        assert admin.quotas()[0].rejections == 0
 
 
 def test_lowering_the_limit_of_a_cache_evicts_no_more_than_needed(cluster, monkeypatch):

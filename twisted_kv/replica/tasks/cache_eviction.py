@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import accumulate, islice
-from typing import Any, Final
+from typing import Final
 
-from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
@@ -34,14 +33,14 @@ from twisted_kv.state_machine.keys.quota_meters import charge_of, total_size
 from twisted_kv.state_machine.keys.recency import Recency
 from twisted_kv.state_machine.keys.records import revision_in
 from twisted_kv.state_machine.quotas import EvictKeys
-from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, one_slice
+from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work
 
 SAMPLES_PER_KEY: Final = 5
 SAMPLES_MIN: Final = 32
 COMMAND_KEYS_MAX = 500
 COMMAND_CHARACTERS_MAX: Final = 64 * KIB
 COMMANDS_IN_FLIGHT_MAX: Final = 32
-"""Together, these commands evict more keys than clients can write in the same round trip."""
+SORT_WORK_PER_CHANGE: Final = 4 * STEP_WORK
 BAND_DIVISOR: Final = 64
 """Between two ticks, a cache may exceed its limit by the limit divided by this."""
 SORTED_SHARE: Final = 0.9
@@ -49,7 +48,7 @@ SORTED_SHARE: Final = 0.9
 
 
 class _Round:
-    """The evictions from one cache that are in flight together.
+    """One attempt to reach the goal of a cache.
 
     Attributes:
         left: the bytes that remain to be chosen.
@@ -71,7 +70,11 @@ def _nothing_evicted(failure: Failure) -> Done:
 
 
 class CacheEviction:
-    """Shrinks the caches of one group while its member is the leader."""
+    """Shrinks the caches of one group while its member is the leader.
+
+    Attributes:
+        stuck: the caches in which the last attempt found no key to evict.
+    """
 
     def __init__(
         self, parts: MemberParts, replica: Replica, machine: GroupMachine, ledger: QuotaLedger, recency: Recency
@@ -86,20 +89,26 @@ class CacheEviction:
         self._shares: dict[int, int] = {}
         # The average size of the keys or collections that were last evicted from each cache.
         self._victim_bytes: dict[int, int] = {}
+        # The least that each cache has used in this group since it was last within its limit.
+        self._lowest: dict[int, int] = {}
+        self._pending_changes = 0
+        self.stuck: set[int] = set()
         self._is_running = False
         self._task = RunningTasks()
 
     def stop(self) -> None:
         """Stop evicting."""
-        self._goals, self._shares, self._victim_bytes = {}, {}, {}
+        self._goals, self._shares, self._victim_bytes, self.stuck = {}, {}, {}, set()
         self._task.cancel()
 
     def evict_shares(self) -> None:
         """Evict this group's part of each cache's excess, in proportion to its usage. Call this once per tick."""
         self._goals, self._shares, is_near = {}, {}, False
+        lowest, self._lowest = self._lowest, {}
         for id_, own in self._own_sizes().items():
             total, limit = self._ledger.totals.get(id_, 0), self._machine.quotas.by_id[id_].memory
             self._shares[id_] = own * limit // total if total > limit else own
+            self._lowest[id_] = min(own, lowest.get(id_, own)) if total > limit else own
             # If every group evicted a large key for its small part, far too much would be lost.
             part, unit = own - self._shares[id_], min(total - limit, self._victim_bytes.get(id_, 0))
             if part >= unit or self._parts.random.random() * unit < part:
@@ -145,10 +154,10 @@ class CacheEviction:
             self._task.start(self._evict())
 
     async def _evict(self) -> None:
-        replica, machine = self._replica, self._machine
+        replica = self._replica
         try:
             with suppress(*REPEATED_ERRORS):
-                while not await replica.run(one_slice(lambda: machine.sort_some(machine.serving)), never):
+                while not await replica.run(self._sort_some(), never):
                     await deferLater(self._parts.clock, 0)
                 while self._goals and replica.is_leader:
                     for id_ in [*self._goals]:
@@ -165,11 +174,10 @@ class CacheEviction:
         excess = own - self._goals.get(id_, own)
         round_, evicted = _Round(id_, excess), 0
         while quota is not None:
-            logged: list[Deferred[Any]] = []
-            while (round_.left > 0 or round_.collection) and len(logged) < COMMANDS_IN_FLIGHT_MAX:
-                if not (command := await self._replica.run(self._choose(round_), never)).keys:
-                    break
-                logged.append(self._replica.submit(GROUP_COMMANDS.encode(command)).addErrback(_nothing_evicted))
+            commands = await self._replica.run(self._choose_commands(round_), never)
+            logged = [
+                self._replica.submit(GROUP_COMMANDS.encode(each)).addErrback(_nothing_evicted) for each in commands
+            ]
             keys = [key for reply in await gather(logged) for key in reply.value]
             self._ledger.evictions[quota.name] += sum([REDIS_PAGE_MARK not in key for key in keys])
             evicted += len(keys)
@@ -177,9 +185,41 @@ class CacheEviction:
                 break
         if round_.chosen:
             self._victim_bytes[id_] = (excess - round_.left) // len(round_.chosen)
+        if excess > 0:
+            (self.stuck.discard if evicted else self.stuck.add)(id_)
         return evicted > 0 and round_.left > 0
 
     # ── choosing keys ──────────────────────────────────────────────────────────────────────────────
+
+    def _sort_some(self) -> Work[bool]:
+        """Sort one slice of the keys, and more if needed to outpace the writes. Return whether all are sorted."""
+        machine = self._machine
+        if not (served := machine.serving - machine.held):
+            return True
+        order = machine.shard_table.order_of(served, len(machine.configuration.shards))
+        left = SLICE_WORK + SORT_WORK_PER_CHANGE * max(0, order.pending - self._pending_changes)
+        for amount in order.sort():
+            yield amount
+            if (left := left - amount) <= 0:
+                break
+        self._pending_changes = order.pending
+        return left > 0
+
+    def _choose_commands(self, round_: _Round) -> Work[list[EvictKeys]]:
+        """Return one command, or as many as it takes to offset the cache's growth beyond its limit.
+
+        Writes wait for this job, so a flood is slowed to the speed of eviction. A cache that only has to shrink to a
+        lower limit causes short jobs.
+        """
+        own, commands = self._own_size(round_.id), list[EvictKeys]()
+        enough = round_.left - (own - self._lowest.get(round_.id, own))
+        while (round_.left > 0 or round_.collection) and len(commands) < COMMANDS_IN_FLIGHT_MAX:
+            if not (command := (yield from self._choose(round_))).keys:
+                break
+            commands.append(command)
+            if round_.left <= enough:
+                break
+        return commands
 
     def _choose(self, round_: _Round) -> Work[EvictKeys]:
         """Return the next command of a round. It has no keys if none was found."""

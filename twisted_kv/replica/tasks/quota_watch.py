@@ -46,6 +46,8 @@ RESERVE_BYTES_MIN = 1 * MIB
 CACHE_MARGIN_DIVISOR: Final = 16
 CACHE_MARGIN_BYTES_MIN = 4 * MIB
 """A cache that still grows is exhausted once it exceeds its limit by a sixteenth, and by this. Tests lower it."""
+EVICTING_MARGINS: Final = 4
+"""While eviction finds keys, the margin is this many times larger, because a burst of writes arrives before it."""
 
 
 class QuotaWatch:
@@ -199,6 +201,7 @@ class QuotaWatch:
         self._lowest[id_] = lowest = min(own, self._lowest.get(id_, own))
         margin = max(quota.memory // CACHE_MARGIN_DIVISOR, CACHE_MARGIN_BYTES_MIN)
         is_growing = own > lowest + max(self._step(quota), margin // 4)
+        margin *= 1 if id_ in self.eviction.stuck else EVICTING_MARGINS
         return self._ledger.totals[id_] > quota.memory + margin and (is_exhausted or is_growing)
 
     def _with_reserve(

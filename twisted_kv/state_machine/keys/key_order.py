@@ -50,6 +50,11 @@ class KeyOrder:
         self._changed: list[str] = []
         self.is_outdated = False
 
+    @property
+    def pending(self) -> int:
+        """The number of recorded changes that ``sort`` has yet to apply."""
+        return len(self._changed)
+
     def record(self, key: str) -> None:
         """Record that a key was created or deleted."""
         if not self.is_outdated:
