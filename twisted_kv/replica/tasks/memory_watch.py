@@ -22,7 +22,7 @@ from twisted_kv.consensus.types import Entry, NotLeader
 from twisted_kv.constants import KIB, MIB, TICK_SECONDS
 from twisted_kv.errors import DISK_LIMIT_BYTES, Overloaded
 from twisted_kv.memory.disk_space import MEASURE_BYTES
-from twisted_kv.replica.group_memory import UNLIMITED
+from twisted_kv.replica.group_memory import UNLIMITED, Capacity
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
@@ -69,6 +69,7 @@ class MemoryWatch:
         self._machine = machine
         self._checks = Periodic(parts.clock, CHECK_SECONDS, self._check)
         self._unchecked_bytes = 0
+        self._capacity_when_near: Capacity | None = None
         self._is_watching = self._is_logging = False
         self._logged_full_at = -LOG_SECONDS
         self._has_logged_full = self._has_logged_refusal = False
@@ -108,7 +109,7 @@ class MemoryWatch:
         self._memory.disk_spare_bytes = UNLIMITED
         if self._replica.soft_state.leader:
             self._memory.refused_bytes = 0
-        self._expected, self._waiting = {}, {}
+        self._expected, self._waiting, self._capacity_when_near = {}, {}, None
 
     def status(self) -> dict[str, Any]:
         """Return the memory fields for ``twisted-kv status``."""
@@ -202,8 +203,20 @@ class MemoryWatch:
             self._submit(wanted, planned)
         elif not self._memory.can_hold(demanded):
             self._replica.transfer_leadership()
-        capacity = self._memory.group.data_bytes
-        if (excess := planned - capacity + capacity // CACHE_MARGIN_DIVISOR) > 0:
+        self._keep_margin(planned)
+
+    def _keep_margin(self, planned_bytes: int) -> None:
+        """Evict from the caches if the group is nearly full.
+
+        If little memory is really free, the capacity falls with each eviction, because Python keeps the freed memory.
+        That memory can be reused, so the capacity from before the evictions applies unless the group is full.
+        """
+        capacity, before = self._memory.group, self._capacity_when_near
+        is_near = 0 < capacity.data_bytes - planned_bytes < capacity.data_bytes // CACHE_MARGIN_DIVISOR
+        if is_near and before is not None and before.limit_bytes == capacity.limit_bytes:
+            capacity = max(capacity, before)
+        self._capacity_when_near = capacity if is_near else None
+        if (excess := planned_bytes - capacity.data_bytes + capacity.data_bytes // CACHE_MARGIN_DIVISOR) > 0:
             self._evict(excess)
 
     def _wanted_state(self, planned_bytes: int) -> SetFull:
