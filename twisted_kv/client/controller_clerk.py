@@ -285,7 +285,6 @@ class ControllerClerk:
         """Change some of a user's permissions or the rate limit atomically, and keep everything else.
 
         Args:
-            name: the user's name.
             name: the name of an existing user.
             add_reads, add_writes: the key prefixes to grant.
             remove_reads, remove_writes: the key prefixes to revoke, together with any longer prefixes that they cover.
