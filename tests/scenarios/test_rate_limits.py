@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
 from twisted.internet.defer import DeferredList
 
 from twisted_kv import Clerk, Get, Put
+from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers import controller_handlers, rate_limits
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
@@ -178,6 +180,42 @@ def test_the_waiting_requests_are_limited(shared: Shared, monkeypatch: pytest.Mo
     )
     assert all(is_done for is_done, _ in shared.run(shared.flood(700)))
     assert max(most) == rate_limits.WAITING_BYTES_MAX
+
+
+@pytest.mark.parametrize("kind", ["writes", "reads"])
+def test_a_renewal_is_not_delayed_while_no_more_requests_may_wait(
+    shared: Shared, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    def renew() -> Any:
+        return shared.shop.router.change_lease(KEYS[0], LeaseChange("renew", 7))
+
+    shared.run(shared.shop.router.change_lease(KEYS[0], LeaseChange("grant", 7, 60_000)))
+    usual, read = max(shared.seconds(renew) for _ in range(10)), partial(shared.shop.get, KEYS[0], timeout=1.2)
+    shared.run(shared.shop.put("large", "x" * 1000 * 1024))
+    monkeypatch.setattr(rate_limits, "WAITING_BYTES_MAX", 0)
+    ended = shared.flood(700, 1.2) if kind == "writes" else DeferredList([read()], consumeErrors=True)
+    shared.cluster.pass_time(0.1)
+    while not ended.called:
+        assert shared.seconds(renew) < 3 * usual
+    assert {type(result.value) for _, result in shared.run(ended)} == {Overloaded}
+
+
+@pytest.mark.parametrize("waiting_bytes_max", [rate_limits.WAITING_BYTES_MAX, 0])
+def test_a_throttled_clerk_does_not_keep_resending_its_backlog(
+    shared: Shared, monkeypatch: pytest.MonkeyPatch, waiting_bytes_max: int
+) -> None:
+    monkeypatch.setattr(rate_limits, "WAITING_BYTES_MAX", waiting_bytes_max)
+    value, sizes, attempt = "x" * 300_000, [], LeaderClient.attempt
+    puts = DeferredList([shared.shop.put(f"{{tag}}/{n}", value, timeout=9) for n in range(60)], consumeErrors=True)
+    shared.cluster.pass_time(2)
+    monkeypatch.setattr(LeaderClient, "attempt", lambda self, *a: (sizes.append(len(a[1])), attempt(self, *a))[1])
+    shared.cluster.pass_time(2)
+    assert shared.seconds(lambda: shared.shop.router.change_lease(KEYS[0], LeaseChange("renew", 7))) < 0.1
+    shared.cluster.pass_time(4)
+    assert sum(sizes) < 60 * len(value)
+    errors = [result.value for is_done, result in shared.run(puts) if not is_done]
+    assert all(type(error) is Overloaded and "rate limit" in error.text for error in errors)
+    assert 60 - len(errors) >= 8, "the allowance must still be used"
 
 
 def test_each_group_has_its_own_allowance(two_groups: Shared) -> None:

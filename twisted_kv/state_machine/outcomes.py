@@ -61,4 +61,5 @@ Outcome = Done | ErrorOutcome | WrongGroup | Expired | Undecided
 LOCKED: Final = WrongGroup(1, 0, is_locked=True)
 """The outcome for a locked key. It names configuration 1, because 0 would mean that the group has none."""
 THROTTLED: Final = WrongGroup(1, 0, is_locked=True, is_throttled=True)
+TOO_MANY_THROTTLED: Final = ErrorOutcome("Overloaded", "too many calls are waiting for the user's rate limit")
 UNDECIDED: Final = Undecided()

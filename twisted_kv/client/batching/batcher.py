@@ -15,6 +15,7 @@ from operator import attrgetter
 from typing import Any, ClassVar, Final, Protocol
 
 import msgspec
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -371,10 +372,11 @@ class Batcher(ABC):
         kind: WaitKind,
         encode: Callable[[list[Call]], bytes],
         retry_after: float | None = None,
-    ) -> None:
+    ) -> Deferred[None] | None:
         """Resend calls in a long poll, which the leader holds until it can answer one of them.
 
-        With ``retry_after``, a call that times out fails with Overloaded instead of Unavailable.
+        With ``retry_after``, a call that times out fails with Overloaded instead of Unavailable. Return a Deferred that
+        fires when the answer has been handled, or None if nothing was sent.
         """
         now = self._clock.seconds()
         for call in calls:
@@ -393,7 +395,8 @@ class Batcher(ABC):
             body = WAIT_REQUESTS.encode(WaitRequest(kind, encode(calls), seconds, self._router.caller, left))
             request = self._make_request(KV_WAIT, body, calls)
             attempt = self._leader.attempt(KV_WAIT, body, request.seconds_max)
-            attempt.addCallback(self._handle_answer, request).addErrback(self._log_bug)
+            return attempt.addCallback(self._handle_answer, request).addErrback(self._log_bug)
+        return None
 
     def _wait_seconds(self, call: Call, kind: WaitKind, now: float) -> float:
         """Return how long a call may still wait in long polls. A write must end early, to have a known outcome."""

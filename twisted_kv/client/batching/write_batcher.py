@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, cast
 
 from twisted.internet.interfaces import IReactorTime
 
@@ -23,7 +24,9 @@ from twisted_kv.client.routing.failed_attempts import (
     outcome_unknown,
 )
 from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.constants import MIB
 from twisted_kv.errors import by_name
+from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.abort_reasons import AbortKind, parse_abort
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -41,13 +44,17 @@ from twisted_kv.state_machine.commit_commands import (
     DECISION_READS,
     ReadDecisions,
 )
-from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
+from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
+from twisted_kv.state_machine.outcomes import TOO_MANY_THROTTLED
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.transport.protocol import KV_OPEN, KV_WRITE, ErrorAnswer
 
 SESSION_FULL_RETRY_SECONDS: Final = 0.1
 SERIAL_CALLS_MAX: Final = 16
 """Transactions that are decided one at a time wait in small requests, because each decision resends a whole request."""
+THROTTLED_BYTES_MAX: Final = 1 * MIB
+"""While this much waits at the leader for the user's rate limit, further writes are deferred. Each long poll resends
+its calls, so a long backlog would otherwise flood the leader."""
 
 
 class WriteBatcher(Batcher):
@@ -63,9 +70,16 @@ class WriteBatcher(Batcher):
         super().__init__(router, gid, leader, clock)
         self._sessions_to_open: list[Session] = []
         self._opened_count = 0
+        # The writes that wait here for the user's rate limit, and the size of those that wait at the leader.
+        self._deferred: deque[Call] = deque()
+        self._throttled_bytes = 0
+        # Runs after the leader had no room for a throttled write.
+        self._pause = Timer(clock)
 
     def take_queued(self) -> list[Call]:
-        queued = super().take_queued()
+        queued = [*unsettled(self._deferred), *super().take_queued()]
+        self._deferred.clear()
+        self._pause.stop()
         for session in self._sessions_to_open:
             session.opening = False
             queued += session.take_waiting()
@@ -73,10 +87,42 @@ class WriteBatcher(Batcher):
         return queued
 
     def _next_request(self) -> Request | None:
+        while self._queue and (self._throttled_bytes >= THROTTLED_BYTES_MAX or self._pause.is_running):
+            call = self._queue.popleft()
+            if call.verb == CHANGE_LEASE and LEASE_CHANGES.decode(cast(bytes, call.value)).action != "grant":
+                self._lease_changes.append(call)
+            elif not call.settled:
+                self._defer(call)
         calls = [] if self._sessions_to_open else self._take_batch()
         if calls:
             return self._make_request(KV_WRITE, self._encode(calls), calls)
         return self._open_request() if self._sessions_to_open else None
+
+    def _defer(self, call: Call) -> None:
+        """Keep a write until there is room at the leader. It counts as waiting, so that it cannot block its session."""
+        call.last_failure, call.retry_after = RATE_LIMITED, RATE_LIMITED_SECONDS
+        self._deferred.append(call)
+        if not call.has_waited:
+            call.mark_waited()
+
+    def _wait_for_rate_limit(self, calls: list[Call]) -> None:
+        if (poll := self._long_poll(calls, RATE_LIMITED, "write", self._encode, RATE_LIMITED_SECONDS)) is not None:
+            size = sum([call.size for call in calls])
+            self._throttled_bytes += size
+            poll.addCallback(lambda _: self._resume(size))
+
+    def _resume(self, ended_bytes: int = 0) -> None:
+        """Queue the deferred writes for which there is room, or all of them if no long poll is left to trigger this."""
+        self._throttled_bytes -= ended_bytes
+        calls: list[Call] = []
+        room = 0 if self._pause.is_running else THROTTLED_BYTES_MAX - self._throttled_bytes
+        while self._deferred and room > 0:
+            if not (call := self._deferred.popleft()).settled:
+                calls.append(call)
+                room -= call.size if self._throttled_bytes else 0
+        if calls:
+            self._queue.extendleft(reversed(calls))
+            self._flush_in(0)
 
     def _encode(self, calls: list[Call]) -> bytes:
         operations = [
@@ -133,7 +179,7 @@ class WriteBatcher(Batcher):
         if locked:
             self._long_poll(locked, KEY_LOCKED, "write", self._encode)
         if throttled:
-            self._long_poll(throttled, RATE_LIMITED, "write", self._encode, RATE_LIMITED_SECONDS)
+            self._wait_for_rate_limit(throttled)
         if undecided:
             size = SERIAL_CALLS_MAX if executed == 1 and undecided[0].has_waited else len(undecided)
             for first in range(0, len(undecided), size):
@@ -142,6 +188,11 @@ class WriteBatcher(Batcher):
 
     def _on_error(self, call: Call, outcome: ErrorOutcome) -> None:
         """Retry a call that was aborted or met an overloaded shard. Otherwise fail it."""
+        if outcome == TOO_MANY_THROTTLED and not self._stopped:
+            if not self._pause.is_running:
+                self._pause.start(RATE_LIMITED_SECONDS, self._resume)
+            self._defer(call)
+            return
         abort = parse_abort(outcome)
         if outcome.error == "Overloaded":
             # Servers do not store this error as a result, so the same IDs can be used again.

@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.task import deferLater
 
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import COMMAND_BYTES_MAX, MIB
@@ -38,7 +39,7 @@ from twisted_kv.scheduling.callers import CALLER, Caller, UserUsage
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, READS, SCANS, Operation, Write, decode_write
 from twisted_kv.state_machine.commit_commands import WAIT_REQUESTS, WaitRequest
-from twisted_kv.state_machine.outcomes import THROTTLED, Done, ErrorOutcome, Outcome, WrongGroup
+from twisted_kv.state_machine.outcomes import THROTTLED, TOO_MANY_THROTTLED, Done, Outcome, WrongGroup
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.state_machine.users import USER_PREFIX, Users
 from twisted_kv.transport.protocol import ANSWERS, KV_READ, KV_SCAN, KV_WAIT, KV_WRITE, Busy, NotLeading, Outcomes
@@ -50,7 +51,6 @@ WAITING_BYTES_MAX: Final = 32 * MIB
 REQUEST_BYTES_MIN: Final = WAITING_BYTES_MAX // 4096
 TICK_SECONDS: Final = 0.001
 """The shortest wait. It is also the backoff of an older client after a throttled read, which delays all its calls."""
-_TOO_MANY: Final = ErrorOutcome("Overloaded", "too many calls are waiting for the user's rate limit")
 
 
 class _Addressed(msgspec.Struct, array_like=True, gc=False):
@@ -293,10 +293,10 @@ class RateLimits:
         began = self._clock.seconds()
         if not allowance.is_available:
             self._count_throttled(request.user, allowance)
-            if allowance.is_full:
-                return ANSWERS.encode(Busy(self._node, RETRY_SECONDS, leads=True))
             seconds = WAIT_SECONDS if request.poll is None else limit_poll(request.poll.seconds)
-            if not await allowance.wait(request.caller, len(request.body), seconds):
+            if is_full := allowance.is_full:  # pause here, because a client's backoff would also delay its renewals
+                await deferLater(self._clock, RETRY_SECONDS)
+            if is_full or not await allowance.wait(request.caller, len(request.body), seconds):
                 return ANSWERS.encode(Busy(self._node, TICK_SECONDS, leads=True, is_throttled=True))
         cost = named()
         allowance.charge(cost + len(request.body) // UNIT_BYTES)
@@ -316,7 +316,7 @@ class RateLimits:
             return await request.execute(request.body)
         if not allowance.is_available:
             self._count_throttled(request.user, allowance)
-            refusal = _TOO_MANY if allowance.is_full else THROTTLED
+            refusal = TOO_MANY_THROTTLED if allowance.is_full else THROTTLED
             if any(are_free):
                 free = replace(write, operations=tuple(compress(operations, are_free)))
                 return _with_refusals(await request.execute(GROUP_COMMANDS.encode(free)), are_free, refusal)
