@@ -48,7 +48,7 @@ def test_status_of_a_group_that_cannot_serve(command_line: CommandLine, monkeypa
     assert out.decode().splitlines()[-3:] == [
         "not joined: group 101 at tcp:d:1,tcp:e:1",
         "unreachable: tcp:b:1",
-        "group 100 cannot serve: of its 3 servers one answers as a voter",
+        "group 100 cannot serve: it has lost its majority (1 of 3 voters available)",
     ]
     assert command_line.run("status", "--check")[::2] == (4, "")
     status, out, _ = command_line.run("status", "--check", "--json")
@@ -140,7 +140,7 @@ def test_top_prints_the_findings_of_status(command_line: CommandLine, report: di
         "shard 7 moves from group 9 to 100: 2.0 of 8.0 MB, 0.00 MB/s",
         "group 100 has left and holds nothing more: it may be shut down",
         "group 9 has left and is still needed for data that it holds; none of its servers answers",
-        "not of group 100, though listed there: tcp:x:1 is a controller",
+        "wrong address in group 100: tcp:x:1 is a controller",
         "unreachable: tcp:b:1",
     ]
 

@@ -135,8 +135,8 @@ def test_a_status_lists_servers_of_another_group(capfd: pytest.CaptureFixture[st
     strangers = [{"endpoint": "tcp:a:1", "listed": 100, "gid": 7}, {"endpoint": "tcp:b:1", "listed": 100, "gid": 0}]
     render.write_status(report(strangers=strangers), as_json=False)
     out = capfd.readouterr().out
-    assert "not of group 100, though listed there: tcp:a:1 is a server of group 7\n" in out
-    assert "not of group 100, though listed there: tcp:b:1 is a controller\n" in out
+    assert "wrong address in group 100: tcp:a:1 is a server of group 7\n" in out
+    assert "wrong address in group 100: tcp:b:1 is a controller\n" in out
 
 
 def test_a_status_shows_whether_a_removed_group_is_needed(capfd: pytest.CaptureFixture[str]) -> None:

@@ -43,13 +43,13 @@ def test_servers_with_new_directories_are_not_the_group_that_joined() -> None:
     """They have a majority and a leader, but no data, and serve nothing."""
     [lack] = find_outages(1, members(1), {7: 3}, {7: members(1, 2, 3, other_group_joined=True)})
     assert lack == Outage(7, servers=3, voters=3, leader=True, other_group_joined=True)
-    assert "other directories" in outage_text(lack)
+    assert "not using the registered directories" in outage_text(lack)
 
 
 def test_clients_cannot_find_a_leader_that_is_not_listed() -> None:
     """``readdress`` was given two of three addresses."""
     [lack] = find_outages(1, members(1), {7: 2}, {7: members(1, 2, leader=3)})
-    assert lack.unlisted == 3 and "node 3, is missing" in outage_text(lack)
+    assert lack.unlisted == 3 and "missing the address of its leader, node 3" in outage_text(lack)
     assert find_outages(1, members(1), {7: 2}, {7: members(1, 2, leader=2)}) == []
     # The third one may only be slow.
     assert find_outages(1, members(1), {7: 3}, {7: members(1, 2, leader=3)}) == []
@@ -64,7 +64,7 @@ def test_a_single_recovered_server_does_not_stop_its_group() -> None:
 
 def test_a_recovered_group_serves_only_after_some_time() -> None:
     [lack] = find_outages(1, members(1), {7: 1}, {7: members(1, recovering=True)})
-    assert outage_text(lack) == ("group 7 cannot serve yet: it was recovered, and looks for its shards")
+    assert outage_text(lack) == ("group 7 cannot serve yet: it was recovered, and can take a minute to find its shards")
 
 
 def test_a_group_without_its_last_entries_does_not_serve() -> None:
@@ -74,21 +74,23 @@ def test_a_group_without_its_last_entries_does_not_serve() -> None:
     ]
     [lack] = find_outages(1, members(1), {7: 3}, {7: old})
     assert lack == Outage(7, servers=3, voters=3, leader=False, missing=6)
-    assert "last 6 entries" in outage_text(lack)
+    assert "missing on all running servers (at least 6)" in outage_text(lack)
     [lack] = find_outages(1, members(1), {7: 3}, {7: [*old[:2], *members(3, leader=0, last=9)]})
     assert not lack.missing, "the third one has all"
 
 
 def test_messages() -> None:
     [controller, group] = find_outages(3, members(1), {7: 3}, {7: members(1, 2, leader=0)})
-    assert outage_text(controller) == "the controllers cannot serve: of their 3 servers one answers as a voter"
+    assert outage_text(controller) == (
+        "the controllers cannot serve: they have lost their majority (1 of 3 voters available)"
+    )
     assert outage_text(group) == "group 7 cannot serve: it has no leader"
 
 
 def test_a_group_that_reaches_no_controller_serves_nothing() -> None:
     """As one whose options name controllers that were replaced."""
     [lack] = find_outages(1, members(1), {7: 3}, {7: members(1, 2, 3, configuration=0)})
-    assert lack.unconfigured and "reaches no controller" in outage_text(lack)
+    assert lack.unconfigured and "cannot reach the controllers" in outage_text(lack)
     assert (
         find_outages(1, members(1), {7: 3}, {7: [*members(1, 2, configuration=0), *members(3, configuration=4)]}) == []
     )

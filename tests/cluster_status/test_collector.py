@@ -300,7 +300,7 @@ def test_controllers_that_lead_side_by_side_cannot_serve() -> None:
     """Each makes its own configurations. A leader that was deposed is another matter."""
     one, other = (controller(node) | {"role": "leader", "peers": {node: f"c{node}"}} for node in (1, 3))
     (outage,) = FakeServers(c1=one, c3=other).status("c1", "c2", "c3")["unserved"]
-    assert outage["rivals"] == ["c1", "c3"] and "c1 and c3 lead side by side" in outage_text(from_plain(Outage, outage))
+    assert outage["rivals"] == ["c1", "c3"] and "c1 and c3 are each a leader" in outage_text(from_plain(Outage, outage))
     grown = other | {"peers": PEERS}
     assert FakeServers(c1=one, c3=grown).status("c1", "c2", "c3")["unserved"][0]["rivals"] == ["c1", "c3"]
     assert "unserved" not in FakeServers(c1=one | {"peers": PEERS}, c3=grown).status("c1", "c2", "c3")

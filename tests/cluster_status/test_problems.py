@@ -84,27 +84,29 @@ def test_every_problem_has_a_message() -> None:
     report = from_plain(ClusterReport, found)
     assert warning_lines(report) == [
         "the newest configuration is unknown until the controllers have a leader",
-        "WARNING: tcp:h:1, tcp:i:1: no answer, and no controllers of the cluster shown here. Unless they were "
-        "replaced or left out of a recovery, this is another cluster than yours, such as an old kv-node",
+        "WARNING: tcp:h:1, tcp:i:1 did not respond, and are not controllers of the cluster shown here. Unless they "
+        "were replaced or left out of a recovery, this is the wrong cluster, such as an old kv-node",
         "tcp:g:1 is a controller of another cluster, 5f00: stop it, or correct the address",
         "group 7 has left and holds nothing more: it may be shut down",
         "group 8 has left and may still be needed: some groups have not reported which shards they wait for;"
         " none of its servers answers",
-        "not of group 7, though listed there: tcp:a:1 is a server of group 8",
+        "wrong address in group 7: tcp:a:1 is a server of group 8",
         "not joined: group 9 at tcp:b:1,tcp:c:1",
         "group 7 has configuration 5, which the controllers have lost: recover these from newer directories",
         "unreachable: host l, with a server of group 7, a server of group 7",
         "unreachable: tcp:d:1",
         "tcp:d:1: its certificate is not for this host",
         "the controllers cannot serve: they have no leader",
-        "group 7 has 3 servers, but fewer addresses, so clients may not find its leader: name all with readdress",
-        "node 3 of group 7 runs at tcp:j:1, where clients do not look for it: name all addresses with readdress",
-        "the disk of node 2 of group 7 is full: until there is room it neither leads nor votes",
-        "the disk of node 1 of the controllers is full: until there is room it neither leads nor votes",
+        "the controllers do not list all 3 servers of group 7, so clients may not find its leader: run readdress with "
+        "all of the group's addresses",
+        "node 3 of group 7 runs at tcp:j:1, but the controllers list an outdated address: run readdress with all of "
+        "the group's addresses",
+        "the disk of node 2 of group 7 is full: it cannot lead or vote until you free up space",
+        "the disk of node 1 of the controllers is full: it cannot lead or vote until you free up space",
         "128 shards belong to no group",
-        "group 7 waits for shard 3, which its last group no longer has: if that group was started with other "
-        "directories, put its own back; else correct its address, or restore a backup. If lost servers of group 7 had "
-        "taken the data over, the recovered group goes on after a minute",
+        "group 7 waits for shard 3, which its last group no longer has: if that group was started with the wrong "
+        "directories, put the original ones back; otherwise, correct its address or restore a backup. If group 7 was "
+        "recovered, it continues without this data after a minute",
         "shard 4 cannot move to group 8: group 7 continues to serve it. Repair group 8, or cancel the move with "
         "twisted-kv move or twisted-kv leave 8",
         "shards 1-2 cannot be read: no response",
@@ -122,10 +124,10 @@ def test_every_problem_has_a_message() -> None:
         "node 6, a spare of group 7, is not ready: 1001 entries behind",
         "node 3 of group 7 is catching up, and does not count as a copy until then",
         "WARNING: group 7 is degraded: until its second server votes again, new writes are on one disk only",
-        "WARNING: the failure of host k alone would stop group 7: spread the voters and controllers over more hosts",
-        "WARNING: group 7 reaches no controller, so it follows no changes and notices no older copies: see its "
+        "WARNING: host k is a single point of failure for group 7: spread the voters and controllers over more hosts",
+        "WARNING: group 7 cannot reach the controllers, so it cannot apply changes or detect rollbacks: check its "
         "--controller",
-        "node 2 of group 7 hears nothing of its leader: check the link between them",
+        "node 2 of group 7 cannot reach its leader: check the network link between them",
         "WARNING: a text",
     ]
     assert set(found) == set(ClusterReport.__struct_fields__)

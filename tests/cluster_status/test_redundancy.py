@@ -59,8 +59,8 @@ def test_a_former_leader_does_not_count() -> None:
 @pytest.mark.parametrize(
     ("fields", "advice"),
     [
-        ({"leader": 0, "voters": 2}, "one answers as a voter; its log says why it does not go on alone"),
-        ({"voter": False, "voters": 1}, "none answers as a voter; start the last one that voted"),
+        ({"leader": 0, "voters": 2}, "(1 of 2 voters available); the remaining server's log says why it cannot"),
+        ({"voter": False, "voters": 1}, "(0 of 2 voters available); start the most recent voter"),
     ],
 )
 def test_one_of_two_that_cannot_serve(fields: dict[str, Any], advice: str) -> None:
@@ -100,13 +100,13 @@ def test_servers_that_catch_up_are_no_copies() -> None:
 
 def test_a_leader_that_only_this_command_does_not_reach_is_no_missing_leader() -> None:
     report = status(3, {2: {"role": "candidate", "leader": 0}, 3: {}}, voters=3)
-    assert lines(report)[-1].startswith("node 1 leads group 7 and does not answer here: if that lasts, the link")
+    assert lines(report)[-1].startswith("node 1 leads group 7 but does not respond to this machine: if that")
     assert not any("no leader" in problem.details for problem in problems(report) if problem.group == 7)
 
 
 def test_a_broken_link_to_a_leader_is_named_and_hosts_get_no_advice_about_a_file() -> None:
     report = status(3, {1: {}, 2: {"role": "candidate", "leader": 0}, 3: {}}, voters=3)
-    text = "node 2 of group 7 hears nothing of its leader: check the link between s1 and s2"
+    text = "node 2 of group 7 cannot reach its leader: check the network link between s1 and s2"
     assert warning_lines(report)[0].startswith(f"{text}; if it has moved")
     report.placement = PlacementStatus(0, None, [])
     assert warning_lines(report) == [text]

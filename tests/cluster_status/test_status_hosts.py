@@ -69,7 +69,7 @@ def test_two_voters_on_one_host_make_it_critical() -> None:
     assert lines_below_table(report) == [
         "controllers: survives 1 further host failure",
         "group 7: survives no further host failure",
-        f"WARNING: the failure of host c alone would stop group 7{SPREAD}",
+        f"WARNING: host c is a single point of failure for group 7{SPREAD}",
     ]
     assert report.survives[1].now == 1, "the released field counts servers"
 
@@ -85,8 +85,8 @@ def test_a_group_of_two_needs_the_hosts_of_the_controllers() -> None:
     assert lines_below_table(cluster("abc", "bc", dead="a")) == [
         "controllers, group 7: survives no further host failure",
         "unreachable: tcp:a:101 (node 1 of the controllers)",
-        f"WARNING: the failure of host b alone would stop group 7{SPREAD}",
-        f"WARNING: the failure of host c alone would stop group 7{SPREAD}",
+        f"WARNING: host b is a single point of failure for group 7{SPREAD}",
+        f"WARNING: host c is a single point of failure for group 7{SPREAD}",
     ]
 
 
@@ -131,10 +131,10 @@ def test_hosts_fail_in_the_worst_order(voters: str, spares: str, controllers: st
 @pytest.mark.parametrize(
     ("before", "gid", "host", "stopped"),
     [
-        (("abc", "abc"), 7, "c", "host c alone would stop group 7"),
-        (("abc", "abc", "", "b"), 7, "c", "host c alone would stop group 7"),
+        (("abc", "abc"), 7, "c", "host c is a single point of failure for group 7"),
+        (("abc", "abc", "", "b"), 7, "c", "host c is a single point of failure for group 7"),
         (("abc", "abc", "", "b"), 7, "d", ""),
-        (("abc", "ac"), 0, "c", "host c alone would stop the controllers, group 7"),
+        (("abc", "ac"), 0, "c", "host c is a single point of failure for the controllers, group 7"),
         (("abc", "acc"), 7, "c", ""),
         (("aaa", "aaa"), 7, "a", ""),
     ],
@@ -144,11 +144,11 @@ def test_a_replacement_that_makes_a_host_critical_is_warned_of(before: Any, gid:
     listed = endpoints(before[1 if gid else 0], gid or 1)
     change = ServerChange(gid, (4, f"tcp:{host}:999"), 2)
     warnings = server_warnings(cluster(*before), formed_members(listed, listed), change)
-    assert warnings == ([f"warning: after this change, the failure of {stopped}"] if stopped else [])
+    assert warnings == ([f"warning: after this change, {stopped}"] if stopped else [])
 
 
 def test_a_new_group_that_depends_on_a_host_is_warned_of() -> None:
     join = Join(tuple((gid, (*endpoints(hosts, gid).values(),)) for gid, hosts in ((8, "abb"), (9, "abc"))))
     assert change_warnings(cluster("abc", "abc"), join) == [
-        "warning: after this change, the failure of host b alone would stop group 8"
+        "warning: after this change, host b is a single point of failure for group 8"
     ]

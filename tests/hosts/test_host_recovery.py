@@ -11,6 +11,7 @@ from twisted_kv.admin import group_changes
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.errors import BadRequest, CommandRefused
 from twisted_kv.hosts.host_recovery import UNACCEPTED, HostRecovery
+from twisted_kv.state_machine import claims
 from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.transport.protocol import Iam
@@ -111,6 +112,11 @@ def test_rejected_groups_do_not_keep_the_others_offline(recover):
         "group 3 serves again",
         "error: outdated 1",
     ]
+
+
+def test_the_advice_names_the_command_that_was_run(recover):
+    events = recover([original(LOCAL)], owner="original", errors={1: BadRequest(claims._ACCEPT_LOSS)})
+    assert events[-1].endswith("repeat recover with --newer-servers-lost")
 
 
 def test_no_group_is_submitted_after_a_failed_check(recover):

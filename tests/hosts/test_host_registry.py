@@ -244,7 +244,7 @@ def test_a_new_leader_does_not_call_most_hosts_silent_before_they_could_report()
     for _ in range(2):
         leader.clock.advance(4)
         leader.observer.note_leadership()
-    assert "half of the hosts or more are silent" in leader.ask("list").steps[0].text
+    assert "at least half of the hosts are unresponsive" in leader.ask("list").steps[0].text
 
 
 def test_a_maintenance_is_not_decided_while_a_step_is_taken():

@@ -105,7 +105,7 @@ def test_a_host_that_is_refused_says_what_to_do_and_changes_nothing(hosts, tmp_p
     assert "add a host first" in hosts.kv("host", "remove", hosts.address(2), status=1)
     hosts.kill(2, signum=signal.SIGTERM)
     hosts.restart(2, "--join", replace(token, cluster="0123456789ab").text)
-    assert "and the token to another one (0123456789ab…): leave out --join" in hosts.refusal(2)
+    assert "but the token is for another cluster (0123456789ab…): leave out --join" in hosts.refusal(2)
     shutil.copytree(hosts.data(2), hosts.data(3))
     hosts.restart(2, "--join", expiring)
     assert hosts.settle(1, 2) == placed

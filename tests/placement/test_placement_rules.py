@@ -138,7 +138,7 @@ def test_nothing_changes_while_half_of_the_hosts_are_silent():
     for name in ("h0001", "h0004", "h0005"):
         cluster.lose(name)
     [step] = cluster.settle()
-    assert "half of the hosts or more are silent (h0001, h0004, h0005)" in step.text and not cluster.taken
+    assert "half of the hosts are unresponsive (h0001, h0004, h0005)" in step.text and not cluster.taken
 
 
 def test_a_silent_host_without_servers_counts_too():
@@ -146,7 +146,7 @@ def test_a_silent_host_without_servers_counts_too():
     [spare] = cluster.rows.keys() - cluster.hosts_of(1)
     for name in (spare, cluster.hosts_of(1)[1]):
         cluster.lose(name)
-    assert "half of the hosts or more" in cluster.settle()[0].text
+    assert "at least half of the hosts" in cluster.settle()[0].text
 
 
 def test_hosts_that_were_replaced_do_not_count_as_silent():
@@ -266,7 +266,7 @@ def test_a_group_whose_hosts_are_lost_needs_an_administrator():
     cluster = cluster_of(3, replicas=1)
     [name] = cluster.hosts_of(1)
     cluster.lose(name)
-    advice = "bring that back, or else restore a backup. If it was new, twisted-kv leave 1 cancels the moves to it"
+    advice = "start these hosts, or restore a backup. If it was new, twisted-kv leave 1 cancels the moves to it"
     assert ("blocked", f"group 1 has no majority without {name}: {advice}") in texts(cluster.settle())
 
 

@@ -74,7 +74,9 @@ def test_before_the_first_answer() -> None:
     silent = {"controller": [], "groups": {}, "config": {}, "unreachable": ["tcp:c:1"]}
     parts = state_of(silent | {"unserved": [{"group": "controller", "servers": 3, "voters": 0, "leader": False}]})
     assert (parts["cluster"]["configuration"], parts["cluster"]["trouble"]) == (None, None)
-    assert group(parts, "controller")["trouble"].endswith("cannot serve: of their 3 servers none answers as a voter")
+    assert group(parts, "controller")["trouble"].endswith(
+        "cannot serve: they have lost their majority (0 of 3 voters available)"
+    )
     [line] = group(parts, "controller")["members"]
     assert (line["endpoint"], line["role"], line["wrong"]) == ("tcp:c:1", "silent", "does not answer")
 

@@ -169,7 +169,7 @@ def outage_text(outage: Outage) -> str:
     """Return a human-readable description of an outage.
 
     >>> outage_text(Outage(7, servers=3, voters=1, leader=False))
-    'group 7 cannot serve: of its 3 servers one answers as a voter'
+    'group 7 cannot serve: it has lost its majority (1 of 3 voters available)'
     >>> outage_text(Outage("controller", servers=3, voters=2, leader=False))
     'the controllers cannot serve: they have no leader'
     >>> outage_text(Outage(7, servers=3, voters=2, leader=False))
@@ -177,48 +177,47 @@ def outage_text(outage: Outage) -> str:
     >>> outage_text(Outage(7, servers=3, voters=3, leader=False, missing=12)).partition(":")[0]
     'group 7 cannot serve'
     >>> outage_text(Outage(7, servers=2, voters=2, leader=True, unlisted=3))
-    'group 7 cannot serve: the address of its leader, node 3, is missing: readdress it'
+    'group 7 cannot serve: the controllers are missing the address of its leader, node 3: run readdress'
     """
     title = group_title(outage.group)
     its, it_has = ("their", "they have") if outage.group == "controller" else ("its", "it has")
     if outage.other_group_joined:
         return (
-            f"{title} cannot serve: its servers have joined with other directories. If they were started with empty "
-            "ones, put those back that they had; recovered ones need readdress, but if recover was not given all "
-            "directories, first try to start the servers of the others: that loses nothing"
+            f"{title} cannot serve: its servers are not using the registered directories. If they were started with "
+            "empty directories, put the original ones back. After a recovery, run readdress; but if recover was not "
+            "given all directories, first try to start the other servers, which loses nothing"
         )
     if outage.rivals:
         return (
-            f"{title} cannot serve: {' and '.join(outage.rivals)} lead side by side, since one has an older copy "
-            "or an earlier recovery of the directory: change nothing, compare the output of twisted-kv -c ENDPOINT "
-            "audit for each, and stop the controllers that lack the last changes"
+            f"{title} cannot serve: split brain. {' and '.join(outage.rivals)} are each a leader, because one runs "
+            "from an older copy or an earlier recovery of its directory. Change nothing, compare the output of "
+            "twisted-kv -c ENDPOINT audit for each, and stop the controllers that are missing the latest changes"
         )
     if outage.disks:
         nodes = ", ".join(map(str, outage.disks))
         disks = f"disks of nodes {nodes} are" if outage.disks[1:] else f"disk of node {nodes} is"
         return f"{title} cannot serve: the {disks} full or stalled"
     if outage.unchecked:
-        return f"{title} cannot serve: it has started, but reaches no controller: see its option --controller"
+        return f"{title} cannot serve: it has started, but cannot reach the controllers: check its --controller"
     if outage.missing:
         return (
-            f"{title} cannot serve: the last {outage.missing} entries that it had committed are on no server that "
-            "answers, nor are any that it had not reported yet: start one that has them; if all directories are older "
-            "copies, recover --again accepts the loss"
+            f"{title} cannot serve: committed log entries are missing on all running servers (at least "
+            f"{outage.missing}). Start a server that has them; if all directories are older copies, recover --again "
+            "accepts the loss"
         )
     servers, voters = outage.servers, outage.voters
     if voters >= (outage.needed or servers // 2 + 1):
         if outage.leader and outage.unconfigured:
-            return f"{title} cannot serve: it has joined, but reaches no controller: see its option --controller"
+            return f"{title} cannot serve: it has joined, but cannot reach the controllers: check its --controller"
         if outage.leader and outage.recovering:
-            return f"{title} cannot serve yet: it was recovered, and looks for its shards"
+            return f"{title} cannot serve yet: it was recovered, and can take a minute to find its shards"
         if outage.unlisted:
-            leader = outage.unlisted
-            return f"{title} cannot serve: the address of its leader, node {leader}, is missing: readdress it"
+            address = f"the address of its leader, node {outage.unlisted}"
+            return f"{title} cannot serve: the controllers are missing {address}: run readdress"
         return f"{title} cannot serve: {it_has} no leader"
-    count = {0: "none", 1: "one"}.get(voters, str(voters))
-    text = f"{title} cannot serve: of {its} {servers} servers {count} answer{'' if voters > 1 else 's'} as a voter"
+    text = f"{title} cannot serve: {it_has} lost {its} majority ({voters} of {servers} voters available)"
     if not outage.pair:
         return text
     if voters:
-        return f"{text}; its log says why it does not go on alone"
-    return f"{text}; start the last one that voted, with its directory: it has the newest writes"
+        return f"{text}; the remaining server's log says why it cannot continue alone"
+    return f"{text}; start the most recent voter with its directory, which has the newest writes"

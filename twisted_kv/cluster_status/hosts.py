@@ -201,7 +201,7 @@ def host_cells(host: HostReport) -> tuple[str, str]:
 
 def critical_text(host: str, groups: Sequence[GroupName]) -> str:
     """Return the message for a host on which groups depend."""
-    return f"the failure of host {host} alone would stop {', '.join(map(group_title, groups))}"
+    return f"host {host} is a single point of failure for {', '.join(map(group_title, groups))}"
 
 
 # ── changes ────────────────────────────────────────────────────────────────────────────────────────

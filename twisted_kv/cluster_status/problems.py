@@ -41,6 +41,7 @@ STALL_MS_MAX: Final = 400.0
 """Blocking the reactor for longer causes an election."""
 LOCK_SECONDS_MAX: Final = 3.0
 """A lock older than this is reported. If its coordinating group works, a transaction ends sooner."""
+_READDRESS: Final = "run readdress with all of the group's addresses"
 
 
 class Severity(IntEnum):
@@ -168,16 +169,13 @@ def _of_service(report: ClusterReport) -> Iterator[Problem]:
         severity = Severity.DEGRADED if report.is_served_elsewhere(outage.group) else Severity.OUTAGE
         yield Problem(ProblemKind.UNSERVED, severity, outage_text(outage), outage.group)
     for gid, servers in report.missing_addresses.items():
-        text = (
-            f"group {gid} has {servers} servers, but fewer addresses, so clients may not find its leader: name all "
-            "with readdress"
-        )
-        yield Problem(ProblemKind.MISSING_ADDRESSES, Severity.DEGRADED, text, gid)
+        text = f"the controllers do not list all {servers} servers of group {gid}, so clients may not find its leader"
+        yield Problem(ProblemKind.MISSING_ADDRESSES, Severity.DEGRADED, f"{text}: {_READDRESS}", gid)
     for server in report.moved:
-        text = f"runs at {server.endpoint}, where clients do not look for it: name all addresses with readdress"
+        text = f"runs at {server.endpoint}, but the controllers list an outdated address: {_READDRESS}"
         yield _of_server(ProblemKind.MOVED, server, f"{server_title(server)} {text}")
     for server in report.without_room:
-        text = f"the disk of {server_title(server)} is full: until there is room it neither leads nor votes"
+        text = f"the disk of {server_title(server)} is full: it cannot lead or vote until you free up space"
         yield _of_server(ProblemKind.WITHOUT_ROOM, server, text)
     if report.ownerless:
         count = report.ownerless
@@ -223,7 +221,7 @@ def _of_redundancy(report: ClusterReport) -> Iterator[Problem]:
             )
             yield Problem(ProblemKind.CRITICAL_HOST, Severity.DANGER, text, host=host.address)
     for gid in report.cut_off:
-        text = "reaches no controller, so it follows no changes and notices no older copies: see its --controller"
+        text = "cannot reach the controllers, so it cannot apply changes or detect rollbacks: check its --controller"
         yield Problem(ProblemKind.CUT_OFF, Severity.DANGER, f"group {gid} {text}", gid)
     for server in report.unreached:
         yield _of_server(ProblemKind.UNREACHED, server, _unreached_text(server, report))
@@ -232,8 +230,8 @@ def _of_redundancy(report: ClusterReport) -> Iterator[Problem]:
             servers = [each for host in report.hosts for each in host.servers]
             at = next((f" at {each.endpoint}" for each in servers if (each.group, each.node) == (group, node)), "")
             text = (
-                f"node {node}{at} leads {group_title(group)} and does not answer here: if that lasts, the link from "
-                "this machine to it is broken"
+                f"node {node}{at} leads {group_title(group)} but does not respond to this machine: if that "
+                "persists, check the network link"
             )
             yield Problem(ProblemKind.UNREACHED, Severity.DEGRADED, text, group, node)
 
@@ -297,10 +295,10 @@ def _unreached_text(server: AffectedServer, report: ClusterReport) -> str:
     members = report.all_groups.get(server.group, [])
     ends = [each.endpoint for each in members if each.node == server.node or each is leader_of(members)]
     link = f"between {' and '.join(ends)}" if len(ends) == 2 else "between them"
-    text = f"{server_title(server)} hears nothing of its leader: check the link {link}"
+    text = f"{server_title(server)} cannot reach its leader: check the network link {link}"
     if report.placement is not None:
         return text
-    advice = "stop its old machine, and list the present addresses of its group as peer in its file"
+    advice = "stop its old machine, and list its group's current addresses as peer in its file"
     return f"{text}; if it has moved, {advice}"
 
 
@@ -318,8 +316,8 @@ def _learner_text(server: LearnerStatus) -> str:
 
 def _other_controllers_text(endpoints: Sequence[str]) -> str:
     return (
-        f"{', '.join(endpoints)}: no answer, and no controllers of the cluster shown here. Unless they were "
-        "replaced or left out of a recovery, this is another cluster than yours, such as an old kv-node"
+        f"{', '.join(endpoints)} did not respond, and are not controllers of the cluster shown here. Unless they "
+        "were replaced or left out of a recovery, this is the wrong cluster, such as an old kv-node"
     )
 
 
@@ -332,8 +330,8 @@ def _gone_shards_text(gid: int, shards: Sequence[int]) -> str:
     named = f"shard{'s' if len(shards) > 1 else ''} {format_ranges([*shards])}"
     whose = "their last groups no longer have" if len(shards) > 1 else "its last group no longer has"
     advice = (
-        "if that group was started with other directories, put its own back; else correct its address, or restore a "
-        f"backup. If lost servers of group {gid} had taken the data over, the recovered group goes on after a minute"
+        "if that group was started with the wrong directories, put the original ones back; otherwise, correct its "
+        f"address or restore a backup. If group {gid} was recovered, it continues without this data after a minute"
     )
     return f"group {gid} waits for {named}, which {whose}: {advice}"
 
@@ -349,9 +347,9 @@ def _wrong_group_text(server: MisplacedServer, left: Container[int] = ()) -> str
     """Return the message for a server that is listed in one group but belongs to another.
 
     >>> _wrong_group_text(MisplacedServer("tcp:a:1", listed=7, gid=8))
-    'not of group 7, though listed there: tcp:a:1 is a server of group 8'
+    'wrong address in group 7: tcp:a:1 is a server of group 8'
     >>> _wrong_group_text(MisplacedServer("tcp:a:1", listed=7, gid=7))
-    'not of group 7, though listed there: tcp:a:1 is a server of another group with this gid'
+    'wrong address in group 7: tcp:a:1 is a server of another group with this gid'
     >>> _wrong_group_text(MisplacedServer("tcp:a:1", listed=7, gid=7), left=[7]).partition("; ")[2]
     'if it was recovered, readdress it'
     """
@@ -359,7 +357,7 @@ def _wrong_group_text(server: MisplacedServer, left: Container[int] = ()) -> str
     if server.gid == server.listed:
         advice = "; if it was recovered, readdress it" if server.gid in left else ""
         actual = f"a server of another group with this gid{advice}"
-    return f"not of group {server.listed}, though listed there: {server.endpoint} is {actual}"
+    return f"wrong address in group {server.listed}: {server.endpoint} is {actual}"
 
 
 def _removed_group_text(gid: int, state: str, answers: bool) -> str:

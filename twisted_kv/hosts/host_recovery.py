@@ -170,8 +170,8 @@ class HostRecovery:
                     *reached, newer_servers_lost=newer_servers_lost, warn=self._report, on_wait=self._report
                 )
             except BadRequest as error:
-                self._report(f"group {server.gid} was rejected: {error}")
-                errors.append(error)
+                errors.append(BadRequest(error.text.replace("repeat readdress with", "repeat recover with")))
+                self._report(f"group {server.gid} was rejected: {errors[-1]}")
             else:
                 self._report(f"group {server.gid} serves again")
         if errors:

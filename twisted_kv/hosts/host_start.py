@@ -200,7 +200,7 @@ class HostStart:
         cluster, path = stored.assignment.cluster, self._directory.path
         if token is not None and not token.is_for(cluster):
             raise StartRefused(
-                f"{path} belongs to cluster {cluster or '(still being founded)'}, and the token to another one "
+                f"{path} belongs to cluster {cluster or '(still being founded)'}, but the token is for another cluster "
                 f"({token.cluster}…): leave out --join, or name an empty directory with --data"
             )
         if self._settings.insecure and stored.row.address.scheme == "tls":
@@ -249,7 +249,7 @@ class HostStart:
         for replica in self._found:
             if not token.is_for(replica.cluster):
                 raise StartRefused(
-                    f"{replica.path} belongs to cluster {replica.cluster}, and the token to another one "
+                    f"{replica.path} belongs to cluster {replica.cluster}, but the token is for another cluster "
                     f"({token.cluster}…): move that directory away, or use a token of its cluster"
                 )
         record = self._with_found(record, self._found[0].cluster if self._found else "")

@@ -86,9 +86,9 @@ def is_majority_silent(hosts: Sequence[HostState]) -> bool:
 def _reason_to_stop(layout: Layout) -> PlacementStep | None:
     if is_majority_silent(layout.hosts):
         silent = ", ".join([host.name for host in layout.hosts if host.row.state == "active" and not host.answers])
-        advice = "if some are lost for good, remove them with twisted-kv host remove"
+        advice = "if some are permanently lost, remove them with twisted-kv host remove"
         return PlacementStep(
-            Action.WAIT, f"nothing is changed while half of the hosts or more are silent ({silent}); {advice}"
+            Action.WAIT, f"no server is replaced while at least half of the hosts are unresponsive ({silent}); {advice}"
         )
     for gid, state in layout.groups.items():
         if state.configuration > layout.configuration.num:
@@ -186,7 +186,7 @@ class _Repair:
             way_out = "run twisted-kv recover on one of its hosts" if len(lost) < len(servers) else "restore a backup"
             if self._gid in self._layout.configuration.groups and len(lost) == len(servers):
                 way_out += f". If it was new, twisted-kv leave {self._gid} cancels the moves to it"
-            text = f"{self._name} has no majority without {', '.join(lost)}: bring that back, or else {way_out}"
+            text = f"{self._name} has no majority without {', '.join(lost)}: start these hosts, or {way_out}"
             return self._step(Action.BLOCKED, text)
         founder = next((each for each in servers if each.server.stage == "founds"), None)
         return self._step(Action.WAIT, f"{founder.text} starts" if founder else f"no leader of {self._name} answers")

@@ -33,7 +33,7 @@ COPIED: Final = (
     "directory. To move it here, stop that server, and copy its directory again"
 )
 ABANDONED: Final = (
-    "this group was given up with twisted-kv abandon, so its servers cannot return with their directories. To use the "
+    "this group was abandoned (twisted-kv abandon), so its servers cannot return with their directories. To use the "
     "machines again, start a new group with empty directories"
 )
 EXCLUDED: Final = (

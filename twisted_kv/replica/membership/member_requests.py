@@ -41,8 +41,8 @@ ANSWERS_SECONDS_MAX: Final = 2 * ELECTION_TICKS * TICK_SECONDS
 """A voter that has not responded to a new leader for this long is inactive, or is still copying the data."""
 CHANGED_MEANWHILE: Final = ErrorOutcome("Unavailable", "the members were changed by somebody else meanwhile: try again")
 OUTDATED_ADDRESS: Final = (
-    "node {0} does not know its present address, so a new server could not answer it: start it with --peer "
-    "{0}=ADDRESS in place of --join, then give this command again"
+    "node {0} does not know its current address, so a new server could not reach it: start it with --peer "
+    "{0}=ADDRESS in place of --join, then run this command again"
 )
 
 
