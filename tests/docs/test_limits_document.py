@@ -41,6 +41,7 @@ SOURCES = {
     "Session idle timeout (no writes)": ("state_machine.group.group_state.SESSION_PERIOD_MS",),
     "Sessions per shard": ("constants.SESSIONS_PER_SHARD_MAX",),
     "Users": ("state_machine.users.USERS_MAX",),
+    "Quotas": ("state_machine.quotas.QUOTAS_MAX",),
     "Read or write prefixes per user (counted separately)": ("state_machine.users.PREFIXES_MAX",),
     "Characters per prefix": ("state_machine.users.PREFIX_CHARACTERS_MAX",),
     "Burst of failed logins per user and address": ("access.login_throttle.LOGINS_AT_ONCE",),

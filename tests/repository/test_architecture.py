@@ -35,7 +35,7 @@ PACKAGES = names_in_contract("packages", "layers")[::-1]
 
 
 def layers_of_map() -> dict[str, list[str]]:
-    """Return the packages and folders under each heading of the map's import order."""
+    """Return the packages under each heading of the map's import order."""
     return {
         section.partition("\n")[0]: [
             name
@@ -214,28 +214,29 @@ def test_the_import_contracts_are_kept() -> None:
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
-def test_the_map_lists_every_package_and_folder() -> None:
+def test_the_map_lists_every_package_in_the_import_order_of_the_contracts() -> None:
+    assert [name for names in layers_of_map().values() for name in names] == PACKAGES
+    assert {package_of(module) for module in MODULES} - {""} == {*PACKAGES}
+
+
+def test_the_contracts_order_every_subpackage() -> None:
     folders = {folder_of(module) for module, path in MODULES.items() if path.name == "__init__.py"}
-    listed = {name for names in layers_of_map().values() for name in names}
-    assert (folders | {package_of(module) for module in MODULES}) - {"", "mapreduce/examples"} == listed
-
-
-def test_the_map_has_the_import_order_of_the_contracts() -> None:
-    ordered = []
-    for package in PACKAGES:
-        ordered.append(package)
-        if CONTRACTS.has_section(f"importlinter:contract:{package}"):
-            ordered += [f"{package}/{folder}" for folder in reversed(names_in_contract(package, "layers"))]
-    listed = [name for names in layers_of_map().values() for name in names]
-    for only_folder in ("cli/commands", "django/management"):
-        listed.remove(only_folder)
-    assert listed == ordered
+    ordered = {
+        f"{package}/{folder}"
+        for package in PACKAGES
+        if CONTRACTS.has_section(f"importlinter:contract:{package}")
+        for folder in names_in_contract(package, "layers")
+    }
+    assert {each for each in folders if "/" in each} - ordered == {
+        "cli/commands",
+        "django/management",
+        "mapreduce/examples",
+    }
 
 
 @pytest.mark.parametrize(("heading", "contract"), [("Pure logic", "pure"), ("Members and clients", "injected")])
 def test_the_layers_of_the_map_are_those_of_the_contracts(heading: str, contract: str) -> None:
-    packages = [name for name in layers_of_map()[heading] if "/" not in name]
-    assert packages == names_in_contract(contract, "source_modules")
+    assert layers_of_map()[heading] == names_in_contract(contract, "source_modules")
 
 
 def test_the_core_of_the_map_is_that_of_the_contract() -> None:
