@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from twisted_kv import constants
+from twisted_kv.redis.execution import channels, waiters
 from twisted_kv.replica.tasks import cache_eviction
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("small_nodes")]
@@ -50,3 +52,12 @@ def test_a_collection_is_evicted_whole(cluster, server, monkeypatch, database, k
     pages = [key.partition("\uffff")[0] for key in server.stored_keys() if "\uffff" in key]
     assert {key[key.index("list") :] for key in pages} == kept
     assert cluster.run(cluster.controller_clerk().quotas())[0].evictions == 20 - len(kept)
+
+
+def test_a_cache_of_all_keys_keeps_the_keys_of_the_listeners(cluster):
+    own = [constants.REDIS_LISTENERS, constants.REDIS_REGISTER, constants.ETCD_LISTENERS, channels.PREFIX]
+    clerk, keys = cluster.clerk(), [f"{prefix}1" for prefix in (*own, waiters.PREFIX)]
+    cluster.run(clerk.put_many(dict.fromkeys([*keys, "other"], "x" * 2000)))
+    set_quota(cluster, "cache", "", 1024, evict=True)
+    cluster.pass_time(5)
+    assert cluster.run(clerk.get_many([*keys, "other"])).keys() == {*keys}

@@ -19,7 +19,8 @@ from twisted_kv.state_machine.quotas import Quota
 NO_QUOTA: Final = 0
 PROTECTED_PREFIXES: Final = (
     *[f"{kind}/{{" for kind in ("lock", "semaphore", "election", "once", "queue")],
-    *["mapreduce/", "unfinished-restore/", "{etcd-", "{redis:channels}", "{redis:listeners}", "{redis:paged}"],
+    *[f"{{redis:{name}}}" for name in ("channels", "listeners", "paged", "waiting")],
+    *["mapreduce/", "unfinished-restore/", "{etcd-"],
 )
 """The keys of coordination objects and jobs, and the store's own keys. They are never evicted."""
 
