@@ -25,7 +25,7 @@ from tests.adapters.test_telemetry import recorder  # noqa: F401
 from tests.support.real_processes import LIMIT_SECONDS, wait_until
 from twisted_kv import GroupFull, OutcomeUnknown, QuotaExceeded, Unavailable
 from twisted_kv.admin.app_permissions import app_prefixes
-from twisted_kv.blocking import ControllerClerk
+from twisted_kv.blocking import ControllerClerk, JobQueue
 from twisted_kv.django import get_clerk, task_runs
 from twisted_kv.django.task_runs import REDELIVERIES_MAX, WorkersDied, run_job
 from twisted_kv.django.worker import TaskWorker
@@ -310,6 +310,18 @@ def test_a_full_store_does_not_stop_the_worker(enqueue, queue, faults) -> None:
     assert len(runs) == 1 and queue.jobs() == []
     with pytest.raises(TaskResultDoesNotExist):  # instead of staying READY
         result.refresh()
+
+
+@pytest.mark.parametrize(("error", "results"), [(GroupFull("full"), 0), (OutcomeUnknown("no response"), 1)])
+def test_a_rejected_task_leaves_no_result(app: str, tasks, monkeypatch, error, results: int) -> None:
+    def put(*_, **__):
+        wait_until(lambda: get_clerk().count(f"{app}/task/"), "the result is stored", 0.01)
+        raise error
+
+    monkeypatch.setattr(JobQueue, "put", put)
+    with pytest.raises(type(error)):
+        tasks.echo.enqueue()
+    assert get_clerk().count(f"{app}/task/") == results
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import re
 import secrets
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, Final
 
@@ -63,7 +63,14 @@ class TaskBackend(BaseTaskBackend):
             delay = 0.0 if task.run_after is None else as_ttl(task.run_after.timestamp() - time.time())
             queue = self.job_queue(task.queue_name)
             result_stored = get_clerk().futures.put(key, message, ttl=self.result_ttl(record, delay), if_revision=0)
-            queue.put(message, delay=delay)
+            try:
+                queue.put(message, delay=delay)
+            except KVError as error:
+                if error.definite:  # otherwise, results without a job could use up a quota
+                    with suppress(KVError):
+                        result_stored.result()
+                        get_clerk().delete(key)
+                raise
             try:
                 result_stored.result()
             except Conflict:
