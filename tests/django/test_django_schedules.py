@@ -110,6 +110,14 @@ def test_a_changed_expression_has_missed_nothing_and_shares_the_old_runs(runs, s
     assert runs() == ["01T03:00", "02T03:00", "02T06:00", "03T03:00"]
 
 
+def test_the_first_run_of_a_changed_expression_is_made_up_for(runs, set_cron) -> None:
+    Worker("01T00:00")
+    set_cron("0 6 * * *")
+    Worker("01T12:00")
+    Worker("02T12:00")
+    assert runs() == ["02T06:00"]
+
+
 @pytest.mark.parametrize(
     ("cron", "after", "due"),
     [

@@ -31,12 +31,16 @@ class ScheduleState(msgspec.Struct, frozen=True):
     """The value of a schedule's key.
 
     Attributes:
-        handled_until: the Unix time of the last run, or of when a worker first saw the schedule.
+        handled_until: the Unix time of the last run, or of when a worker first saw the schedule or its new rule.
         rule: the cron expression and time zone that were in use then.
     """
 
     handled_until: float
     rule: str
+
+    def encode(self) -> str:
+        """Return the state as JSON."""
+        return msgspec.json.encode(self).decode()
 
 
 class Scheduler:
@@ -76,14 +80,17 @@ class Scheduler:
         key = backend.stored_name(name, "schedule")
         while True:
             entry, now = clerk.entry(key), self._now()
-            advance = Put(key, msgspec.json.encode(ScheduleState(now, rule)).decode())
+            advance = Put(key, ScheduleState(now, rule).encode())
             if entry is None:
                 clerk.transact([Is(key, exists=False)], [advance])
                 continue
             state = msgspec.json.decode(entry.value, type=ScheduleState)
-            # A new rule has missed nothing before this worker started.
-            since = state.handled_until if state.rule == rule else max(state.handled_until, self._started)
-            if (due := schedule.next_after(since)) > now:
+            if state.rule != rule and state.handled_until < self._started:
+                # A new rule has missed nothing before this worker started. Later workers must count from then too.
+                adopt = Put(key, ScheduleState(self._started, rule).encode())
+                clerk.transact([Is(key, revision=entry.revision)], [adopt])
+                continue
+            if (due := schedule.next_after(state.handled_until)) > now:
                 return due
             run_after = datetime.fromtimestamp(due, UTC if settings.USE_TZ else None)
             task = self._tasks[name].using(backend=backend.alias, run_after=run_after)
