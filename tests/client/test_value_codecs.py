@@ -51,6 +51,18 @@ class Mixed:
     models: list[Model]
 
 
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+class RevealedLogin(Login):
+    hint: str = "**********"
+
+    @pydantic.field_serializer("password")
+    def reveal(self, password: pydantic.SecretStr) -> str:
+        return password.get_secret_value()
+
+
 MODEL = Model(**{"in": "Ann"}, at=NOON)
 
 
@@ -64,6 +76,7 @@ MODEL = Model(**{"in": "Ann"}, at=NOON)
         (Positive, Positive(1)),
         (Mixed, Mixed([MODEL])),
         (dict[str, Model], {"a": MODEL}),
+        (RevealedLogin, RevealedLogin(password="hunter2")),
         (int, 0),
         (str, ""),
     ],
@@ -84,6 +97,8 @@ def test_a_value_is_read_as_it_was_written(kind, value):
         (Plain, Plain("\ud800"), "surrogates"),
         (float, float("nan"), "Expected `float`, got `null`"),
         (Model, Plain("Ann"), "this Plain cannot be stored as Model"),
+        (Login, Login(password="hunter2"), "field_serializer"),
+        (list[Login], [Login(password="hunter2")], "field_serializer"),
     ],
 )
 def test_a_value_that_could_not_be_read_is_not_written(kind, value, cause):

@@ -19,6 +19,8 @@ W = TypeVar("W", default=V)
 """The type of the values that a queue accepts."""
 
 CODECS_MAX: Final = 256
+MASKED_SECRET: Final = b'"**********"'
+"""The JSON that pydantic writes instead of the contents of a SecretStr or SecretBytes."""
 
 
 class PlainCodec:
@@ -95,10 +97,18 @@ def _pydantic_functions(kind: Any) -> tuple[Callable[[Any], bytes], Callable[[Va
     from pydantic import TypeAdapter
 
     adapter = TypeAdapter(kind)
-    return (
-        lambda value: adapter.dump_json(value, by_alias=False, round_trip=True, warnings="error"),
-        lambda stored: adapter.validate_json(stored, by_alias=True, by_name=True),
-    )
+
+    def dump(value: Any) -> bytes:
+        encoded = adapter.dump_json(value, by_alias=False, round_trip=True, warnings="error")
+        # An ordinary string can look like the mask, but it is read back unchanged.
+        if MASKED_SECRET in encoded and adapter.dump_python(load(encoded)) != adapter.dump_python(value):
+            raise ValueError("a secret field would be stored as asterisks; give it a field_serializer")
+        return encoded
+
+    def load(stored: Value) -> Any:
+        return adapter.validate_json(stored, by_alias=True, by_name=True)
+
+    return dump, load
 
 
 def _dump_nested(value: Any) -> msgspec.Raw:
