@@ -139,8 +139,8 @@ def instrument(
 
     Args:
         tracer_provider, meter_provider: the providers to use instead of OpenTelemetry's global ones.
-        record_keys: whether spans include the key of a single-key call, and error messages, which can contain keys.
-            Values are never recorded, unless the message of an exception in your own code contains one.
+        record_keys: whether spans include the key of a single-key call, and error messages. A message can contain
+            keys, and can quote a value that a typed view or your own code has rejected.
 
     Calling this again replaces the settings.
     """
