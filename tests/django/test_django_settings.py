@@ -38,6 +38,8 @@ def outside_tests(monkeypatch, store) -> None:
         ({"CACHES": {"default": {**OURS, "LOCATION": "redis://a"}}}, "E002", "LOCATION must be a name"),
         ({"CACHES": {"default": {**OURS, "OPTIONS": {"MAX_ENTRIES": 1}}}}, "E002", "evicting quota"),
         ({"SESSION_ENGINE": "django.contrib.sessions.backends.cache"}, "W001", "logged out"),
+        ({"SESSION_ENGINE": "django.contrib.sessions.backends.cached_db"}, "W002", "session IDs"),
+        ({"SESSION_ENGINE": "twisted_kv.django.sessions.SessionStore"}, "E007", "not a session engine"),
     ],
 )
 def test_check_reports_invalid_settings(outside_tests, change_settings, values, code: str, text: str) -> None:

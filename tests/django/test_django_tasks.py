@@ -396,6 +396,7 @@ def schedule(**changes):
     [
         ({"QUEUES": "default"}, "must be a list"),
         ({"QUEUES": ["a/b"]}, "not a valid queue name"),
+        ({"SCHEDULES": {}}, "Move SCHEDULES into OPTIONS"),
         ({"OPTIONS": {"RETRY": 1}}, "unknown field `RETRY`"),
         ({"OPTIONS": {"RESULT_TTL": 0}}, "RESULT_TTL"),
         (schedule(CRON="0 25 * * *"), "Bad hour"),

@@ -50,7 +50,7 @@ class TaskBackend(BaseTaskBackend):
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
-        self._given_queues = params.get("QUEUES")
+        self._params = params
 
     @cached_property
     def parsed_options(self) -> TaskOptions:
@@ -88,7 +88,7 @@ class TaskBackend(BaseTaskBackend):
 
     def check(self, **kwargs: Any) -> Iterator[Any]:
         subject = f"TASKS[{self.alias!r}]"
-        yield from errors_from(self._check_app_and_queues, "E003", subject)
+        yield from errors_from(self._check_app_and_params, "E003", subject)
         if errors := [*errors_from(lambda: self.parsed_options, "E004", subject)]:
             yield from errors
             return
@@ -138,10 +138,12 @@ class TaskBackend(BaseTaskBackend):
         ttl = self.parsed_options.result_ttl
         return ttl if record.finished_at is not None else as_ttl(delay + max(ttl, UNFINISHED_SECONDS))
 
-    def _check_app_and_queues(self) -> None:
+    def _check_app_and_params(self) -> None:
         if not apps.is_installed(TwistedKVConfig.name):
             raise ImproperlyConfigured(f"Add {TwistedKVConfig.name!r} to INSTALLED_APPS.")
-        if isinstance(self._given_queues, str):
+        if misplaced := [name for name in TaskOptions.__struct_encode_fields__ if name in self._params]:
+            raise ImproperlyConfigured(f"Move {', '.join(misplaced)} into OPTIONS.")
+        if isinstance(self._params.get("QUEUES"), str):
             raise ImproperlyConfigured("QUEUES must be a list of names.")
         for name in self.queues:
             if not isinstance(name, str) or not name or {*name} & {*"/{}"}:
