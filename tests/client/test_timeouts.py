@@ -55,6 +55,10 @@ class Caller:
         return self.clerk.queue(self.name, ttl=TTL)
 
     @cached_property
+    def typed(self) -> Any:
+        return self.clerk.typed(int)
+
+    @cached_property
     def partitioned(self) -> Any:
         return self.clerk.queue(self.name, ttl=TTL, partitions=2)
 
@@ -140,6 +144,10 @@ async def failed_job(c: Caller) -> None:
 async def idle_worker(c: Caller) -> None:
     c.other.queue(c.name).next().addErrback(lambda failure: failure.trap(KVError))
     await c.cluster.sleep(SHORT)
+
+
+def own_quota(c: Caller) -> Any:
+    return c.admin.set_quota("listed", ["listed/"], memory=1 << 20)
 
 
 def open_watch(c: Caller) -> Any:
@@ -238,6 +246,9 @@ ROWS = {
     "ControllerClerk.owner": Row(lambda c, t: c.admin.owner(GID, timeout=t)),
     "ControllerClerk.probe": Row(lambda c, t: c.admin.probe(c.endpoints, timeout=t or c.admin.timeout)),
     "ControllerClerk.query": Row(lambda c, t: c.admin.query(timeout=t)),
+    "ControllerClerk.quotas": Row(lambda c, t: c.admin.quotas(timeout=t), own_quota),
+    "ControllerClerk.remove_quota": Row(lambda c, t: c.admin.remove_quota("absent", timeout=t)),
+    "ControllerClerk.set_quota": Row(lambda c, t: c.admin.set_quota("set", ["set/"], memory=1 << 20, timeout=t)),
     "ControllerClerk.readdress": Row(lambda c, t: c.admin.readdress(GID, c.endpoints, timeout=t)),
     "ControllerClerk.remove_user": Row(lambda c, t: c.admin.remove_user(c.name, timeout=t)),
     "ControllerClerk.set_user": Row(lambda c, t: c.admin.set_user(c.name, timeout=t)),
@@ -303,11 +314,23 @@ ROWS = {
     "Tx.keys": Row(in_transaction(lambda c, tx: read_all(tx.keys(c.tag))), tagged_keys),
     "Tx.put": Row(in_transaction(lambda c, tx: tx.put(c.key, "1"))),
     "Tx.require": Row(in_transaction(lambda c, tx: tx.require(c.it)), own_lock),
+    "TypedClerk.enqueue_in": Row(in_transaction(lambda c, tx: c.typed.enqueue_in(tx, c.name, 1))),
+    "TypedClerk.entry": Row(lambda c, t: c.typed.entry(c.key, timeout=t)),
+    "TypedClerk.get": Row(lambda c, t: c.typed.get(c.key, timeout=t)),
+    "TypedClerk.get_in": Row(in_transaction(lambda c, tx: c.typed.get_in(tx, c.key))),
+    "TypedClerk.get_many": Row(lambda c, t: c.typed.get_many(c.values, timeout=t), stored_keys, each_request),
+    "TypedClerk.items": Row(lambda c, t: read_all(c.typed.items(c.prefix, timeout=t)), stored_keys, each_request),
+    "TypedClerk.put": Row(lambda c, t: c.typed.put(c.key, 1, timeout=t)),
+    "TypedClerk.put_in": Row(in_transaction(lambda c, tx: c.typed.put_in(tx, c.key, 1))),
+    "TypedClerk.put_many": Row(
+        lambda c, t: c.typed.put_many(dict.fromkeys(c.values, 1), timeout=t), limit=each_request
+    ),
+    "TypedClerk.update": Row(lambda c, t: c.typed.update(c.key, lambda _: 1, timeout=t)),
 }
 
 NO_ROW = {
     "waits for no server": {
-        "Clerk": "caller cluster is_closed live_dict lock once queue timeout watch",
+        "Clerk": "caller cluster is_closed live_dict lock once queue timeout typed watch",
         "ControllerClerk": "controllers timeout",
         "Job": "__aenter__ is_lost",
         "KeyWatch": "__aexit__ close is_closed position",
@@ -315,6 +338,7 @@ NO_ROW = {
         "LiveDict": "__aexit__ close copy get is_closed items keys read values",
         "Lock": "is_lost seconds_left",
         "Once": "is_lost seconds_left",
+        "TypedClerk": "decode encode live_dict queue",
     },
     "is documented to wait without a limit": {
         "Job": "lost",
@@ -329,7 +353,8 @@ NO_ROW = {
         "Job": "job_fence key_of leave_block return_unused",
         "KeyWatch": "give_back is_drained limit page partial_revisions revision_of wait_until_started",
         "Lease": "begin_by begin_with close end forget give_back include wrapped",
-        "LiveDict": "present_values",
+        "JobQueue": "with_codec",
+        "LiveDict": "present_values with_codec",
         "Tx": "add_step",
     },
 }

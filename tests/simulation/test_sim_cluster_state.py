@@ -16,6 +16,7 @@ class SettledCluster(ClusterState):
     def __init__(self):
         super().__init__(World(1), InvariantChecker())
         self.has_leader = True
+        self.commit = 5
         self.listed = ("e",)
         self.facts = {"configuration": 3, "migrations": 0, "locks": 0, "open_transactions": 0, "users": 0}
 
@@ -23,7 +24,7 @@ class SettledCluster(ClusterState):
         return self.groups[gid][0] if self.has_leader else None
 
     def replica(self, name):
-        return SimpleNamespace(applied=5)
+        return SimpleNamespace(applied=5, status=lambda: SimpleNamespace(commit=self.commit))
 
     def machine(self, name):
         newest = SimpleNamespace(num=3, groups={100: self.listed})
@@ -44,5 +45,7 @@ def test_a_cluster_is_settled_when_nothing_is_left_to_do():
     assert cluster.configurations_left(cluster.groups) == 1
     cluster.listed = ("elsewhere",)
     assert cluster.unfinished_work() == "group 100 is listed at ('elsewhere',)"
+    cluster.commit = 6
+    assert cluster.unfinished_work() == "c is still applying a committed entry"
     cluster.has_leader = False
     assert cluster.unfinished_work() == "group 0 has no leader among c" and not cluster.settle(1)

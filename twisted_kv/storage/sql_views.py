@@ -48,6 +48,8 @@ COMMAND_NAMES: Final = {
     "t": "commitsteps",
     "F": "found",
     "z": "setfull",
+    "q": "setquotausage",
+    "y": "evictkeys",
     "b": "begin",
     "g": "fragment",
     "E": "enroll",
