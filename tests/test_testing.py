@@ -116,6 +116,7 @@ def arguments_for(call: Callable[..., Any], key: str) -> dict[str, Any]:
         "str": key,
         "str | None": None,
         "int": 1,
+        "Any": int,
         "Seconds": 60.0,
         "Seconds | None": 60.0,
         "Value": "2",

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from tests.state_machine.scripted_groups import Group, History
-from twisted_kv.state_machine.commands import AdvanceClock, KeepHistory, Operation, Write
+from twisted_kv.state_machine.commands import AdvanceClock, KeepHistory, Operation, Write, WrongGroup
 from twisted_kv.state_machine.commit_commands import CommitSteps, FinishPart, LockPart
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LeaseChange
@@ -21,6 +21,14 @@ from twisted_kv.state_machine.transactions import TRANSACTIONS, ByAge, Condition
 
 EXPECTED = [3022623073, 4234483813, 1573126607, 3985130849]
 TAGS = [next(tag for number in range(9) if shard_of(tag := f"{{{number}}}", 2) == shard) for shard in (0, 1)]
+
+
+def as_released(result: Any) -> Any:
+    """Return a result without ``is_throttled``, a later field that only request handlers set and nobody stores."""
+    if isinstance(result, WrongGroup):
+        assert not result.is_throttled
+        return msgspec.to_builtins(result)[:-1]
+    return [*map(as_released, result)] if isinstance(result, tuple) else result
 
 
 class RandomLog:
@@ -79,7 +87,7 @@ class RandomLog:
         for number in range(200):
             if number == 100:
                 self.group.configure(self.history.assign(2, 1))
-            self.add(self.group.apply(self.command()))
+            self.add(as_released(self.group.apply(self.command())))
             if number % 10 == 9:
                 self.group.checkpoint()
                 self.add(sorted(self.group.stored.items()))

@@ -190,10 +190,10 @@ class CommandBatch:
         try:
             if not await self._commit(view, changes.steps, changes.paged, changes.gates):
                 return False
-        except QuotaExceeded as error:
-            if error.prefix in self._exceeded:  # its reserve is used up, too
+        except QuotaExceeded as exceeded:
+            if exceeded.prefix in self._exceeded:  # its reserve is used up, too
                 raise
-            self._exceeded[error.prefix] = error
+            self._exceeded[exceeded.prefix] = exceeded
             return False
         except GroupFull as error:
             if error.gid in self._full:  # its reserve is used up, too
