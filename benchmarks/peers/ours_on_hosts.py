@@ -58,7 +58,7 @@ class OursOnHosts(Replicated):
         raise Failed("no member leads")
 
     def endpoints(self) -> tuple[str, ...]:
-        """Return none: the file of credentials names the controllers."""
+        """Return none: the credentials file names the controllers."""
         return ()
 
     def load(self, task: Task) -> list[str]:

@@ -1,6 +1,6 @@
 """An application for run_upgrade.py, with whatever version of the package is on the path.
 
-Arguments: a file of credentials, a name, and the addresses of the hosts. It prints a line ``KIND ID`` for each change
+Arguments: a credentials file, a name, and the addresses of the hosts. It prints a line ``KIND ID`` for each change
 that was acknowledged, and ends when its standard input is closed. Any error ends it with status 1: a Clerk must hide
 the restart of a host. Only a client of Redis may lose its connection.
 """

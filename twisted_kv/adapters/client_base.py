@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Generic
@@ -26,6 +27,10 @@ class ClientBase(Generic[C_co]):
     """
 
     def __init__(self, make: Callable[..., C_co], controllers: Endpoints | None, options: ClientOptions) -> None:
+        path = options.get("credentials")
+        if isinstance(path, str | os.PathLike) and (name := os.fspath(path)) and not name.startswith("~"):
+            # The file is read again at the first call and after a fork, when the working directory may have changed.
+            options["credentials"] = os.path.abspath(name)
         self._make = partial(make, controllers, **options)
         self._reset()
 

@@ -60,7 +60,7 @@ def read_credentials_file(path: str) -> tuple[Sequence[str], Credentials | None]
         path = expand_home(path)
         file = msgspec.convert(read_toml(path), CredentialsFile)
     except OSError as error:
-        raise BadRequest(f"the file of credentials {path} cannot be read: {error.strerror}") from None
+        raise BadRequest(f"the credentials file {path} cannot be read: {error.strerror}") from None
     except (ValueError, msgspec.ValidationError) as error:
         raise BadRequest(f"{path} is not a file that twisted-kv user set --out has written: {error}") from None
     if not file.authority:
