@@ -11,4 +11,8 @@ machine is in ``controller``. All of them are deterministic: they use no clock, 
   ``feature_level``, ``leader_tasks``, ``members``, ``claims``, ``users``, ``hosts`` and ``audit``.
 - Helpers: ``key_shards``, ``key_ranges``, ``key_prefixes``, ``readable_ranges``, ``shard_routes``, ``slices``,
   ``quoting``, ``large_dict``, ``parted_dict``, ``packed_records`` and ``object_sizes``.
+
+There are no Redis commands here, but some modules depend on how Redis data is stored: ``keys.database_counts``,
+``key_prefixes``, ``group.range_sizes`` and ``group.evictions`` use the key layout, and ``keys.older_listeners`` parses
+streams.
 """

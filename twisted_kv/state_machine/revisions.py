@@ -1,4 +1,8 @@
-"""Revision limits, and the command with which ``twisted-kv restore`` raises revisions above a backup's."""
+"""Revision limits, and the command with which ``twisted-kv restore`` raises revisions above a backup's.
+
+Each shard numbers its own changes, and a change's number is its *revision*. A cluster-wide counter would make every
+write wait for the one group that owns the counter.
+"""
 
 from __future__ import annotations
 

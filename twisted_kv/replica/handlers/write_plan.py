@@ -1,6 +1,8 @@
 """Classifies a write by the work that it causes. A leader decides only here whether a write is long.
 
 The thresholds are ``extents.LONG_KEYS`` and ``proposals.LARGE_BYTES``.
+
+``GroupWrites._execute`` carries out the plan in one coroutine. Small puts skip the plan.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A range is added when a watch first asks for it, and remembers since when it has been recorded. A watch from an earlier
 position must resync. The number of ranges is bounded: once there are many, a new one is widened to cover its neighbors.
 A shard skips the ranges whose keys all have another shard's tag.
+
+Only watched ranges are recorded because recording a change costs about as much as the write itself.
 """
 
 from __future__ import annotations
