@@ -3,6 +3,9 @@
 A write that is still in flight at its deadline has an unknown outcome. So work starts only if it can end in time, and a
 call that cannot start fails with a definite error. Only the Clerk allows for the network: a deadline that it sends to a
 coordinator is already early enough for the response.
+
+The Clerk's estimate is the duration of its last write to the group, plus the run time of a transaction's function. A
+call stops waiting early (``give_up_at``) only if its key is overloaded, as defined by ``commit_commands.OVERLOAD_MIN``.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ class RecentDeletions:
     """An upper bound on the revision at which each key of a shard was last deleted.
 
     Keys share 512 counters, so the deletion of another key only rarely changes a key's bound. This state is neither
-    stored nor replicated.
+    stored nor replicated. A leader change, a restart or a move can therefore only cause another round of reads.
 
     Args:
         revision: the shard's current revision. Any key may have been deleted until then.
