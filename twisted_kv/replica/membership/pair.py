@@ -1,6 +1,7 @@
 """Lets a group of two survive the loss of either server, with the controllers deciding which server continues.
 
-A voter that has not heard from the other voter for an election timeout takes three steps:
+A server cannot tell whether its peer has failed or is only unreachable. In primary/backup terms, the controllers act as
+the view service. A voter that has not heard from the other voter for an election timeout takes three steps:
 
 1. It asks the controllers whether it could continue alone. If they refuse or do not answer, it changes nothing.
 2. It records on disk that it has left the epoch. It never again votes, acknowledges an entry or confirms a read in that
