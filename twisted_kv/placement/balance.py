@@ -3,6 +3,8 @@
 An exchange keeps the number of shards of each group, so it causes no additional moves in a later join or leave. The
 load has two measures, bytes and requests. Each exchange lowers the sum of the squared loads over both, so the process
 terminates, and the two measures cannot undo each other's work.
+
+The request rate includes scans, counts and atomic reads. Very low loads are ignored.
 """
 
 from __future__ import annotations

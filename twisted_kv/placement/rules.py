@@ -5,8 +5,8 @@ have two levels. Each group first gets its voters, independently of the others (
 handicaps (placement/leaders). Only when all groups are complete is the cluster improved, one change at a time
 (``_Improvement``).
 
-A server moves in five steps: ASSIGN, ADD, PROMOTE, REMOVE and DELETE. Nothing records which voter the new one replaces:
-a group with too many voters gives up its worst one.
+A server moves in five steps: ASSIGN, ADD, PROMOTE, REMOVE and DELETE. READDRESS updates the group's addresses in the
+configuration. Nothing records which voter the new one replaces: a group with too many voters gives up its worst one.
 
 A host's number of replica slots (``places``) is only a target, so a repair may exceed it. Otherwise a cluster that uses
 all its slots could never heal. A rebalancing step must lower a sum of squares, so the steps terminate. The rules look
