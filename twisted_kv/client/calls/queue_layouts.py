@@ -2,6 +2,9 @@
 
 Every partition has a copy of the queue's layout, and one transaction changes all copies. A call can therefore check a
 cached layout in the partition that it uses anyway, without depending on partition 0.
+
+A worker that does not pass ``partitions`` can miss a queue's first partitions until it reads the layout again: for a
+second, for REFRESH_SECONDS if it is waiting, or for REFRESH_TAKES jobs if it is busy.
 """
 
 from __future__ import annotations
