@@ -2,7 +2,8 @@
 
 The Clerk reads from all groups, and then asks them again whether anything has changed. If nothing has, the results were
 all current between the two rounds. These functions return None if they cannot get a snapshot, for example because the
-keys keep changing or a server is too old. The caller then uses two-phase commit, which also reports any error.
+keys keep changing, a server is older than 0.5.0, or the rounds would leave no time for two-phase commit. The caller
+then uses two-phase commit, which also reports any error.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ administrator's request, and sends it the record (replica/membership/member_chan
 
 The founder of a replica group first asks the controllers. If other servers are registered as the owners of its gid, the
 empty directories are probably replacements for lost ones, and no group is founded.
+
+A server that restarts with an empty directory also waits, because no record lists its new directory ID. It has
+forgotten its votes and the entries that it acknowledged, so its vote could elect a leader that lacks a committed write.
 """
 
 from __future__ import annotations

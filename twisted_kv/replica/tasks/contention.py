@@ -1,6 +1,11 @@
 """Redirects, queues or aborts a coordinator's transactions when they compete for the same keys.
 
 These decisions affect only speed and fairness (docs/internals/two-phase-commit.md).
+
+If a key in another group is much more contended than the coordinator's own keys, the transaction is *redirected*: the
+coordinator aborts it and reports that key. The Clerk retries with that key's shard as the coordinator shard, and sends
+later transactions there directly. This helps only if the transaction's hot keys are all in one group. Even increments
+take exclusive locks, because each must return the key's exact new value.
 """
 
 from __future__ import annotations
