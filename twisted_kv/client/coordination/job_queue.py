@@ -83,7 +83,9 @@ def reason_to_give_back(error: BaseException | str | JobError | None) -> JobErro
 class Job(Generic[V, W]):
     """A job claimed by this worker. ``async with job`` finishes it on success and requeues it on an error.
 
-    If the program discards a job without finishing it, the job is requeued.
+    If the program discards an unfinished job, or skips it with ``continue`` in ``for job in queue``, the job is
+    requeued within a quarter of the queue's ``ttl``, which counts as an attempt. This works only if the program keeps
+    no other reference to the job, so call ``give_back`` instead of relying on it.
 
     Attributes:
         id: the job's ID, as returned by ``put``.

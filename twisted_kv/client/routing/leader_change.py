@@ -5,6 +5,9 @@ would cost each idle client several requests per second for each group. The foll
 the client sends a long-poll *probe* to one follower, which answers when the leader is lost or changes
 (replica/handlers/leader_finder). The answer only makes the client check its route to the leader, so a false report does
 no harm.
+
+If only the client has lost its link to the leader, no follower reports a change. The client notices when a ping is
+overdue, so changes arrive up to about five seconds late, or eight if the group has only one member.
 """
 
 from __future__ import annotations
