@@ -50,6 +50,7 @@ async def verifier_for(secret: str, current: Verifier, as_user: ControllerClerk,
 
     If the password is unchanged, its salt is kept, because a new salt would end the user's logins. The controllers do
     not reveal verifiers, so the only way to tell whether the password is unchanged is to try logging in with it.
+    A new password therefore leaves a few failed logins in the controllers' logs.
 
     Args:
         current: the user's salt and cost, as ``find_user`` returns them.

@@ -2,6 +2,8 @@
 
 Each call is sampled with probability 1/stride, and then counts stride times. The stride is set every second so that the
 samples cost about BUDGET, and doubles repeatedly if they cost more. This bounds both CPU time and memory.
+
+Redis commands that a listener has batched count as one call. A queue's keys are counted together, as ``queue/{NAME}/``.
 """
 
 from __future__ import annotations
