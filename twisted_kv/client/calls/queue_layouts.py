@@ -5,6 +5,8 @@ cached layout in the partition that it uses anyway, without depending on partiti
 
 A worker that does not pass ``partitions`` can miss a queue's first partitions until it reads the layout again: for a
 second, for REFRESH_SECONDS if it is waiting, or for REFRESH_TAKES jobs if it is busy.
+
+A transaction that adds a job checks the copy in that job's partition, and is retried if the cache was outdated.
 """
 
 from __future__ import annotations
