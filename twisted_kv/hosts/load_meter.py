@@ -137,6 +137,8 @@ class DemandMeter:
     ) -> None:
         """Add one sample, unless data is being moved or copied, which itself keeps leaders busy.
 
+        The measurement starts again whenever a group joins or leaves.
+
         Args:
             reports, usages: the groups' reports by gid, and the hosts' reports by ID.
             seconds: how long a leader must be busy to count.

@@ -556,7 +556,10 @@ class Coordinator:
     # ── the part of the coordinating group ─────────────────────────────────────────────────────────
 
     async def _can_reserve(self, voting: Voting, shards: tuple[int, ...]) -> bool:
-        """Return whether this group's part should be reserved. It cannot be if a previous leader has locked it."""
+        """Return whether this group's part should be reserved. It cannot be if a previous leader has locked it.
+
+        A part with very many keys is locked too.
+        """
         if not voting.concludes or voting.reserved or self._cross_shard.has_lock(voting.id, shards):
             return False
         if not all(map(self._machine.serves, shards)) or not self._machine.held.isdisjoint(shards):
