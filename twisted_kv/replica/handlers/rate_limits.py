@@ -1,4 +1,4 @@
-"""Assigns each client request to its user, and enforces the users' rate limits (docs/internals/overload.md).
+"""Assigns each client request to its user, and enforces the users' rate limits (docs/operate/security.md).
 
 The leader keeps a token bucket for each limited user, its *allowance*. A request is admitted while the balance is
 positive, and is then charged in full (request_costs). A large request therefore never starves, and later requests
