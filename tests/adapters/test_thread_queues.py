@@ -42,3 +42,8 @@ def test_after_a_late_patch_calls_work_and_futures_name_the_cause(node: str) -> 
 def test_a_patch_without_threads_is_named_as_the_cause(node: str) -> None:
     ended = run_program(PATCH.format("thread=False") + IMPORT + USE, node)
     assert ended.returncode == 1 and "RuntimeError: gevent has patched select but not threading" in ended.stderr
+
+
+def test_a_clerk_works_if_only_select_is_patched(node: str) -> None:
+    ended = run_program("from gevent import monkey; monkey.patch_select()\n" + IMPORT + USE, node)
+    assert (ended.returncode, ended.stdout) == (0, "3\n"), ended.stderr
