@@ -57,13 +57,13 @@ class RealStore:
         self._has_redis, self._has_etcd = redis, etcd
 
     def __enter__(self) -> Self:
-        self._redis = self._etcd = None
+        self._redis_listen_endpoint = self._etcd_listen_endpoint = None
         if self._has_redis:
             [port] = free_ports(1)
-            self._redis, self.redis_url = _on_loopback(port), f"redis://127.0.0.1:{port}"
+            self._redis_listen_endpoint, self.redis_url = _on_loopback(port), f"redis://127.0.0.1:{port}"
         if self._has_etcd:
             [port] = free_ports(1)
-            self._etcd, self.etcd_url = _on_loopback(port), f"http://127.0.0.1:{port}"
+            self._etcd_listen_endpoint, self.etcd_url = _on_loopback(port), f"http://127.0.0.1:{port}"
         self._directory = tempfile.TemporaryDirectory(prefix="twisted-kv-", dir=memory_directory())
         self._failures: list[Failure] = []
         self._resumed = threading.Event()
@@ -132,7 +132,9 @@ class RealStore:
         self._loop = loop = asyncio.get_running_loop()
         reactor = LoopReactor(loop)
         data = Path(self._directory.name, "data")
-        settings = Settings("node", data, _on_loopback(port), redis=self._redis, etcd=self._etcd)
+        settings = Settings(
+            "node", data, _on_loopback(port), redis=self._redis_listen_endpoint, etcd=self._etcd_listen_endpoint
+        )
         server = node_server(settings, reactor, self._failures.append)
         try:
             await server.start().asFuture(loop)

@@ -120,7 +120,7 @@ def test_the_calls_for_deferreds_use_these_methods_and_no_public_attribute(node:
         subclass = recording(twisted_kv.Clerk, used := set())
         subclass.router = property(lambda _: "a router of the program")
         clerk = subclass(node, reactor)
-        clerk.caller = clerk.watch_requests = "of the program"
+        clerk.caller = clerk.watch_requests = clerk._queues = "of the program"
         found = await methods_used(clerk, used, lambda work: Deferred.fromCoroutine(work).asFuture(loop))
         await clerk.close().asFuture(loop)
         reactor.close()

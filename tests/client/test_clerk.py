@@ -78,7 +78,7 @@ def test_a_subclass_may_override_each_step_of_a_call(cluster: FakeCluster):
     cluster.result(clerk.get_many(["k"]))
     assert set(used) == {"get", "begin", "_check", "route"}
     clerk.router.due_jobs._unreadable["queue/{name}/"] = None  # this cluster executes no transactions
-    cluster.result(ensureDeferred(clerk._queues.get("name").read()))
+    cluster.result(ensureDeferred(clerk._queue_layout_cache.get("name").read()))
     for name, call in (
         ("entry", lambda: clerk.update("k", str)),
         ("lease", clerk.lock("name").acquire),

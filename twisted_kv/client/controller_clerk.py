@@ -334,7 +334,7 @@ class ControllerClerk:
 
     def quotas(self, *, timeout: float | None = None) -> Deferred[list[QuotaStatus]]:
         """Fire with a list of all quotas and their usage, sorted by name."""
-        return ensureDeferred(self._quotas(timeout))
+        return ensureDeferred(self._query_quotas(timeout))
 
     def audit(self, first: int = -100, count: int = 100, *, timeout: float | None = None) -> Deferred[Audited]:
         """Read the audit log, which records administrators' requests. Fires with an Audited object.
@@ -451,7 +451,7 @@ class ControllerClerk:
         users: Users = await self._read(CTL_USERS, USER_QUERIES, QueryUsers(salt_of=salt_of), timeout)
         return users
 
-    async def _quotas(self, timeout: float | None) -> list[QuotaStatus]:
+    async def _query_quotas(self, timeout: float | None) -> list[QuotaStatus]:
         deadline = deadline_after(self._clock, timeout, self.timeout)
         if not (quotas := (await self._users(timeout)).quotas):
             return []

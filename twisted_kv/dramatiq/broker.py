@@ -71,7 +71,7 @@ class Broker(dramatiq.Broker):
             raise TypeError("the broker takes a Clerk or a url, but not both")
         if deliveries_max is not None and (type(deliveries_max) is not int or deliveries_max < 2):
             raise BadRequest("deliveries_max must be a whole number of at least 2, or None for no limit")
-        self._partitions = check_partitions("", partitions)
+        self._partitions_per_queue = check_partitions("", partitions)
         super().__init__(middleware)
         self.clerk = clerk or Clerk(url)
         self._owns_clerk = clerk is None
@@ -95,7 +95,7 @@ class Broker(dramatiq.Broker):
             self.emit_before("declare_queue", queue_name)
             # A subclass of the Clerk may override the method with the signature of version 0.3.
             newer: dict[str, Any] = {} if self._failed_ttl is None else {"failed_ttl": self._failed_ttl}
-            newer |= {} if self._partitions == 1 else {"partitions": self._partitions}
+            newer |= {} if self._partitions_per_queue == 1 else {"partitions": self._partitions_per_queue}
             self.queues[queue_name] = self.clerk.queue(queue_name, ttl=self._ttl, **newer)
             self.emit_after("declare_queue", queue_name)
 

@@ -149,7 +149,7 @@ def outgoing(
 ) -> Outgoing:
     """Return an Outgoing: the message, and the transaction step that adds its stored form to its queue."""
     id, value = message.options.get(ID_OPTION), stored.encode(bytes_max)
-    partitions = getattr(broker, "_partitions", 1)
+    partitions = getattr(broker, "_partitions_per_queue", 1)
     job = TrackedEnqueue(
         message.queue_name, value, max(0.0, _seconds(delay)), id, receipt=Receipt(), partitions=partitions
     )

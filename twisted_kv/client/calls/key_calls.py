@@ -60,7 +60,7 @@ class KeyCalls(ABC):
         return self._router
 
     @cached_property
-    def _queues(self) -> KnownQueues:
+    def _queue_layout_cache(self) -> KnownQueues:
         return KnownQueues(self._router)
 
     @abstractmethod
@@ -307,7 +307,7 @@ class KeyCalls(ABC):
         return done.addCallback(_check_conflict, change.key, revision)
 
     async def _prepare_jobs(self, steps: Iterable[AnyStep | Enqueue], deadline: float) -> NewJobs:
-        return await prepare_jobs(self._router, self._queues, steps, deadline)
+        return await prepare_jobs(self._router, self._queue_layout_cache, steps, deadline)
 
     async def _transact_with_counters(
         self,
@@ -333,10 +333,10 @@ class KeyCalls(ABC):
         while True:
             jobs = await self._prepare_jobs([*then, *otherwise], deadline)
             with jobs.explaining_denial():
-                if (done := await self._add_jobs(jobs, when, then, otherwise, deadline)) is not None:
+                if (done := await self._attempt_with_jobs(jobs, when, then, otherwise, deadline)) is not None:
                     return done
 
-    async def _add_jobs(
+    async def _attempt_with_jobs(
         self,
         jobs: NewJobs,
         when: Sequence[Is],

@@ -421,7 +421,7 @@ class JobQueue(Generic[V, W]):
         wait = checked_wait(given)
         ends_at = inf if wait is None else self._clock.seconds() + wait
         while True:
-            queue = self._clerk._queues.get(self._name)
+            queue = self._clerk._queue_layout_cache.get(self._name)
             try:
                 queue.before_take()
                 began = self._clock.seconds()

@@ -48,7 +48,7 @@ async def count_queues(clerk: KeyCalls, count_max: float, timeout: float | None 
         if name:
             with suppress(NotAuthorized):  # the user may read only some of its keys
                 queue, partition = split_partition_name(name)
-                if partition and (await clerk._queues.get(queue).read(timeout)).size > 1:
+                if partition and (await clerk._queue_layout_cache.get(queue).read(timeout)).size > 1:
                     start = end_of_prefix(other_partitions_prefix(queue)) or start  # counted with partition 0
                 else:
                     found[name] = await StoredQueue(clerk, name, timeout).counts()
@@ -65,7 +65,7 @@ class StoredQueue:
 
     def __init__(self, clerk: KeyCalls, name: str, timeout: float | None = None, partitions: int = 1) -> None:
         self._clerk = clerk
-        self._queue = clerk._queues.get(name)
+        self._queue = clerk._queue_layout_cache.get(name)
         self._timeout = timeout
         self._wanted = partitions
 
