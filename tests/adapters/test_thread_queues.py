@@ -39,8 +39,9 @@ def test_after_a_late_patch_calls_work_and_futures_name_the_cause(node: str) -> 
     assert ended.stdout == "a\n" and "RuntimeError: gevent patched threading" in ended.stderr
 
 
-def test_a_patch_without_threads_is_named_as_the_cause(node: str) -> None:
-    ended = run_program(PATCH.format("thread=False") + IMPORT + USE, node)
+@pytest.mark.parametrize("options", ["thread=False", "thread=False, socket=False"])
+def test_a_patch_without_threads_is_named_as_the_cause(node: str, options: str) -> None:
+    ended = run_program(PATCH.format(options) + IMPORT + USE, node)
     assert ended.returncode == 1 and "RuntimeError: gevent has patched select but not threading" in ended.stderr
 
 

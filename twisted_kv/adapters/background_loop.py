@@ -98,7 +98,7 @@ class LoopThread:
 
     def __init__(self) -> None:
         self.is_greenlet = is_patched()
-        if is_patched("select") and is_patched("socket") and not self.is_greenlet:
+        if is_patched("selectors") and not self.is_greenlet:
             raise RuntimeError("gevent has patched select but not threading: call patch_all() without thread=False")
         self._process = os.getpid()
         self._users: WeakSet[LoopUser] = WeakSet()  # A client that was deleted without ``close`` does not count.
