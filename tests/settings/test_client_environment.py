@@ -121,9 +121,11 @@ def test_the_credentials_argument_can_be_the_path_of_a_file(tmp_path: Path, kv_s
 def test_a_relative_credentials_path_survives_a_change_of_directory(
     tmp_path: Path, kv_store: RealStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "app.toml").write_text(CredentialsFile((kv_store.endpoint,)).text)
+    (release := tmp_path / "releases" / "1").mkdir(parents=True)
+    (tmp_path / "current").symlink_to(release)
+    (release.parent / "app.toml").write_text(CredentialsFile((kv_store.endpoint,)).text)
     monkeypatch.chdir(tmp_path)
-    with Clerk(credentials="app.toml") as clerk:
+    with Clerk(credentials="current/../app.toml") as clerk:
         monkeypatch.chdir(tmp_path.parent)
         clerk.put("key", "value")
         assert clerk.get("key") == "value"

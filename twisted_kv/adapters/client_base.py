@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, Generic
 
 from twisted.internet.task import Clock
@@ -30,7 +31,7 @@ class ClientBase(Generic[C_co]):
         path = options.get("credentials")
         if isinstance(path, str | os.PathLike) and (name := os.fspath(path)) and not name.startswith("~"):
             # The file is read again at the first call and after a fork, when the working directory may have changed.
-            options["credentials"] = os.path.abspath(name)
+            options["credentials"] = str(Path(name).absolute())
         self._make = partial(make, controllers, **options)
         self._reset()
 

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -67,14 +68,15 @@ def read_credentials_file(path: str) -> tuple[Sequence[str], Credentials | None]
         return file.controllers, None
     login = file.user or None, file.secret or None, file.label or None
     credentials = Credentials(path, None, None, *login, hashed_secret=file.hashed_secret or None)
-    return file.controllers, with_source(credentials, partial(_reread_credentials_file, os.path.abspath(path)))
+    return file.controllers, with_source(credentials, partial(_reread_credentials_file, str(Path(path).absolute())))
 
 
 def with_secret_file(credentials: Credentials, path: str | None) -> Credentials:
     """Return credentials that reread their password from ``path`` when needed, if it came from a file."""
     if path is None or path == "-":
         return credentials
-    return with_source(credentials, partial(_reread_secret_file, credentials, os.path.abspath(expand_home(path))))
+    absolute = str(Path(expand_home(path)).absolute())
+    return with_source(credentials, partial(_reread_secret_file, credentials, absolute))
 
 
 def _reread_credentials_file(path: str) -> Credentials | None:
