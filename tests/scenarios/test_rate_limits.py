@@ -237,3 +237,25 @@ def test_a_group_enforces_a_limit_that_was_set_before_its_upgrade(monkeypatch: p
             older.undo()
             shared.cluster.pass_time(15)
             assert shared.seconds(lambda shared=shared: LOADS["puts"](shared.shop), 4) > 1.9
+
+
+SPREAD = [f"key{number}" for number in range(16)]
+READS_ACROSS_SHARDS: dict[str, Callable[[Clerk, float], Any]] = {
+    "get_many": lambda clerk, timeout: clerk.get_many(SPREAD, timeout=timeout),
+    "atomic get_many": lambda clerk, timeout: clerk.get_many(SPREAD, atomic=True, timeout=timeout),
+    "transact": lambda clerk, timeout: clerk.transact([], [*map(Get, SPREAD)], timeout=timeout),
+}
+
+
+@pytest.mark.parametrize("timeout", [0.7, 1.0, 2.0, 10.0])
+@pytest.mark.parametrize("name", READS_ACROSS_SHARDS)
+@pytest.mark.parametrize("cluster", ["shared", "two_groups"])
+def test_a_throttled_read_across_shards_names_the_rate_limit(
+    request: pytest.FixtureRequest, cluster: str, name: str, timeout: float
+) -> None:
+    shared = request.getfixturevalue(cluster)
+    read = partial(READS_ACROSS_SHARDS[name], shared.shop, timeout)
+    shared.run(read())
+    shared.run(shared.shop.transact([], [Put(f"{{tag}}/{number}", "x") for number in range(25 * RATE)]))
+    with pytest.raises(Overloaded, match="rate limit"):
+        shared.run(read())

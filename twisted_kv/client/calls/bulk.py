@@ -55,7 +55,7 @@ from twisted_kv.state_machine.operations import DELETE, PUT, check_key, validate
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Batch, Value
 from twisted_kv.state_machine.transactions import steps_max
-from twisted_kv.transport.protocol import KV_READ, Outcomes
+from twisted_kv.transport.protocol import KV_READ, Busy, Outcomes
 
 ROUND_KEYS = 16_000
 """Limits how long splitting a round blocks the client's reactor. It is not Final because tests use small rounds."""
@@ -473,9 +473,12 @@ async def read_many(
     async def read(request: tuple[LeaderClient | None, Sequence[str]]) -> None:
         leader, wanted = request
         deadline = router.deadline_after(timeout)
+        throttled: KVError | None = None
         if leader is not None and leader.leader_known and not errors:
             body = READS.encode(Read(tuple(wanted), router.caller, router.cluster, as_entries))
             answer = await leader.attempt(KV_READ, body, router.seconds_until(deadline))
+            if isinstance(answer, Busy) and answer.is_throttled:
+                throttled = leader.last_error(answer, False)
             outcomes = zip(wanted, answer.outcomes if isinstance(answer, Outcomes) else (), strict=False)
             values = {key: outcome.value for key, outcome in outcomes if type(outcome) is Done}
             found.update(values)
@@ -485,6 +488,8 @@ async def read_many(
             try:
                 results = await wait_for_all([router.begin(verb, key, None, None, seconds) for key in wanted])
                 found.update(zip(wanted, results, strict=True))
+            except Unavailable as error:  # a throttled read's last attempt times out at the leader
+                errors.append(throttled or error)
             except KVError as error:
                 errors.append(error)
 

@@ -21,7 +21,7 @@ from twisted_kv.client.batching.pending_calls import refusal_error
 from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, merge_pages
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.errors import Closed, KVError, NoSuchShard, Unavailable, by_name
+from twisted_kv.errors import Closed, KVError, NoSuchShard, Overloaded, Unavailable, by_name
 from twisted_kv.scheduling.budget import poll_seconds
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.scheduling.waiting import wait_for_all
@@ -98,6 +98,10 @@ class RangeReader:
             return None
         try:
             answer = await self.ask(leader, query, deadline)
+        except Overloaded:
+            if leader.is_retired or leader.can_retry(deadline):
+                return None
+            raise  # the time is up, so the logged transaction would only hide the reason
         except KVError:  # if the error is permanent, the logged transaction fails in the same way
             return None
         return answer.value if isinstance(answer, Done) else None
