@@ -98,6 +98,17 @@ def test_a_reactor_that_such_a_call_stops_does_not_wait():
     assert ended
 
 
+def test_a_second_signal_during_the_shutdown_logs_no_failure():
+    reactor, ended = Reactor(), []
+    prepare_reactor(reactor)
+    reactor.addSystemEventTrigger("before", "shutdown", ended.append, True)
+    reactor.startRunning()
+    reactor.stop()
+    reactor.stop()
+    reactor.runUntilCurrent()
+    assert ended == [True]
+
+
 @pytest.fixture
 def polled():
     """Return a prepared reactor, and a function that lets one poll find so many connections ready."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 from twisted.internet.base import ReactorBase
+from twisted.internet.error import ReactorNotRunning
 
 from twisted_kv.adapters.steady_clock import use_steady_clock
 from twisted_kv.scheduling.twisted_internals import can_poll, poll
@@ -103,5 +105,6 @@ class ServerLoop:
 
     def stop(self) -> None:
         """Replaces ``stop``. The reactor notices a stop only after running its timers, so make it skip the wait."""
-        self._stop()
+        with suppress(ReactorNotRunning):  # a second signal arrived during the shutdown
+            self._stop()
         self.call_later(0, lambda: None)
