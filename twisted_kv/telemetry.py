@@ -209,6 +209,9 @@ def _methods() -> Iterator[_Method]:
         for kind, (subject, names) in _CALLS_OF_OBJECTS.items():
             yield from [_Method(getattr(api, kind), name, f"{subject}.{name}", wrap) for name in names]
     yield from [_Method(blocking_client.Futures, name, name, _of_futures) for name in _KEY_CALLS + _OTHER_CALLS]
+    # In a Twisted program, the end of a job's block calls the public methods instead.
+    yield _Method(twisted_kv.asyncio.Job, "__aexit__", "job.exit", _waiting)
+    yield _Method(twisted_kv.blocking.Job, "__exit__", "job.exit", _waiting)
     # A scan gets a span for each page, because the program does its own work between them.
     yield _Method(Router, "read_page", "scan", _of_deferreds)
     yield _Method(asyncio_client, "_read_page", "scan", _waiting)

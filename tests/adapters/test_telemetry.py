@@ -76,6 +76,23 @@ def test_each_call_is_recorded_once_without_keys_or_values(node, recorder, api):
     asyncio.run(use(api.Clerk(node), recorder))
 
 
+def test_the_end_of_a_block_is_recorded(node, recorder):
+    async def with_coroutines():
+        async with with_asyncio.Clerk(node) as clerk, clerk.lock("traced block"):
+            await (queue := clerk.queue("traced block")).put("job")
+            async with await queue.next():
+                pass
+
+    telemetry.instrument(**recorder.providers)
+    with blocking.Clerk(node) as clerk, clerk.lock("traced block"):
+        (queue := clerk.queue("traced block")).put("job")
+        with queue.next():
+            pass
+    asyncio.run(with_coroutines())
+    spans = ["lock.acquire", "queue.put", "queue.next", "job.exit", "lock.release"]
+    assert [span.name for span in recorder.spans] == 2 * spans
+
+
 @pytest_twisted.ensureDeferred
 async def test_the_calls_of_a_twisted_program_are_recorded_too(node, recorder):
     clerk = twisted_kv.Clerk(node)
