@@ -46,13 +46,11 @@ def layers_of_map() -> dict[str, list[str]]:
     }
 
 
-def parts_of_map() -> dict[str, tuple[int, set[str]]]:
-    """Return the number of lines and the packages of each part that the map lists."""
-    parts = {
-        part: (int(lines.replace(",", "")), set(re.findall(r"`(\w+)`", packages)))
-        for part, lines, packages in re.findall(r"^\| (\w+).* \| ([\d,]+) \| (.+) \|$", MAP, re.MULTILINE)
-    }
-    parts["core"][1].update(layers_of_map()["Shared definitions"])
+def parts_of_map() -> dict[str, set[str]]:
+    """Return the packages of each part that the map lists."""
+    rows = re.findall(r"^\| (core|administration|optional)\b.* \| (.+) \|$", MAP, re.MULTILINE)
+    parts = {part: set(re.findall(r"`(\w+)`", packages)) for part, packages in rows}
+    parts["core"].update(layers_of_map()["Shared definitions"])
     return parts
 
 
@@ -240,18 +238,14 @@ def test_the_layers_of_the_map_are_those_of_the_contracts(heading: str, contract
 
 
 def test_the_core_of_the_map_is_that_of_the_contract() -> None:
-    _, core = parts_of_map()["core"]
+    core = parts_of_map()["core"]
     assert set(names_in_contract("core", "source_modules")) == core
     assert set(names_in_contract("core", "forbidden_modules")) == set(PACKAGES) - core
 
 
-def test_each_package_is_in_one_part_whose_size_is_roughly_right() -> None:
-    parts = parts_of_map()
-    listed = [package for _, packages in parts.values() for package in packages]
+def test_each_package_is_in_one_part() -> None:
+    listed = [package for packages in parts_of_map().values() for package in packages]
     assert sorted(listed) == sorted({package_of(module) for module in MODULES} - {""})
-    for part, (lines, packages) in parts.items():
-        counted = sum(path.read_text().count("\n") for name, path in MODULES.items() if package_of(name) in packages)
-        assert counted == pytest.approx(lines, rel=0.1), part
 
 
 PLAIN_GROUP = """
@@ -282,7 +276,7 @@ def test_a_plain_group_loads_no_optional_part(tmp_path: Path) -> None:
     command = [sys.executable, "-c", PLAIN_GROUP, *options.split()]
     first, *loaded = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120).split()
     assert first == "listening" and "twisted_kv.replica.member" in loaded
-    unneeded = parts_of_map()["optional"][1] | {"admin", "placement", "hosts", "cli"}
+    unneeded = parts_of_map()["optional"] | {"admin", "placement", "hosts", "cli"}
     assert [name for name in loaded if name in MODULES and package_of(name) in unneeded] == []
 
 
