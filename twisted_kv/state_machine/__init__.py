@@ -13,6 +13,6 @@ machine is in ``controller``. All of them are deterministic: they use no clock, 
   ``quoting``, ``large_dict``, ``parted_dict``, ``packed_records`` and ``object_sizes``.
 
 There are no Redis commands here, but some modules depend on how Redis data is stored: ``keys.database_counts``,
-``key_prefixes``, ``group.range_sizes`` and ``group.evictions`` use the key layout, and ``keys.older_listeners`` parses
-streams.
+``key_prefixes``, ``quota_index``, ``controller.quota_changes``, ``group.range_sizes`` and ``group.evictions`` use the
+key layout, and ``keys.older_listeners`` parses streams.
 """

@@ -8,8 +8,9 @@ Clients do not coordinate, as they do in Percolator, because others would have t
 as in Spanner, would need a trusted clock or a central counter, for which every put would pay.
 
 A transaction's first attempt asks all participants in parallel. It locks in gid order instead if one of its keys was
-recently found locked, if it has a turn, if it exceeds 256 KiB or 2,000 conditions and steps, or if its Clerk is older
-than 0.4.0. If locking in order would take too long, the remaining groups are asked in parallel.
+recently found locked, if one of its groups seems to be down, if it has a turn, if it exceeds 256 KiB or 2,000
+conditions and steps, or if its Clerk is older than 0.4.0. If locking in order would take too long, the remaining groups
+are asked in parallel.
 """
 
 from __future__ import annotations
