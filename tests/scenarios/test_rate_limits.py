@@ -11,7 +11,7 @@ from twisted.internet.defer import DeferredList
 
 from twisted_kv import Clerk, Get, Put
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.errors import Overloaded
+from twisted_kv.errors import Closed, Overloaded
 from twisted_kv.replica.handlers import controller_handlers, rate_limits
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.simulation.cluster.authenticated_clients import authenticated_user
@@ -259,3 +259,13 @@ def test_a_throttled_read_across_shards_names_the_rate_limit(
     shared.run(shared.shop.transact([], [Put(f"{{tag}}/{number}", "x") for number in range(25 * RATE)]))
     with pytest.raises(Overloaded, match="rate limit"):
         shared.run(read())
+
+
+@pytest.mark.parametrize("timeout", [1.0, 10.0])
+def test_closing_a_clerk_ends_a_throttled_get_many_with_closed(shared: Shared, timeout: float) -> None:
+    shared.run(shared.shop.transact([], [Put(f"{{tag}}/{number}", "x") for number in range(25 * RATE)]))
+    reading = shared.shop.get_many(SPREAD, timeout=timeout)
+    shared.cluster.pass_time(0.7)
+    shared.run(shared.shop.close())
+    with pytest.raises(Closed):
+        shared.run(reading)

@@ -44,7 +44,7 @@ from twisted_kv.errors import (
     by_name,
     reason_of,
 )
-from twisted_kv.scheduling.budget import poll_seconds
+from twisted_kv.scheduling.budget import poll_seconds, request_seconds
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import READS, Done, Read
@@ -476,9 +476,12 @@ async def read_many(
         throttled: KVError | None = None
         if leader is not None and leader.leader_known and not errors:
             body = READS.encode(Read(tuple(wanted), router.caller, router.cluster, as_entries))
+            began = router.clock.seconds()
             answer = await leader.attempt(KV_READ, body, router.seconds_until(deadline))
             if isinstance(answer, Busy) and answer.is_throttled:
-                throttled = leader.last_error(answer, False)
+                now = router.clock.seconds()
+                if request_seconds(deadline, now) <= now - began:  # the leader may hold the retry past the deadline
+                    throttled = leader.last_error(answer, False)
             outcomes = zip(wanted, answer.outcomes if isinstance(answer, Outcomes) else (), strict=False)
             values = {key: outcome.value for key, outcome in outcomes if type(outcome) is Done}
             found.update(values)
@@ -488,10 +491,8 @@ async def read_many(
             try:
                 results = await wait_for_all([router.begin(verb, key, None, None, seconds) for key in wanted])
                 found.update(zip(wanted, results, strict=True))
-            except Unavailable as error:  # a throttled read's last attempt times out at the leader
-                errors.append(throttled or error)
             except KVError as error:
-                errors.append(error)
+                errors.append(throttled if throttled and type(error) is Unavailable else error)
 
     for first in range(0, len(keys), ROUND_KEYS):
         count = await router.count_shards(router.deadline_after(timeout))

@@ -4,7 +4,8 @@ Every partition has a copy of the queue's layout, and one transaction changes al
 cached layout in the partition that it uses anyway, without depending on partition 0.
 
 A worker that does not pass ``partitions`` can miss that a queue has been partitioned, until it reads the layout again.
-It does so every REFRESH_SECONDS. A busy worker checks that time only once per REFRESH_TAKES jobs.
+It does so after a second if it finds no job, and otherwise every REFRESH_SECONDS. A busy worker checks that time only
+once per REFRESH_TAKES jobs.
 
 A transaction that adds a job checks the copy in that job's partition, and is retried if the cache was outdated.
 """

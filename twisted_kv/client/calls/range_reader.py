@@ -101,7 +101,7 @@ class RangeReader:
         except Overloaded:
             if leader.is_retired or leader.can_retry(deadline):
                 return None
-            raise  # the time is up, so the logged transaction would only hide the reason
+            raise  # a logged transaction would have no time either, and its timeout would hide the reason
         except KVError:  # if the error is permanent, the logged transaction fails in the same way
             return None
         return answer.value if isinstance(answer, Done) else None
