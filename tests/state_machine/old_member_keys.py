@@ -9,7 +9,7 @@ from twisted_kv.state_machine.commands import Read
 
 CLUSTER, SHARDS, GIDS = "cluster-a", 2, (1, 2, 3)
 KEYS = tuple(f"k{number}" for number in range(14))
-NEW_DEFAULTS = ", is_locked=False, shard=-1"
+NEW_DEFAULTS = ", is_locked=False, shard=-1, is_throttled=False"
 """Fields that WrongGroup lacks in the old versions."""
 
 
