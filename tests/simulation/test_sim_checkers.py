@@ -440,8 +440,8 @@ def forget_sessions(monkeypatch):
     return run(monkeypatch, "lossy", besides=[checkers.MATCHES_MODEL], single_writer_clients=3)
 
 
-def first_violations(plan):
-    reports = (run_seed(seed, PLANS[plan]) for seed in range(1, 7))
+def first_violations(plan, runs=6):
+    reports = (run_seed(seed, PLANS[plan]) for seed in range(1, runs + 1))
     return next((report.violations for report in reports if report.violations), ())
 
 
@@ -458,9 +458,9 @@ def read_keys_one_by_one(monkeypatch):
 
 def lock_keys_for_a_group_that_is_down(monkeypatch):
     """A coordinator forgets that a group is down, and keeps its other locks for long while it waits for that group."""
-    settings = CoordinatorSettings(suspect_seconds=0.0, other_votes_seconds=2.0)
+    settings = CoordinatorSettings(suspect_seconds=0.0, other_votes_seconds=2.0, unordered_seconds_min=1.9)
     monkeypatch.setattr(assembly, "CONTENTION", ContentionSettings(coordinator=settings))
-    return first_violations("outages")
+    return first_violations("outages", runs=24)  # about one run in four finds this fault
 
 
 def never_ask_a_source(monkeypatch):
