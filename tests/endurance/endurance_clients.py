@@ -241,8 +241,9 @@ def main(rate: float, fills: int, host_directory: str) -> None:
             "redis": Registers(50, lambda key: redis.hget("hash", key), lambda *item: redis.hset("hash", *item)),
         }
         accounts, stopping = Accounts(clerk), threading.Event()
-        for name in ["native"] * fills + ["etcd", "redis"]:
-            insist(partial(registers[name].fill, 50 if name == "native" else 1))
+        with clerk.watch("register/"):  # the histories record only watched keys
+            for name in ["native"] * fills + ["etcd", "redis"]:
+                insist(partial(registers[name].fill, 50 if name == "native" else 1))
         steps = {
             "native": (registers["native"].step, 0.2),
             "transaction": (accounts.step, 2),
