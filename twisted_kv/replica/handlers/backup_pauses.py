@@ -8,6 +8,7 @@ need not be logged.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
@@ -66,7 +67,8 @@ class BackupPauses:
             yield
         finally:
             self.copying_count -= 1
-            if self._ends:
+            # The garbage collector must not resume other coroutines when it frees a killed simulated server.
+            if self._ends and not isinstance(sys.exception(), GeneratorExit):
                 self._long_polls.check()
 
 
