@@ -405,7 +405,7 @@ class WatchPolls:
 def _ranges_to_record(query: ReadChanges, level: int) -> tuple[KeyRange, ...]:
     if not query.is_selective or level < RANGES_LEVEL:
         return (ALL_KEYS,)
-    return merge_ranges(map(range_to_record, query.ranges or ((query.start, query.end),)))
+    return merge_ranges({*map(range_to_record, query.ranges or ((query.start, query.end),))})
 
 
 def _by_shard(

@@ -100,13 +100,11 @@ def range_to_record(bounds: KeyRange) -> KeyRange:
     start, end = bounds
     if end is not None and end <= start:
         start, end = bounds = start, start + "\0"
-    is_long = max(len(start), len(end or "")) > _CHARACTERS_MAX
-    if "{" not in start and not is_long:
+    if head := _tagged_prefix(start[:_CHARACTERS_MAX], end):
+        return head, head[:-1] + "~"
+    if max(len(start), len(end or "")) <= _CHARACTERS_MAX:
         return bounds
-    prefix = common_prefix(start[:_CHARACTERS_MAX], None if end is None else _shortened(end))
-    if has_whole_tag(prefix):
-        return _range_of_prefix(prefix[: prefix.index("}", prefix.index("{")) + 1])
-    return _range_of_prefix(prefix) if is_long else bounds
+    return _range_of_prefix(common_prefix(start[:_CHARACTERS_MAX], None if end is None else _shortened(end)))
 
 
 def ranges_by_shard(ranges: Iterable[KeyRange], shards: Iterable[int], count: int) -> dict[int, tuple[KeyRange, ...]]:
@@ -118,13 +116,18 @@ def ranges_by_shard(ranges: Iterable[KeyRange], shards: Iterable[int], count: in
     shared: list[KeyRange] = []
     tagged: dict[int, list[KeyRange]] = {}
     for start, end in ranges:
-        head = start[: start.find("}", start.find("{") + 1) + 1]
-        if end is not None and has_whole_tag(head) and end <= head[:-1] + "~":
+        if head := _tagged_prefix(start, end):
             tagged.setdefault(shard_of(head, count), []).append((start, end))
         else:
             shared.append((start, end))
     everywhere = tuple(shared)
     return {shard: (*everywhere, *tagged[shard]) if shard in tagged else everywhere for shard in shards}
+
+
+def _tagged_prefix(start: str, end: str | None) -> str:
+    """Return the prefix up to the end of the tag that all keys in a range share, or "" if they share no tag."""
+    head = start[: start.find("}", start.find("{") + 1) + 1]
+    return head if end is not None and has_whole_tag(head) and end <= head[:-1] + "~" else ""
 
 
 def _shortened(end: str) -> str | None:
