@@ -19,7 +19,7 @@ from unittest.mock import patch
 
 BYTES_PER_STEP = 64
 SAMPLE_LINES = 32
-"""The allocated bytes are read after so many lines; of several copies between two samples only the largest counts."""
+"""The allocated bytes are read after this many lines, and at the next call after a large allocation."""
 SMALL_BYTES = 4096
 """Smaller allocations belong to their lines."""
 SQLITE_STEPS = 100
@@ -94,6 +94,8 @@ class Meter:
             file = frame.f_code.co_filename
             if file not in is_counted:
                 is_counted[file] = not [part for part in UNCOUNTED if part in file]
+            if tracemalloc.get_traced_memory()[1] - self._bytes > SMALL_BYTES:
+                self._count_bytes()
             return count_line if is_counted[file] else None
 
         former = sys.gettrace()
