@@ -16,6 +16,7 @@ from benchmarks.loads.bulk import write_file
 from benchmarks.neighbours import Sample, measure_row, moving_shards, start_clients, start_etcd_members, tables_of
 from benchmarks.peers.etcd import find_server
 from benchmarks.peers.measured_system import python
+from benchmarks.shared.child_processes import Failed
 from benchmarks.shared.command_line import list_of
 from benchmarks.shared.measurement import Results, Workspace, out_option, run_measurement
 from benchmarks.shared.our_hosts import Hosts
@@ -71,7 +72,9 @@ def our_steps(tree: Tree, workspace: Workspace, rows: Sequence[str], keys: int, 
 
 def etcd_steps(workspace: Workspace, rows: Sequence[str], keys: int, values: str) -> Steps:
     """Yield what etcd has of these rows. Its backup is a copy of one file, and it restores one stopped member."""
-    port, etcdctl, snapshot = start_etcd_members(workspace), f"{find_server()}ctl", workspace.servers / "snapshot"
+    if not Path(etcdctl := f"{find_server()}ctl").exists():
+        raise Failed(f"{etcdctl} is missing: apt-get install etcd-client")
+    port, snapshot = start_etcd_members(workspace), workspace.servers / "snapshot"
     words = python("benchmarks.loads.bulk", values, port)
     calls = start_clients(workspace.children, lambda role: [*words, role], {"put_many": keys})
     run = partial(subprocess.run, check=True, capture_output=True)
