@@ -18,6 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
 from queue import SimpleQueue
 
@@ -232,8 +233,7 @@ def main(rate: float, fills: int, host_directory: str) -> None:
         for fill in (churn.fill_key_cache, churn.fill_cursors, churn.fill_audit_log):
             insist(fill)
     record("caches")
-    with admin, clerk, clerk.watch(WatchedKeys.PREFIX) as watch:
-        watched = WatchedKeys(watch, clerk.put)
+    with admin, clerk, ExitStack() as stack:
         etcd, redis = Etcd([address for address, _ in kv_hosts.HOSTS], kv_hosts.PASSWORD), kv_hosts.connect()
         registers = {
             "native": Registers(500, clerk.get, clerk.put),
@@ -244,6 +244,8 @@ def main(rate: float, fills: int, host_directory: str) -> None:
         with clerk.watch("register/"):  # the histories record only watched keys
             for name in ["native"] * fills + ["etcd", "redis"]:
                 insist(partial(registers[name].fill, 50 if name == "native" else 1))
+        # An earlier watch could resync at the first move, because those writes have displaced the whole history.
+        watched = WatchedKeys(stack.enter_context(clerk.watch(WatchedKeys.PREFIX)), clerk.put)
         steps = {
             "native": (registers["native"].step, 0.2),
             "transaction": (accounts.step, 2),
