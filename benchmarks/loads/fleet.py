@@ -5,6 +5,7 @@ Each line of the standard input is a JSON array: a method of ``Fleet`` and its a
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import sys
@@ -191,6 +192,9 @@ class Fleet:
 
 
 if __name__ == "__main__":
+    # Otherwise each worker's first collection copies the pages of the inherited objects, which takes 20 ms. On a
+    # saturated machine, that stalls it for seconds, at a time that depends only on how much each version imports.
+    gc.freeze()
     fleet = Fleet()
     for line in sys.stdin:
         name, *arguments = json.loads(line)

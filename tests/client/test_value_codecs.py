@@ -112,7 +112,7 @@ def test_a_value_that_could_not_be_read_is_not_written(kind, value, cause):
         (Plain, '{"age": 1}', "missing required field `name`"),
         (Plain, "", "truncated"),
         (Plain, b"\xff", "utf-8"),
-        (list, "[" * 100_000, "recursion"),
+        (list, "[" * 100_000, "(recursion|Stack overflow)"),  # the wording depends on the Python version
         (Positive, '{"number": 0}', "greater than 0"),
         (Mixed, '{"models": [{}]}', "Field required"),
     ],
