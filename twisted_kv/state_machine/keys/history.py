@@ -42,7 +42,7 @@ from twisted_kv.constants import MIB, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.keys.recorded_ranges import ALL_KEYS, RecordedRange, RecordedRanges
 from twisted_kv.state_machine.large_dict import Parts, large_sorted_list, with_room
-from twisted_kv.state_machine.object_sizes import memory_size, shrink
+from twisted_kv.state_machine.object_sizes import memory_size, shrink, shrink_now
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.packed_records import pack, unpack
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
@@ -87,12 +87,12 @@ class ChangedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     old_lease: int
 
 
-class _NumberedRow(msgspec.Struct, frozen=True):
+class _NumberedRow(msgspec.Struct, frozen=True, gc=False):
     """The row of a revision that differs from its number. ``previous`` is the revision of the number before."""
 
-    previous: int
-    revision: int
-    changes: tuple[ChangedKey, ...]
+    previous: int = msgspec.field(name="p")  # the names are stored in every row
+    revision: int = msgspec.field(name="r")
+    changes: tuple[ChangedKey, ...] = msgspec.field(name="c")
 
 
 class _Header(msgspec.Struct, frozen=True):
@@ -146,6 +146,22 @@ class _LargeRevision(_Measured):
         self.keys.size += _size_of_keys(self.keys.parts[-1])
         if self.row_bytes <= ROW_BYTES_MAX:
             self.row_bytes += _row_bytes(part)
+
+
+class _RowNames(Sequence[str]):
+    """The names of consecutive rows, which are created when they are read."""
+
+    def __init__(self, numbers: range) -> None:
+        self._numbers = numbers
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def __iter__(self) -> Iterator[str]:
+        return map(row_name, self._numbers)
+
+    def __getitem__(self, index: Any) -> Any:
+        return _RowNames(self._numbers[index]) if isinstance(index, slice) else row_name(self._numbers[index])
 
 
 _Revision = tuple[ChangedKey, ...] | _LargeRevision
@@ -504,7 +520,9 @@ class History:
             self._forget(number)
             self._note(row_name(number))
         self._beginning = self._stored_after = max(self._beginning, last)
-        self._revisions = {n: each for n, each in self._revisions.items() if self.is_kept and n >= self._beginning}
+        for number in [number for number in self._revisions if number < self._beginning or not self.is_kept]:
+            del self._revisions[number]
+        shrink_now(self._revisions)
         # Find the common part from whichever end is nearer, because the history can be much longer than it.
         is_long = self._bytes > 2 * HISTORY_BYTES_MAX
         self._common_after, self._common_bytes = (self.last, 0) if is_long else (self._beginning, self._bytes)
@@ -517,8 +535,12 @@ class History:
 
     def names(self) -> list[str]:
         """Return the names of all rows in ascending order."""
-        first = max(self.beginning, self._stored_after) + 1
-        return [BEGINNING_ROW, *map(row_name, range(first, self.last + 1))] if self.is_kept else []
+        return [*chain.from_iterable(self.name_parts())]
+
+    def name_parts(self) -> list[Sequence[str]]:
+        """Return the names of all rows in ascending order, as non-empty sequences that need no memory per row."""
+        numbers = range(max(self.beginning, self._stored_after) + 1, self.last + 1)
+        return [part for part in ((BEGINNING_ROW,), _RowNames(numbers)) if part and self.is_kept]
 
     def _row(self, name: str) -> _Row | None:
         if name != BEGINNING_ROW:
@@ -613,7 +635,7 @@ class History:
             complete._changes, complete._bytes = dict(self._changes), self._bytes
             complete.ranges, complete._revisions, complete._loaded_last = (
                 self.ranges,
-                self._revisions,
+                dict(self._revisions),
                 self._loaded_last,
             )
             complete._finish_loading()

@@ -51,13 +51,15 @@ class ShardExport:
         self._contents = contents
         # Rows that change from now on are in the change log after this number.
         self._first_change = contents.change_count
+        history = contents.keys.history
         unsorted: Mapping[str, Iterable[Iterable[str]]] = {
             KEY_SPACE: contents.keys.records.parts,
             REVISION_SPACE: [[REVISION_ROW]],
-            **{space: [table.names()] for space, table in contents.keys.tables.items()},
+            **{space: [] if table is history else [table.names()] for space, table in contents.keys.tables.items()},
             SESSION_SPACE: [[*contents.sessions.names()]],
         }
-        self._names: Mapping[str, list[tuple[str, ...]]] = {space: Parts() for space in unsorted}
+        self._names: Mapping[str, list[Sequence[str]]] = {space: Parts() for space in unsorted}
+        self._names[HISTORY_SPACE].extend(history.name_parts())
         self._sorting = chain.from_iterable([_sort(tables, self._names[space]) for space, tables in unsorted.items()])
 
     def sort_some(self) -> bool:
@@ -149,7 +151,7 @@ class _RowCollector:
             yield space, dict(sorted(named.items()))
 
 
-def _sort(tables: Iterable[Iterable[str]], into: list[tuple[str, ...]]) -> Iterator[bool]:
+def _sort(tables: Iterable[Iterable[str]], into: list[Sequence[str]]) -> Iterator[bool]:
     """Sort the names in these tables, and append them to ``into`` as tuples in ascending order.
 
     Yield False after each step except the last, so that the caller can pause.
@@ -171,7 +173,7 @@ def _sort(tables: Iterable[Iterable[str]], into: list[tuple[str, ...]]) -> Itera
             runs.pop()
 
 
-def _after(parts: Sequence[tuple[str, ...]], name: str | None) -> Iterator[str]:
+def _after(parts: Sequence[Sequence[str]], name: str | None) -> Iterator[str]:
     first = 0 if name is None else bisect_right(parts, name, key=itemgetter(-1))
     for part in islice(parts, first, None):
-        yield from islice(part, 0 if name is None else bisect_right(part, name), None)
+        yield from part[0 if name is None else bisect_right(part, name) :]
