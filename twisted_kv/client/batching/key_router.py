@@ -592,7 +592,8 @@ class KeyRouter:
         listed = {(member.gid, member.endpoints) for member in configuration.members + configuration.former}
         stopped = [self._groups.pop(address) for address in [*self._groups] if address not in listed]
         queued = [call for group in stopped for call in group.stop()]
-        self._set_routes([self._client_of(gid) for gid in configuration.shards])
+        clients = {gid: self._client_of(gid) for gid in dict.fromkeys(configuration.shards)}
+        self._set_routes([clients[gid] for gid in configuration.shards])
         for call in unsettled(queued):
             self.route(call)
         for group in stopped:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
 from twisted.internet.defer import ensureDeferred
@@ -79,8 +79,9 @@ async def prepare_jobs(
     for queue, size in wanted.items():
         await queue.prepare(size, deadline)
     new = NewJobs(router, queues, jobs)
-    with new.explaining_denial():
-        await new.find_former_ids(jobs, deadline)
+    if new.id_keys:
+        with new.explaining_denial():
+            await new.find_former_ids(jobs, deadline)
     return new
 
 
@@ -126,13 +127,12 @@ class NewJobs:
             await queue.correct(value, deadline)
         return bool(outdated)
 
-    @contextmanager
-    def explaining_denial(self) -> Iterator[None]:
-        """Add the permissions that partitioned queues need to a NotAuthorized error."""
-        with ExitStack() as stack:
-            for queue in [queue for queue in self._queues.values() if queue.layout.size > 1][:1]:
-                stack.enter_context(queue.explaining_denial())
-            yield
+    def explaining_denial(self) -> AbstractContextManager[None]:
+        """Return a context that adds the permissions that partitioned queues need to a NotAuthorized error."""
+        for queue in self._queues.values():
+            if queue.layout.size > 1:
+                return queue.explaining_denial()
+        return nullcontext()
 
     async def find_former_ids(self, jobs: Iterable[Enqueue], deadline: float) -> None:
         """Look for the jobs' IDs in the partitions that they had before the partition count was raised.

@@ -382,8 +382,9 @@ class KnownQueues:
 
     def get(self, name: str) -> KnownQueue:
         """Return the queue with this name. Raises WrongType or BadRequest if the name is invalid."""
-        queue_prefix("queue", name)
-        name = str.__str__(name)
+        if type(name) is not str or name not in self._queues:
+            queue_prefix("queue", name)
+            name = str.__str__(name)
         if (queue := self._queues.get(name)) is None:
             queue = self._queues[name] = KnownQueue(self._router, name)
         self._queues.move_to_end(name)
