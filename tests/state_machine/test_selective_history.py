@@ -103,6 +103,18 @@ def test_a_row_that_has_not_arrived_is_noticed(missing):
     assert changes_of(copy_of(history, names), ("a", "b"), 1) is None
 
 
+def test_a_digest_during_a_move_changes_nothing():
+    keys = watched_table()
+    for key in "zaza":
+        keys.change(key, "x")
+    source = keys.history
+    *first, last = source.names()
+    copy = copy_of(source, first)
+    copy.digest()
+    copy.install({last: source.row_value(last)})
+    assert changes_of(copy, ("a", "b"), 2) == [(3, "a"), (6, "a"), (8, "a"), (10, "a")]
+
+
 def test_rows_without_their_header_are_discarded():
     keys = KeyTable()
     keys.revision, source = 6, watched_table().history
