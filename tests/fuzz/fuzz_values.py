@@ -131,6 +131,7 @@ class Values:
         if self._valid:
             number = max(number, kind.ge if kind.ge is not None else number)
             number = min(number, kind.le if kind.le is not None else number)
+            number = min(number, kind.lt - 1 if kind.lt is not None else number)
         return type(drawn)(number)
 
     def _struct(self, kind: Any, depth: int) -> Any:
