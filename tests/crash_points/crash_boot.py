@@ -2,7 +2,7 @@
 
 The member must start without errors and load the rows of its data file. If it is alone in its group, it must become
 leader and apply all entries of its log. After it stops, nothing may be missing from the files. The network is empty,
-the clock is simulated, the random numbers are fixed, and a leader gets no tasks.
+the clock is simulated, the random numbers are fixed, and a leader gets no tasks and keeps its feature level.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.member import Member
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.server import factory
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.configuration import Configuration
@@ -129,6 +130,7 @@ def _assemble(path: str, member_config: MemberConfig, clock: Clock, failures: li
     with (
         patch.object(factory, "GroupMachine", lambda *args: _IdleMachine(GroupMachine(*args))),
         patch.object(factory, "ControllerMachine", lambda *args: _IdleMachine(ControllerMachine(*args))),
+        patch.object(factory, "MemberParts", lambda **parts: MemberParts(**parts | {"raises_level": False})),
     ):
         return assemble(settings, clock, network, lambda failure: failures.append(_first_line(failure)))
 
