@@ -18,7 +18,6 @@ from datetime import datetime, timedelta
 from functools import partial
 from math import inf
 from operator import call
-from random import Random
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -392,7 +391,7 @@ async def raise_revisions(
     Raises:
         KVError: some shards may still have lower revisions.
     """
-    call_leader = LeaderPool(clock, Random(), network)
+    call_leader = LeaderPool(clock, clerk.router.random, network)
     deadline = clock.seconds() + timeout
     raised: set[int] = set()
     failure = Unavailable("no group serves some of the shards")
