@@ -410,6 +410,19 @@ def test_a_change_of_an_unpartitioned_queue_does_not_wait_for_its_layout(
 
 
 @slow
+@pytest.mark.parametrize(("call", "timeout"), [("clear", 0.06), ("retry_all", 0.082)])
+def test_reading_the_layout_needs_no_longer_timeout_than_the_change(call: str, timeout: float) -> None:
+    """These are the shortest timeouts with which version 0.4, which has no layouts, succeeds on this network."""
+    with SimulatedCluster(seed=1, groups=1, members=3, controllers=1) as cluster:
+        queue = cluster.clerk().queue("q")
+        cluster.pass_time(3)
+        cluster.run(queue.put("job"))
+        cluster.network(delay=(0.02, 0.02))
+        cluster.pass_time(1)
+        assert cluster.run(getattr(queue, call)(timeout=timeout)) == (1 if call == "clear" else 0)
+
+
+@slow
 @pytest.mark.parametrize("call", ["cancel", "retry", "retry_all", "clear"])
 def test_a_change_finds_partitions_that_its_clerk_did_not_know(cluster: SimulatedCluster, call: str) -> None:
     outdated, queue = cluster.clerk().queue("q"), cluster.clerk().queue("q", partitions=4)

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.python.failure import Failure
 
 from twisted_kv.client.calls.key_calls import KeyCalls
@@ -172,10 +172,10 @@ class StoredQueue:
             return await wait_for_all([ensureDeferred(call(each)) for each in partitions])
 
     async def _change_all(self, change: Callable[[StoredJobs], Coroutine[Any, Any, int]]) -> int:
-        count, layout = await self._change_if_unpartitioned(change)
+        count, reading = await self._change_if_unpartitioned(change)
         is_first_done, size = count is not None, 1
         try:
-            layout = layout or await self._layout(self._timeout)
+            layout = await reading or await self._layout(self._timeout)
             size = layout.size
             return (count or 0) + sum(await self._in_all(layout, change, self._timeout, int(is_first_done)))
         except KVError as error:
@@ -185,25 +185,27 @@ class StoredQueue:
 
     async def _change_if_unpartitioned(
         self, change: Callable[[StoredJobs], Coroutine[Any, Any, T]]
-    ) -> tuple[T | None, QueueLayout | None]:
+    ) -> tuple[T | None, Deferred[QueueLayout | None]]:
         """If the queue is believed to have no partitions, change partition 0 while the layout is being read.
 
-        That saves a round trip, and is safe because every layout has partition 0. Return the result of the change and
-        the layout. Each is None if it was not obtained.
+        That saves a round trip, and is safe because every layout has partition 0. Return the result of the change, and
+        a Deferred with the layout. Each is None if it was not obtained. The read gets twice the timeout, so that any
+        timeout that is long enough for the change is also long enough for the read.
         """
         if not self._wanted == self._queue.layout.size == 1:
-            return None, None
-        reading: Deferred[Any] = ensureDeferred(self._queue.read(self._timeout)).addErrback(_ignore_failed_read)
+            return None, succeed(None)
+        left = self._countdown()
+        reading: Deferred[Any] = ensureDeferred(self._queue.read(2 * left())).addErrback(_ignore_failed_read)
         with self._queue.explaining_denial():
-            return await change(self._partition(0, self._timeout)), await reading
+            return await change(self._partition(0, self._timeout)), reading
 
     async def _change(self, id: str, change: Callable[[StoredJobs, str], Coroutine[Any, Any, bool]]) -> bool:
         """Try a change in each partition that can have the job, beginning with the most likely one."""
         id = checked_id(id)
-        is_changed, layout = await self._change_if_unpartitioned(lambda jobs: change(jobs, id))
+        is_changed, reading = await self._change_if_unpartitioned(lambda jobs: change(jobs, id))
         if is_changed:
             return True
-        layout = layout or await self._layout(self._timeout)
+        layout = await reading or await self._layout(self._timeout)
         sizes = layout.sizes if is_changed is None else layout.sizes[1:]
         places = [(partition_of_id(id, size), size) for size in reversed(sizes)]
         if GENERATED_ID.fullmatch(id) and 0 < (partition := int(id[-2:], 16) % PARTITIONS_MAX) < layout.size:
