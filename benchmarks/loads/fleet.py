@@ -193,7 +193,7 @@ class Fleet:
 
 if __name__ == "__main__":
     # Otherwise each worker's first collection copies the pages of the inherited objects, which takes 20 ms. On a
-    # saturated machine, that stalls it for seconds, at a time that depends only on how much each version imports.
+    # saturated machine, that stalls it for seconds, at a time that differs between the versions being compared.
     gc.freeze()
     fleet = Fleet()
     for line in sys.stdin:
