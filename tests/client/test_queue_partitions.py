@@ -412,7 +412,7 @@ def test_a_change_of_an_unpartitioned_queue_does_not_wait_for_its_layout(
 @slow
 @pytest.mark.parametrize(("call", "timeout"), [("clear", 0.06), ("retry_all", 0.082)])
 def test_reading_the_layout_needs_no_longer_timeout_than_the_change(call: str, timeout: float) -> None:
-    """These are the shortest timeouts with which version 0.4, which has no layouts, succeeds on this network."""
+    """Version 0.4, which has no layouts, succeeds with these timeouts on this network."""
     with SimulatedCluster(seed=1, groups=1, members=3, controllers=1) as cluster:
         queue = cluster.clerk().queue("q")
         cluster.pass_time(3)
@@ -420,6 +420,19 @@ def test_reading_the_layout_needs_no_longer_timeout_than_the_change(call: str, t
         cluster.network(delay=(0.02, 0.02))
         cluster.pass_time(1)
         assert cluster.run(getattr(queue, call)(timeout=timeout)) == (1 if call == "clear" else 0)
+
+
+@slow
+@pytest.mark.parametrize("call", ["next", "cancel", "retry", "retry_all", "clear"])
+def test_reading_the_layout_does_not_wait_for_other_gets(cluster: SimulatedCluster, call: str) -> None:
+    clerk = plain_clerk(cluster)
+    cluster.run(clerk.get("{q}"))
+    cluster.network(delay=(0.05, 0.05))
+    gets = gatherResults([clerk.get(f"{{q}}{n}") for n in range(4000)])
+    arguments = {"next": {"wait": 0}, "cancel": {"id": "1"}, "retry": {"id": "1"}}.get(call, {})
+    assert not cluster.run(getattr(clerk.queue("q"), call)(**arguments))
+    assert not gets.called
+    cluster.run(gets)
 
 
 @slow

@@ -26,6 +26,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.batching.pending_calls import READ
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import Delete, Is, Put, queue_prefix
+from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, KeyTooLong, KVError, NotAuthorized, Unavailable
 from twisted_kv.scheduling.budget import poll_seconds
 from twisted_kv.scheduling.tasks import Occurrence
@@ -171,10 +172,11 @@ class KnownQueue:
                 raise self._no_answer()
 
     async def read(self, timeout: float | None = None) -> QueueLayout:
-        """Read the layout from partition 0, and return it."""
+        """Read the layout from partition 0, and return it. Unlike a get, this does not queue behind other gets."""
         began, deadline, before = self._clock.seconds(), self._router.deadline_after(timeout), self.layout
+        key = self.layout_key(0)
         try:
-            value = await self._read_copy(0, timeout)
+            (entry,) = (await self._router.read_steps(key, Transaction((), (Step(READ_STEP, key),)), timeout)).results
         except NotAuthorized:
             self.is_readable = False
         except KeyTooLong:
@@ -182,7 +184,7 @@ class KnownQueue:
         else:
             self.is_readable = True
             if self.layout is before:  # otherwise, the value may be older than the cached one
-                await self.correct(value, deadline)
+                await self.correct(entry and Entry(*entry).value, deadline)
         self._is_known, self._read_at = True, max(self._read_at, began)
         if self.layout.size > 1 and self._clock.seconds() - self._inspecting.began >= REFRESH_SECONDS / 2:
             self._inspecting.start(self._inspect)

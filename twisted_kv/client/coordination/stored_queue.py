@@ -189,8 +189,8 @@ class StoredQueue:
         """If the queue is believed to have no partitions, change partition 0 while the layout is being read.
 
         That saves a round trip, and is safe because every layout has partition 0. Return the result of the change, and
-        a Deferred with the layout. Each is None if it was not obtained. The read gets twice the timeout, so that any
-        timeout that is long enough for the change is also long enough for the read.
+        a Deferred with the layout. Each is None if it was not obtained. The read gets twice the timeout, because a
+        deletion may exceed its timeout while the leader responds.
         """
         if not self._wanted == self._queue.layout.size == 1:
             return None, succeed(None)
