@@ -436,6 +436,25 @@ def test_reading_the_layout_does_not_wait_for_other_gets(cluster: SimulatedClust
 
 
 @slow
+@pytest.mark.parametrize("has_moved", [False, True])
+@pytest.mark.parametrize("call", ["next", "count", "clear"])
+def test_a_moving_queue_is_found_without_the_controllers(cluster: SimulatedCluster, call: str, has_moved: bool) -> None:
+    clerk, key = plain_clerk(cluster), partition_prefix("q", 0) + "other"
+    source = cluster.run(clerk.configuration()).shards[shard_of(key, 8)]
+    destination = next(gid for gid in cluster.groups if gid != source)
+    cluster.partition(cluster.groups[source], cluster.groups[destination])
+    cluster.run(cluster.controller_clerk().move(shard_of(key, 8), destination))
+    cluster.pass_time(2)
+    cluster.run(clerk.configuration())
+    if has_moved:
+        cluster.run(clerk.get(key))  # routes the shard to its source
+        cluster.heal()
+        cluster.pass_time(5)
+    cluster.kill(*cluster.controllers)
+    assert not cluster.run(getattr(clerk.queue("q"), call)(**({"wait": 0} if call == "next" else {})), 1)
+
+
+@slow
 @pytest.mark.parametrize("call", ["cancel", "retry", "retry_all", "clear"])
 def test_a_change_finds_partitions_that_its_clerk_did_not_know(cluster: SimulatedCluster, call: str) -> None:
     outdated, queue = cluster.clerk().queue("q"), cluster.clerk().queue("q", partitions=4)

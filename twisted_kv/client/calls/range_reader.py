@@ -213,7 +213,13 @@ class RangeReader:
         self, shard: int, query: Scan | ReadRange | ReadSteps | ReadAt, kind: type[T], deadline: float
     ) -> T:
         async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[T] | None:
-            answer = await self.ask(leader, query, deadline)
+            tried = []
+            while isinstance(answer := await self.ask(leader, query, deadline), WrongGroup):
+                tried.append(leader)
+                following = self._router.leader_after(shard, leader, answer)
+                if following is None or following in tried:
+                    return None
+                leader = following
             if isinstance(answer, ErrorOutcome):
                 if isinstance(query, ReadSteps):
                     raise refusal_error(answer, query.key, query.transaction)
