@@ -437,7 +437,7 @@ def test_reading_the_layout_does_not_wait_for_other_gets(cluster: SimulatedClust
 
 @slow
 @pytest.mark.parametrize("has_moved", [False, True])
-@pytest.mark.parametrize("call", ["next", "count", "clear"])
+@pytest.mark.parametrize("call", ["next", "clear"])
 def test_a_moving_queue_is_found_without_the_controllers(cluster: SimulatedCluster, call: str, has_moved: bool) -> None:
     clerk, key = plain_clerk(cluster), partition_prefix("q", 0) + "other"
     source = cluster.run(clerk.configuration()).shards[shard_of(key, 8)]

@@ -49,9 +49,6 @@ class FakeRoutes:
     def leader_of(self, shard: int) -> Any:
         return self.leaders[0].get(shard)
 
-    def leader_after(self, shard: int, leader: Any, answer: Any) -> Any:
-        return self.leader_of(shard)
-
     def leaders_of(self, shards: Iterable[int]) -> Any:
         found: dict[FakeLeader, tuple[int, ...]] = {}
         for shard in sorted(shards):

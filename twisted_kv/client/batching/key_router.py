@@ -205,12 +205,6 @@ class KeyRouter:
         group = self._group_of_shard[shard] if shard < len(self._group_of_shard) else None
         return None if group is None else group.leader
 
-    def leader_after(self, shard: int, leader: LeaderClient, answer: WrongGroup) -> LeaderClient | None:
-        """Return the client of the group to ask next, after ``leader`` has answered that it does not serve a shard."""
-        if not self.is_closed and self.leader_of(shard) is leader:  # otherwise, the route has changed meanwhile
-            self._route_on(shard, leader, answer)
-        return self.leader_of(shard)
-
     def gid_of(self, key: str) -> int:
         """Return the group to which a call on a key would go; 0 if there is none."""
         group = self._group_of_shard[shard_of(key, len(self._group_of_shard))] if self._group_of_shard else None
@@ -318,25 +312,20 @@ class KeyRouter:
 
     def on_wrong_group(self, call: Call, leader: LeaderClient, answer: WrongGroup) -> None:
         """Send the call to the next group that may serve its shard. Back off before it returns to the owner."""
-        call.last_failure, call.retry_after = f"group {leader.gid} does not serve shard {call.shard}", None
-        is_hinted, group = self._route_on(call.shard, leader, answer), self._group_of_shard[call.shard]
-        has_arrived = group is not None and group.leader is not leader and not (call.redirected or self._is_outdated)
-        if is_hinted or has_arrived:
-            call.redirected = True
-            self.route(call)
-        else:
-            self.retry_later(call)
-
-    def _route_on(self, shard: int, leader: LeaderClient, answer: WrongGroup) -> bool:
-        """Route a shard to the next group that may serve it. Return False if that is its owner."""
-        configuration = self._configuration
+        configuration, shard = self._configuration, call.shard
         assert configuration is not None
+        call.last_failure, call.retry_after = f"group {leader.gid} does not serve shard {shard}", None
         self._newest_num_seen = max(self._newest_num_seen, answer.num)
         asked = next((address for address, group in self._groups.items() if group.leader is leader), None)
         found = [] if self._is_outdated else next_addresses(configuration, shard, asked, answer)
         owner = self._client_of(configuration.shards[shard])
         self._group_of_shard[shard] = min([self._client_at(each) for each in found], key=_is_failing, default=owner)
-        return bool(found)
+        has_arrived = owner is not None and owner.leader is not leader and not (call.redirected or self._is_outdated)
+        if found or has_arrived:
+            call.redirected = True
+            self.route(call)
+        else:
+            self.retry_later(call)
 
     def retry_later(self, call: Call) -> None:
         """Retry the call after the controllers' next answer, or after a delay if they are slow."""

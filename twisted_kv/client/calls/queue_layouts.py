@@ -44,7 +44,7 @@ from twisted_kv.state_machine.keys.job_partitions import (
     split_partition_name,
 )
 from twisted_kv.state_machine.keys.jobs import range_of_kind
-from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
+from twisted_kv.state_machine.transactions import READ_STEP, TRANSACTION_RESULTS, TRANSACTIONS, Step, Transaction
 
 REFRESH_SECONDS: Final = 10.0
 """While a queue is in use, its layout is read again in the background at this interval."""
@@ -172,11 +172,10 @@ class KnownQueue:
                 raise self._no_answer()
 
     async def read(self, timeout: float | None = None) -> QueueLayout:
-        """Read the layout from partition 0, and return it. Unlike a get, this does not queue behind other gets."""
+        """Read the layout from partition 0, and return it."""
         began, deadline, before = self._clock.seconds(), self._router.deadline_after(timeout), self.layout
-        key = self.layout_key(0)
         try:
-            (entry,) = (await self._router.read_steps(key, Transaction((), (Step(READ_STEP, key),)), timeout)).results
+            value = await self._read_first_copy(deadline)
         except NotAuthorized:
             self.is_readable = False
         except KeyTooLong:
@@ -184,7 +183,7 @@ class KnownQueue:
         else:
             self.is_readable = True
             if self.layout is before:  # otherwise, the value may be older than the cached one
-                await self.correct(entry and Entry(*entry).value, deadline)
+                await self.correct(value, deadline)
         self._is_known, self._read_at = True, max(self._read_at, began)
         if self.layout.size > 1 and self._clock.seconds() - self._inspecting.began >= REFRESH_SECONDS / 2:
             self._inspecting.start(self._inspect)
@@ -238,6 +237,15 @@ class KnownQueue:
         if layout != self.layout:
             self.layout, self.search, self._without_ids = layout, None, set()
             self.changed.happen()
+
+    async def _read_first_copy(self, deadline: float) -> Any:
+        """Ask the group directly, since a get waits behind the program's gets. If that fails, let a get find it."""
+        router, key = self._router, self.layout_key(0)
+        steps = TRANSACTIONS.encode(Transaction((), (Step(READ_STEP, key),)))
+        if (result := await router.reader.read_steps([key], steps, deadline, searches=False)) is None:
+            return await self._read_copy(0, router.seconds_until(deadline))
+        (entry,) = TRANSACTION_RESULTS.decode(result).results
+        return entry and Entry(*entry).value
 
     def _read_copy(self, partition: int, timeout: float | None) -> Deferred[Any]:
         return self._router.begin(READ, self.layout_key(partition), None, None, timeout)

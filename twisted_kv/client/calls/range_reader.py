@@ -81,17 +81,20 @@ class RangeReader:
 
         return await self._read_shard(scan.shard, scan, Scanned, deadline)
 
-    async def read_steps(self, keys: Sequence[str], transaction: bytes, deadline: float) -> bytes | None:
+    async def read_steps(
+        self, keys: Sequence[str], transaction: bytes, deadline: float, searches: bool = True
+    ) -> bytes | None:
         """Execute a read-only transaction on these keys without a log entry, and return its encoded result.
 
         Return None if the caller must send the transaction through the log instead. That is necessary if it is too
-        large for a read request, or if no single group serves all its keys.
+        large for a read request, or if no single group serves all its keys. Without ``searches``, only one group
+        is asked even for a single shard, and the result is also None if that group does not execute the request.
         """
         shards = {*shards_of(keys, await self._router.count_shards(deadline))}
         query = ReadSteps(keys[0], transaction, self._router.caller, self._router.cluster, len(shards) > 1)
         if len(SCANS.encode(query)) > SCAN_BYTES_MAX:
             return None
-        if len(shards) == 1:
+        if len(shards) == 1 and searches:
             return cast(bytes, (await self._read_shard(shards.pop(), query, Done, deadline)).value)
         leader, *others = {self._router.leader_of(shard) for shard in shards}
         if leader is None or others:
@@ -213,13 +216,7 @@ class RangeReader:
         self, shard: int, query: Scan | ReadRange | ReadSteps | ReadAt, kind: type[T], deadline: float
     ) -> T:
         async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[T] | None:
-            tried = []
-            while isinstance(answer := await self.ask(leader, query, deadline), WrongGroup):
-                tried.append(leader)
-                following = self._router.leader_after(shard, leader, answer)
-                if following is None or following in tried:
-                    return None
-                leader = following
+            answer = await self.ask(leader, query, deadline)
             if isinstance(answer, ErrorOutcome):
                 if isinstance(query, ReadSteps):
                     raise refusal_error(answer, query.key, query.transaction)
