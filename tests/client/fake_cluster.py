@@ -31,6 +31,7 @@ from twisted_kv.state_machine.commands import (
     Expired,
     Open,
     Operation,
+    ReadSteps,
     Scanned,
     Write,
     WrongGroup,
@@ -253,6 +254,8 @@ class FakeGroup:
 
     def _scan(self, body: bytes) -> bytes:
         scan = SCANS.decode(body)
+        if isinstance(scan, ReadSteps):
+            return ANSWERS.encode(ErrorOutcome("BadRequest", "this cluster executes no transactions"))
         copy = self._copy(scan.shard)
         if isinstance(copy, WrongGroup):
             return ANSWERS.encode(copy)
