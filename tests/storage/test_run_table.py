@@ -216,6 +216,23 @@ def test_large_values_are_merged_in_transactions_of_limited_size(data, path):
     assert stored(data) == 120 and {row.value for row in read_rows(data)} == {f"{GENERATIONS_MIN - 1}" * 100_000}
 
 
+@pytest.mark.parametrize("is_installed", [True, False])
+def test_the_file_shrinks_again_after_a_snapshot(data, path, is_installed):
+    rows = [key_row(f"{each:02}", "x" * 50_000) for each in range(20)]
+    write_checkpoint(data, rows)
+    before = os.path.getsize(path)
+    installation = data.checkpoint(fresh=True)
+    installation.write([*data.batches()])
+    if is_installed:
+        installation.commit(*data.position())
+    else:
+        installation.abort()
+    data.file.checkpoint_wal()
+    assert os.path.getsize(path) > 1.8 * before
+    merge(data)
+    assert os.path.getsize(path) < 1.1 * before and [*read_rows(data)] == rows
+
+
 def merged(*runs):
     """Merge runs given as generation and rows."""
     heads = sorted(
