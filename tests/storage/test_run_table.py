@@ -11,7 +11,7 @@ from tests.support.row_helpers import key_counts, key_row, read_rows, write_chec
 from twisted_kv.constants import MIB
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.rows import BATCH_ROWS, RowKey, batches_of
-from twisted_kv.storage import run_table, sqlite_file
+from twisted_kv.storage import data_store, run_table, sqlite_file
 from twisted_kv.storage.data_store import DataStore
 from twisted_kv.storage.errors import Damaged
 from twisted_kv.storage.run_table import GENERATIONS_MAX, GENERATIONS_MIN, RunHead, RunMerger
@@ -216,8 +216,9 @@ def test_large_values_are_merged_in_transactions_of_limited_size(data, path):
     assert stored(data) == 120 and {row.value for row in read_rows(data)} == {f"{GENERATIONS_MIN - 1}" * 100_000}
 
 
-@pytest.mark.parametrize("is_installed", [True, False])
-def test_the_file_shrinks_again_after_a_snapshot(data, path, is_installed):
+@pytest.mark.parametrize(("is_installed", "free_bytes"), [(True, 100 * MIB), (False, 100 * MIB), (True, MIB)])
+def test_the_file_shrinks_after_a_snapshot_if_there_is_room(data, path, monkeypatch, is_installed, free_bytes):
+    monkeypatch.setattr(data_store, "disk_bytes", lambda _: (free_bytes, 1000 * MIB))
     rows = [key_row(f"{each:02}", "x" * 50_000) for each in range(20)]
     write_checkpoint(data, rows)
     before = os.path.getsize(path)
@@ -230,7 +231,8 @@ def test_the_file_shrinks_again_after_a_snapshot(data, path, is_installed):
     data.file.checkpoint_wal()
     assert os.path.getsize(path) > 1.8 * before
     merge(data)
-    assert os.path.getsize(path) < 1.1 * before and [*read_rows(data)] == rows
+    assert (os.path.getsize(path) < 1.1 * before) == (free_bytes > MIB)
+    assert [*read_rows(data)] == rows
 
 
 def merged(*runs):
