@@ -239,7 +239,10 @@ class KnownQueue:
             self.changed.happen()
 
     async def _read_first_copy(self, deadline: float) -> Any:
-        """Ask the group directly, since a get waits behind the program's gets. If that fails, let a get find it."""
+        """Ask the group directly, since a get waits behind the program's gets.
+
+        If that fails, use a get, which can find the group that has the shard now.
+        """
         router, key = self._router, self.layout_key(0)
         steps = TRANSACTIONS.encode(Transaction((), (Step(READ_STEP, key),)))
         if (result := await router.reader.read_steps([key], steps, deadline, searches=False)) is None:
