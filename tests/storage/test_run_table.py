@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from tests.support.row_helpers import key_counts, key_row, read_rows, write_checkpoint, write_rows
-from twisted_kv.constants import MIB
+from twisted_kv.constants import KIB, MIB
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.rows import BATCH_ROWS, RowKey, batches_of
 from twisted_kv.storage import data_store, run_table, sqlite_file
@@ -16,6 +16,7 @@ from twisted_kv.storage.data_store import DataStore
 from twisted_kv.storage.errors import Damaged
 from twisted_kv.storage.run_table import GENERATIONS_MAX, GENERATIONS_MIN, RunHead, RunMerger
 from twisted_kv.storage.schema import DATA, empty_file
+from twisted_kv.storage.sqlite_file import page_bytes_of
 
 REST = "space, kind, first, last, row_count, crc, rows"
 
@@ -216,23 +217,46 @@ def test_large_values_are_merged_in_transactions_of_limited_size(data, path):
     assert stored(data) == 120 and {row.value for row in read_rows(data)} == {f"{GENERATIONS_MIN - 1}" * 100_000}
 
 
-@pytest.mark.parametrize(("is_installed", "free_bytes"), [(True, 100 * MIB), (False, 100 * MIB), (True, MIB)])
-def test_the_file_shrinks_after_a_snapshot_if_there_is_room(data, path, monkeypatch, is_installed, free_bytes):
-    monkeypatch.setattr(data_store, "disk_bytes", lambda _: (free_bytes, 1000 * MIB))
+def hold_two_copies(data, path, is_installed=True):
+    """Write 1 MB of rows and then a snapshot of them. Return the rows, and the size of the file with one copy."""
     rows = [key_row(f"{each:02}", "x" * 50_000) for each in range(20)]
     write_checkpoint(data, rows)
-    before = os.path.getsize(path)
+    size = os.path.getsize(path)
     installation = data.checkpoint(fresh=True)
     installation.write([*data.batches()])
     if is_installed:
         installation.commit(*data.position())
     else:
         installation.abort()
-    data.file.checkpoint_wal()
-    assert os.path.getsize(path) > 1.8 * before
+    data.file.checkpoint_wal("TRUNCATE")
+    assert os.path.getsize(path) > 1.8 * size
+    return rows, size
+
+
+@pytest.mark.parametrize("is_installed", [True, False])
+def test_the_file_shrinks_after_a_snapshot_by_a_limited_amount_per_checkpoint(data, path, monkeypatch, is_installed):
+    monkeypatch.setattr(sqlite_file, "SHRUNK_BYTES", 64 * KIB)
+    rows, size = hold_two_copies(data, path, is_installed)
+    largest = os.path.getsize(path)
+    work = data.maintenance(key_counts(data))
+    while work.step():
+        pass
+    assert largest - os.path.getsize(path) == pytest.approx(data_store.SHRINKS_MAX * 64 * KIB, rel=0.1)
     merge(data)
-    assert (os.path.getsize(path) < 1.1 * before) == (free_bytes > MIB)
+    assert os.path.getsize(path) < 1.1 * size
     assert [*read_rows(data)] == rows
+
+
+def test_the_file_shrinks_only_while_the_disk_has_room_for_the_pages_that_a_reader_keeps(data, path, monkeypatch):
+    monkeypatch.setattr(sqlite_file, "SHRUNK_BYTES", 64 * KIB)
+    _, size = hold_two_copies(data, path)
+    monkeypatch.setattr(data_store, "disk_bytes", lambda _: (2 * size, 1000 * MIB))
+    with closing(data.snapshot()):
+        merge(data)
+        assert page_bytes_of(data.file.connection)[1] > 0.3 * size
+    data.file.checkpoint_wal("TRUNCATE")
+    merge(data)
+    assert os.path.getsize(path) < 1.1 * size
 
 
 def merged(*runs):
