@@ -8,6 +8,7 @@ from benchmarks.loads.workloads import WORKLOADS, Workload
 from twisted_kv.testing import SimulatedCluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_a_workload_uses_all_groups_and_leaves_no_job(name):
     with SimulatedCluster(groups=2, members=1, controllers=1, shards=4) as cluster:

@@ -293,6 +293,7 @@ class Groups:
         await self.commit(number, "b" if keys == "a" else keys, number)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("actors", [("commit", "function"), ("hot_function",), ("commit", "hot_function")])
 def test_turns_and_locks_in_two_groups_do_not_deadlock(actors):
     for seed in range(150):

@@ -533,6 +533,7 @@ def test_large_values_that_have_waited_for_a_lock_need_a_permit_again():
         assert {is_done or result.type.__name__ for is_done, result in results} == {True, "Overloaded"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, 10_000])
 @pytest.mark.parametrize("silence", [1.0, 0.0], ids=["silent", "reset"])
 def test_a_put_that_waits_for_a_lock_soon_notices_a_broken_link(size, silence):

@@ -237,6 +237,7 @@ def test_a_member_passes_on_only_requests_for_a_leader(setup: Setup, request_: R
     assert type(setup.result(setup.relay(setup.followers[0], request_))) is ErrorAnswer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "value"), [("CALLS_MAX", 1), ("BYTES_MAX", len(RELAYS.encode(Relay(KV_READ, READ, 0.2))))]
 )
