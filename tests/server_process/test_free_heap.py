@@ -31,9 +31,10 @@ def returned_bytes(buffers):
     return int(subprocess.check_output([sys.executable, "-c", PROGRAM, str(buffers)], timeout=120))
 
 
-def test_freed_buffers_between_living_ones_leave_the_resident_memory():
-    assert returned_bytes(400) > 10_000_000
+@pytest.mark.parametrize("buffers", [400, 1600], ids=["small server", "host with full caches"])
+def test_freed_buffers_between_living_ones_leave_the_resident_memory(buffers):
+    assert returned_bytes(buffers) > 10_000_000
 
 
 def test_a_large_heap_is_not_searched_for_gaps():
-    assert returned_bytes(1600) < 10_000_000
+    assert returned_bytes(3200) < 10_000_000

@@ -19,10 +19,10 @@ COLLECT_SHARE: Final = 0.0002
 GARBAGE_OBJECTS_MAX: Final = 10_000
 """A server that makes much garbage collects whenever it has about this many objects, within BUSY_COLLECT_SHARE."""
 BUSY_COLLECT_SHARE: Final = 0.002
-TRIMMED_BYTES_MAX: Final = 128 * MIB
+TRIMMED_BYTES_MAX: Final = 256 * MIB
 """Only a process up to this size returns the gaps in its heap to the system.
 
-Each gap takes a system call, even if it was returned before.
+Each gap takes a system call, even if it was returned before. The limit covers a host whose caches are full.
 """
 _YOUNG_OBJECTS_MAX: Final = 10_000
 
