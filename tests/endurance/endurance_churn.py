@@ -74,10 +74,10 @@ class Churn:
                 cursors = [cursor for cursor, _ in pipeline.execute()]
 
     def fill_audit_log(self) -> None:
-        """Fill the controllers' audit log."""
+        """Fill the controllers' audit log twice. Their files are largest when they merge a full log's records."""
 
         def add_and_remove(number: int) -> None:
-            for _ in range(RECORDS_MAX // 2 // FILLING_THREADS):
+            for _ in range(RECORDS_MAX // FILLING_THREADS):
                 self._add_user(f"filler{number}")
                 self._admin.remove_user(f"filler{number}")
 
