@@ -164,7 +164,10 @@ def log_calls() -> Iterator[LogCall]:
     for path in sorted(PACKAGE.rglob("*.py")):
         if path.relative_to(PACKAGE).parts[0] in ELSEWHERE or path.name == "rate_limited_log.py":
             continue
-        for node in ast.walk(ast.parse(path.read_text())):
+        source = path.read_text()
+        if not re.search(rf"\.({'|'.join(LEVELS)})\b", source):  # parsing all files would take seconds
+            continue
+        for node in ast.walk(ast.parse(source)):
             if (
                 isinstance(node, ast.Call)
                 and isinstance(node.func, ast.Attribute)

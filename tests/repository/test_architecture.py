@@ -157,12 +157,15 @@ def private_names(nodes: list[ast.AST]) -> tuple[set[str], set[str]]:
     return defined, {name for name in used if name.startswith("_") and not name.endswith("__")}
 
 
+EXAMINED_NODES = (ast.Name, ast.Attribute, ast.Call, ast.stmt)
+
+
 @cache
 def source_of(module: str) -> Source:
     tree = ast.parse(MODULES[module].read_text(), str(MODULES[module]))
-    nodes = list(ast.walk(tree))
+    nodes = [node for node in ast.walk(tree) if isinstance(node, EXAMINED_NODES)]
     return Source(
-        frozenset(imports_in(tree, module)),
+        frozenset(imports_in(nodes, module)),
         tuple(node.name for node in tree.body if isinstance(node, ast.ClassDef)),
         tuple((name_in(node.func), node.lineno) for node in nodes if isinstance(node, ast.Call)),
         frozenset(getattr(node, "id", getattr(node, "attr", "")) for node in nodes),
@@ -178,10 +181,8 @@ def package_of(module: str) -> str:
     return module.partition(".")[2].partition(".")[0]
 
 
-def imports_in(tree: ast.Module, module: str) -> Iterator[str]:
-    waiting: list[ast.AST] = [tree]
-    while waiting:
-        node = waiting.pop()
+def imports_in(nodes: list[ast.AST], module: str) -> Iterator[str]:
+    for node in nodes:
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -189,8 +190,6 @@ def imports_in(tree: ast.Module, module: str) -> Iterator[str]:
             assert node.module is not None
             yield node.module
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
-        else:
-            waiting += ast.iter_child_nodes(node)
 
 
 def package_imports_of(module: str) -> set[str]:

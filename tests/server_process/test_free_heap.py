@@ -22,9 +22,10 @@ Collector().tick()
 print(before - resident_bytes())
 """
 
-pytestmark = pytest.mark.skipif(
-    platform.libc_ver()[0] != "glibc" or sys.platform != "linux", reason="it needs Linux and glibc"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(platform.libc_ver()[0] != "glibc" or sys.platform != "linux", reason="it needs Linux and glibc"),
+]
 
 
 def returned_bytes(buffers):

@@ -178,8 +178,9 @@ def errors_listed() -> dict[str, Any]:
 def events() -> dict[str, list[str]]:
     """Return the fields of every event that is logged, by its name."""
     found: dict[str, set[str]] = {}
-    for file in sorted(Path(twisted_kv.__path__[0]).rglob("*.py")):
-        for node in ast.walk(ast.parse(file.read_text())):
+    sources = map(Path.read_text, sorted(Path(twisted_kv.__path__[0]).rglob("*.py")))
+    for source in filter(re.compile(r"event\s*=").search, sources):  # parsing all files would take seconds
+        for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Call):
                 fields = {keyword.arg: keyword.value for keyword in node.keywords}
                 event = fields.pop("event", None)
