@@ -232,7 +232,6 @@ def main(rate: float, fills: int, host_directory: str) -> None:
     if fills > 1:
         for fill in (churn.fill_key_cache, churn.fill_cursors, churn.fill_audit_log):
             insist(fill)
-    record("caches")
     with admin, clerk, ExitStack() as stack:
         etcd, redis = Etcd([address for address, _ in kv_hosts.HOSTS], kv_hosts.PASSWORD), kv_hosts.connect()
         registers = {

@@ -57,6 +57,18 @@ def wait(cluster: Cluster, until: float) -> None:
         cluster.supervise()
 
 
+def wait_for_fills(cluster: Cluster, directory: Path) -> None:
+    """Wait until the application has filled the caches and written all keys. Each fill has its own time limit."""
+
+    def progress() -> tuple[bool, int]:
+        cluster.supervise()
+        records = read_records(directory)
+        return bool(records["filled"]), len(records["step"])
+
+    while not (seen := progress())[0]:
+        wait_until(lambda: progress() != seen, "the next fill has ended")
+
+
 def inject_faults(cluster: Cluster, options: argparse.Namespace) -> None:
     """Inject each fault when it is due and the hosts are at rest. On a slow machine the run thus takes longer."""
     rng = random.Random(options.seed)
@@ -77,8 +89,7 @@ def run(directory: Path, options: argparse.Namespace) -> None:
     with chdir(directory), RealHosts(directory) as hosts, Cluster(hosts, host_options) as cluster:
         record("options", **{name: str(value) for name, value in vars(options).items()})
         cluster.start(options.rate, 1 if options.no_levels else FILLS)
-        wait_until(lambda: cluster.supervise() or read_records(directory)["caches"], "the caches are full")
-        wait_until(lambda: cluster.supervise() or read_records(directory)["filled"], "all keys are written")
+        wait_for_fills(cluster, directory)
         with sampling(cluster, options.fault_every / SAMPLES_PER_FAULT):
             inject_faults(cluster, options)
         hosts.settle(*HOSTS)

@@ -22,7 +22,7 @@ BUSY_COLLECT_SHARE: Final = 0.002
 TRIMMED_BYTES_MAX: Final = 256 * MIB
 """Only a process up to this size returns the gaps in its heap to the system.
 
-Each gap takes a system call, even if it was returned before. The limit covers a host whose caches are full.
+Each gap takes a system call, even if it was returned before. The limit covers a host with full key and page caches.
 """
 _YOUNG_OBJECTS_MAX: Final = 10_000
 
