@@ -118,6 +118,7 @@ def test_a_transaction_can_use_several_types(run_with_clerk):
     run_with_clerk(work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [None, 2])
 def test_a_worker_gets_typed_jobs_and_fails_the_others(run_with_clerk, partitions):
     async def work(clerk):

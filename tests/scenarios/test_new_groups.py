@@ -25,6 +25,7 @@ def start_new_group(store):
     return name
 
 
+@pytest.mark.slow
 def test_a_new_group_does_not_replay_old_configurations(store):
     add_configurations(store, 60)
     clerk, name = store.cluster.clerk("client"), start_new_group(store)
@@ -35,6 +36,7 @@ def test_a_new_group_does_not_replay_old_configurations(store):
     assert store.run(store.admin.query(30)).num == 30
 
 
+@pytest.mark.slow
 def test_a_group_that_joined_while_it_was_down_skips_only_the_earlier_ones(store):
     add_configurations(store, 10)
     store.join(101)

@@ -58,6 +58,7 @@ class SlowReader:
         return self._bank.cluster.run(self._result)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [by_get_many, by_steps, by_function])
 def test_a_read_with_a_missing_key_writes_nothing(bank, read):
     before = count_entries(bank)
@@ -66,6 +67,7 @@ def test_a_read_with_a_missing_key_writes_nothing(bank, read):
     assert count_entries(bank) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("value", "expected"), [("10", "eve"), ("11", "ann")])
 def test_the_conditions_of_one_group_choose_the_branch_of_the_others(bank, value, expected):
     before, when = count_entries(bank), [Is(bank.ann, exists=True), Is(bank.bob, value=value)]
@@ -119,6 +121,7 @@ def test_confirmations_from_different_rounds_do_not_add_up(bank):
     assert reader.finish() == {bank.ann: "9", bank.bob: "11"}
 
 
+@pytest.mark.slow
 def test_steady_expiry_of_other_keys_causes_no_two_phase_commit(bank):
     cluster, missing, writer = bank.cluster, bank.key_in(101, "missing"), bank.cluster.clerk()
 
@@ -135,6 +138,7 @@ def test_steady_expiry_of_other_keys_causes_no_two_phase_commit(bank):
     assert sum(bank.state_of(gid).begun for gid in cluster.groups) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [by_get_many, by_steps])
 def test_keys_that_keep_changing_are_read_by_two_phase_commit(bank, read):
     cluster, writer = bank.cluster, bank.cluster.clerk()
@@ -153,6 +157,7 @@ def test_keys_that_keep_changing_are_read_by_two_phase_commit(bank, read):
     cluster.run(writing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [by_get_many, by_steps, by_function])
 def test_servers_that_ignore_versions_use_two_phase_commit(monkeypatch, read):
     plain, steps = ClientRequests.read, ClientRequests.read_steps
@@ -174,6 +179,7 @@ def test_a_read_fails_definitely_while_a_group_is_down(bank, read):
         bank.cluster.run(read(bank.clerk, [bank.ann, bank.bob]), 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [by_get_many, by_steps])
 def test_reads_of_a_changing_key_leave_time_for_two_phase_commit(bank, read):
     cluster, writer = bank.cluster, bank.cluster.clerk()
@@ -193,6 +199,7 @@ def test_reads_of_a_changing_key_leave_time_for_two_phase_commit(bank, read):
     cluster.pass_time(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [by_get_many, by_steps])
 def test_a_timeout_that_is_too_short_for_two_phase_commit_is_used_for_the_rounds(bank, read):
     bank.cluster.network(delay=(0.05, 0.05))

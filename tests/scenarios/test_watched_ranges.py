@@ -81,6 +81,7 @@ def test_a_range_is_no_longer_recorded_some_time_after_its_last_watch(cluster):
     assert cluster.run(waiting).key == "config/1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("level", "expected"), [(5, "config/1"), (4, "resync")])
 def test_a_watch_follows_its_shard_to_a_new_group(tmp_path, monkeypatch, level, expected):
     """A group below level 5 would take a selective history for a complete one, so it gets none."""
