@@ -29,7 +29,7 @@ The steps of a release:
 This writes both files of locked dependencies; add ``--upgrade`` for the newest versions:
 
     for extra in runtime:tls test:test; do
-        uv pip compile --universal --python-version 3.11 --generate-hashes --no-header --no-annotate \
+        uv pip compile --universal --python-version 3.15 --generate-hashes --no-header --no-annotate \
             --no-emit-index-url --extra ${extra#*:} --extra metrics -o requirements/${extra%:*}.lock pyproject.toml
     done
 """

@@ -79,7 +79,7 @@ def start_store(workspace: Workspace, tree: Tree, hosts: bool) -> tuple[tuple[st
 @click.option("--hosts", is_flag=True, help="Use three hosts with TLS instead of a kv-node.")
 @turn_options(rounds=5, seconds=1.0)
 def command(hosts: bool, **options: Any) -> int:
-    """Measure Django's cache calls and tasks per second; it needs Python 3.12, the extra bench, and Redis."""
+    """Measure Django's cache calls and tasks per second; it needs the extra bench and Redis."""
     about = [
         "one thread calls the cache with values of 256 bytes (20 keys for get_many and set_many), and enqueues tasks",
         "run: one worker with its defaults; run serially: one thread of ours, and RQ's non-forking SimpleWorker",

@@ -82,7 +82,7 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
         or not all(map(os.path.isdir, config.args))
     )
     processes = min(
-        len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1, PROCESSES_MAX
+        os.process_cpu_count() or 1, PROCESSES_MAX
     )
     if not single_process and processes > 1:
         # The tests of a file share fixtures, so they run in one process. The last files have short tests.

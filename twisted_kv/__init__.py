@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     __all__ += ["Tx", "TypedClerk", "__version__"]
     __all__ += shared_names.__all__
 
-if sys.version_info >= (3, 12) and is_compiled():
+if is_compiled():
     # mypyc's coroutines use this form. If warnings are errors, this one would replace every cancellation.
     warnings.filterwarnings("ignore", r"the \(type, exc, tb\) signature of throw", DeprecationWarning, "twisted")
 

@@ -6,15 +6,11 @@ permissions:
 jobs:
   tox:
     runs-on: ubuntu-latest
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
       - run: python -m pip install tox && python -m tox -e py
 
   checks:
@@ -25,5 +21,5 @@ jobs:
           fetch-depth: 0 # the upgrades begin with earlier commits
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: .ci/run

@@ -61,7 +61,7 @@ class Machine:
 def describe_machine(directory: Path) -> Machine:
     """Describe this machine, with the servers' data in a directory."""
     return Machine(
-        cores=len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1,
+        cores=os.process_cpu_count() or 1,
         processor=processor(_text("/proc/cpuinfo")),
         memory_gib=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30,
         kernel=f"{platform.system()} {platform.release()}",

@@ -46,7 +46,7 @@ def run_in_fork() -> Callable[[Callable[[], str]], str]:
     def run_in_fork(work: Callable[[], str]) -> str:
         reading, writing = os.pipe()
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12: other threads run
+            warnings.simplefilter("ignore", DeprecationWarning)  # other threads run
             child = os.fork()
         if child == 0:
             signal.alarm(int(SECONDS))

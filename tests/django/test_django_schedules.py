@@ -8,7 +8,7 @@ from datetime import datetime
 
 import pytest
 
-pytest.importorskip("django.tasks", reason="it needs Django 6, which the stage django installs")
+pytest.importorskip("django.tasks", reason="it needs Django 6")
 
 from django.tasks import task_backends
 

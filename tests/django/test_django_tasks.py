@@ -12,7 +12,7 @@ from datetime import timedelta
 
 import pytest
 
-pytest.importorskip("django.tasks", reason="it needs Django 6, which the stage django installs")
+pytest.importorskip("django.tasks", reason="it needs Django 6")
 
 from django import db
 from django.core.checks import run_checks

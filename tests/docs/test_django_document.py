@@ -20,7 +20,7 @@ from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
 from twisted_kv.testing import RealStore
 
-pytest.importorskip("django.tasks", reason="it needs Django 6, which the stage django installs")
+pytest.importorskip("django.tasks", reason="it needs Django 6")
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
 PAGE = page_text("django")

@@ -97,7 +97,7 @@ def test_both_locks_agree() -> None:
         assert {version_of(each) for each in lines} == {version_of(each) for each in test[package]}, package
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
+@pytest.mark.parametrize("python", ["3.15", "3.16"])
 @pytest.mark.parametrize("name", EXTRAS)
 def test_every_python_has_one_version_of_each_requirement(name: str, python: str) -> None:
     """On the supported systems."""

@@ -28,8 +28,7 @@ from twisted_kv.storage.schema import DATA, LOG
 def old(tmp_path: Path) -> Path:
     """The directory of a group of the first release that was killed, with write-ahead logs."""
     with tarfile.open(Path(__file__).parent.parent / "upgrades" / "node.tar.xz") as tar:
-        tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # Python 3.11.2 has none
-        tar.extractall(tmp_path)
+        tar.extractall(tmp_path, filter="tar")
     return tmp_path / "kv" / "group"
 
 

@@ -49,6 +49,5 @@ def extract(commit: str, path: Path) -> Path:
     if archive.returncode:
         pytest.skip(f"needs commit {commit} in the history of this checkout")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # Python 3.11.2 has none
-        tar.extractall(path)
+        tar.extractall(path, filter="tar")
     return path

@@ -100,6 +100,5 @@ def missing(released: Any, today: Any, path: str = "") -> list[str]:
 def unpacked(name: str, folder: Path) -> Path:
     """Extract an archive of this folder into ``folder / name``."""
     with tarfile.open(HERE / f"{name}.tar.xz") as tar:
-        tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # Python 3.11.2 has none
-        tar.extractall(folder / name)
+        tar.extractall(folder / name, filter="tar")
     return folder / name

@@ -62,8 +62,7 @@ def store(revision: str, tmp_path: Path) -> Path:
         write_store(HERE.parents[1], tmp_path / "written")
         (archive := tmp_path / "archive").write_bytes(pack(tmp_path / "written"))
     with tarfile.open(archive) as tar:
-        tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # Python 3.11.2 has none
-        tar.extractall(tmp_path / "kv")
+        tar.extractall(tmp_path / "kv", filter="tar")
     if revision not in BEFORE_0_2:
         (tmp_path / "kv" / HOST).rename(tmp_path / HOST)
     return tmp_path / "kv"

@@ -109,8 +109,7 @@ def main(revision: str) -> None:
         command = ["git", "archive", revision, "twisted_kv", "twisted"]
         archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
         with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-            tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has none
-            tar.extractall(source)
+            tar.extractall(source, filter="data")
         write_store(source, data)
         target = HERE / f"written_by_{revision}.tar.xz"
         target.write_bytes(pack(data))

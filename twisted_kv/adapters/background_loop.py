@@ -262,32 +262,14 @@ def _on_exit() -> None:
         worker.end(LOG_SECONDS_MAX)
 
 
-def _on_exit_of_worker() -> None:
-    """Call ``_on_exit`` when the program's threads have ended. Up to Python 3.12, they may still run here."""
-
-    def find_working() -> list[threading.Thread]:
-        own = (threading.main_thread(), threading.current_thread())
-        return [each for each in threading.enumerate() if each.is_alive() and not each.daemon and each not in own]
-
-    def exit_last() -> None:
-        while working := find_working():
-            working[0].join()
-        _on_exit()
-
-    if find_working():
-        threading.Thread(target=exit_last, name="twisted-kv exit", daemon=False).start()
-    else:
-        _on_exit()
-
-
 @cache
 def _watch_exit_of_worker(pid: int) -> None:
-    """Call ``_on_exit`` at the end of a process of ``multiprocessing``, which does not run the functions of atexit."""
+    """Call ``_on_exit`` at the end of a process of ``multiprocessing``, which forgets inherited functions of atexit."""
     if "multiprocessing" in sys.modules:
         from multiprocessing import parent_process, util
 
         if parent_process() is not None:
-            util.Finalize(None, _on_exit_of_worker, exitpriority=0)
+            util.Finalize(None, _on_exit, exitpriority=0)
 
 
 atexit.register(_on_exit)

@@ -381,7 +381,7 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
 
     All clients in a process share one background thread, which runs from the first call until the last client is
     closed. It does not keep the process alive. Signal handlers and Future callbacks may make blocking calls. Ctrl-C
-    cancels the call and raises KeyboardInterrupt immediately. Python 3.12 and later print a warning if the process
+    cancels the call and raises KeyboardInterrupt immediately. Python prints a warning if the process
     forks after making a call.
 
     A Clerk can be pickled, and keeps working in every process after a fork. Its locks, leases and watches stay with the

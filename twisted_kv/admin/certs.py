@@ -275,7 +275,7 @@ class Authority:
             .serial_number(x509.random_serial_number())
             .not_valid_before(begins)
             .not_valid_after(ends)
-            # RFC 5280 §4.2.1; Python 3.13 and later refuse certificates without it.
+            # RFC 5280 §4.2.1; Python's ssl module refuses certificates without it.
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         )
 

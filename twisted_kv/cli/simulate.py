@@ -107,7 +107,7 @@ class SimulateOptions:
 
 def count_processors() -> int:
     """Return the number of processors that this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return os.process_cpu_count() or 1
 
 
 def check_exclusive(option: str, value: Any, others: dict[str, Any]) -> None:

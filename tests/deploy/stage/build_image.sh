@@ -9,7 +9,6 @@ cd "$1/clone"
 base=$("${buildah[@]}" from scratch)
 root=$("${buildah[@]}" mount "$base")
 cp -a "$1/debian/." "$root"
-cp -a "$1"/python/{bin,lib} "$root/usr/local"
 "${buildah[@]}" config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin "$base"
 "${buildah[@]}" commit --quiet --rm "$base" "$(awk '/^FROM/ { print $2; exit }' $containerfile)"
 # Only Docker's format has health checks.

@@ -2,8 +2,8 @@
 # Downloads everything that the deploy stage needs into the directory $1, using the Debian mirror $2:
 #
 #   clone        a copy of the work tree
-#   debian       a minimal Debian 12 with systemd and SSH, whose pip installs from local wheels
 #   python       the Python version of the Containerfile's base image
+#   debian       a minimal Debian 12 with systemd, SSH and that Python, whose pip installs from local wheels
 #   kubernetes   kube-apiserver and kubectl
 #
 # If run again, it refreshes only the clone and the wheels.
@@ -15,15 +15,12 @@ rm -rf "$files/clone" && mkdir "$files/clone"
 git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - | tar -x -C "$files/clone"
 
 [ -d "$files/debian" ] || unshare --mount --pid --fork --kill-child \
-    debootstrap --variant=minbase --include=systemd,dbus,python3-venv,openssh-server bookworm "$files/debian" "$2" | tail -n 5
+    debootstrap --variant=minbase --include=systemd,dbus,openssh-server bookworm "$files/debian" "$2" | tail -n 5
 version=$(sed -n 's/^FROM .*python:\([0-9.]*\).* AS build$/\1/p' $containerfile)
 [ -d "$files/python" ] || micromamba create -q -y -p "$files/python" -c conda-forge "python=$version" pip
 [ -d "$files/kubernetes" ] || micromamba create -q -y -p "$files/kubernetes" -c conda-forge kubernetes-{server,client}
 
 extras=$(grep -o '\[tls[^]]*]' $containerfile)
-# The pip in .venv can be too old to run on the image's Python.
-pip=("$files/python/bin/python3" -m pip)
-for python in "$files"/{debian/usr,python}/bin/python3; do
-    "${pip[@]}" --python "$python" download -qq --dest "$files/debian/wheels" setuptools "$files/clone$extras"
-done
+"$files/python/bin/python3" -m pip download -qq --dest "$files/debian/wheels" setuptools "$files/clone$extras"
+cp -a "$files"/python/{bin,lib} "$files/debian/usr/local"
 printf '[global]\nno-index = true\nfind-links = /wheels\n' >"$files/debian/etc/pip.conf"

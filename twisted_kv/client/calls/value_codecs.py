@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
-from typing_extensions import TypeVar
 
 from twisted_kv.errors import WrongType
 from twisted_kv.state_machine.quoting import quote

@@ -46,11 +46,8 @@ def _loop_variable(code: CodeType, offset: int) -> str | None:
 
 def _only_holds(frame: FrameType, variable: str, job: ref[Any]) -> bool:
     """Return whether ``variable`` in a waiting frame refers to the job, and no other function can read the variable."""
-    code, snapshot = frame.f_code, frame.f_locals
-    is_global, values = not code.co_flags & CO_OPTIMIZED, dict(snapshot)
-    # Before Python 3.13, the frame keeps this snapshot, which adds references. Clear it unless the program has it too.
-    if type(snapshot) is dict and not is_global and sys.getrefcount(snapshot) == 3:
-        snapshot.clear()
+    code, values = frame.f_code, dict(frame.f_locals)
+    is_global = not code.co_flags & CO_OPTIMIZED
     # If a function's only references are its variable, ``values`` and the argument, only the waiting frame can call it.
     idle = [
         id(values[name].__code__)
