@@ -156,7 +156,7 @@ def asked() -> tuple[list[Finding], str]:
         ended = subprocess.run(command, capture_output=True, text=True, check=False)
         try:
             told = json.loads(ended.stdout)["dependencies"]
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             why = (ended.stderr.strip().splitlines() or ["it says nothing"])[-1]
             raise CannotLook(f"pip-audit: {why[:200]}; {_OFFLINE}") from None
         skipped |= {each["name"]: each["skip_reason"] for each in told if "skip_reason" in each}

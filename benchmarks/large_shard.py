@@ -9,7 +9,6 @@ import gc
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 import click
 
@@ -17,7 +16,6 @@ from twisted_kv.state_machine.shards.content_hash import HashJob
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.shards.shard_export import ShardExport
 
-T = TypeVar("T")
 PUTS = 100
 HASHED_KEYS = 1000
 
@@ -28,7 +26,7 @@ class Steps:
     def __init__(self) -> None:
         self.longest: dict[str, float] = {}
 
-    def run(self, kind: str, work: Callable[[], T]) -> T:
+    def run[T](self, kind: str, work: Callable[[], T]) -> T:
         begun = time.perf_counter()
         done = work()
         self.longest[kind] = max(self.longest.get(kind, 0.0), time.perf_counter() - begun)

@@ -81,9 +81,7 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
         or getattr(option, "tx", None)
         or not all(map(os.path.isdir, config.args))
     )
-    processes = min(
-        os.process_cpu_count() or 1, PROCESSES_MAX
-    )
+    processes = min(os.process_cpu_count() or 1, PROCESSES_MAX)
     if not single_process and processes > 1:
         # The tests of a file share fixtures, so they run in one process. The last files have short tests.
         option.numprocesses, option.dist, option.loadscopereorder = processes, "loadfile", False

@@ -6,7 +6,6 @@ This module provides the clients for Twisted programs, whose calls return Deferr
 
 from __future__ import annotations
 
-import sys
 import warnings
 from importlib import import_module
 from importlib.util import find_spec

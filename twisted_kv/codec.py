@@ -7,7 +7,7 @@ checked before the MessagePack is decoded.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 from zlib_ng.zlib_ng import crc32
@@ -15,7 +15,6 @@ from zlib_ng.zlib_ng import crc32
 FORMAT_VERSION: Final = 1
 _HEADER_BYTES: Final = 5
 
-T = TypeVar("T")
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -24,7 +23,7 @@ class Malformed(ValueError):
     """The bytes are not an encoded value of the expected type; the text says why."""
 
 
-class Codec(Generic[T]):
+class Codec[T]:
     """Encodes and decodes values of one type, usually a union of tagged Structs.
 
     Args:

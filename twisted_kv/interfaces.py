@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from math import inf
 from random import Random
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
@@ -37,8 +37,6 @@ __all__ = [
     "Random",
     "SaveRefused",
 ]
-
-T = TypeVar("T")
 
 
 class SaveRefused(Exception):
@@ -348,7 +346,7 @@ class ISnapshot(Protocol):
 class IDisk(Protocol):
     """Runs blocking functions one after the other, in the order of the calls."""
 
-    def run(self, work: Callable[[], T]) -> Deferred[T]:
+    def run[T](self, work: Callable[[], T]) -> Deferred[T]:
         """Run ``work``. Fires with its result or its exception; an inline disk fires before it returns."""
 
     def close(self) -> Deferred[None]:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import click
 
@@ -19,8 +19,6 @@ from benchmarks.shared.measurement import Results, Workspace, out_option, run_me
 from benchmarks.shared.report import Table
 from benchmarks.shared.sample_statistics import Spread
 from benchmarks.shared.trees import Tree, against_option, trees_of
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Timing(NamedTuple):
@@ -162,7 +160,7 @@ def table(figure: Figure, systems: Sequence[System], samples: Sequence[TurnSampl
     return Table((figure.title, *loads), lines)
 
 
-def turn_options(rounds: int, seconds: float) -> Callable[[F], F]:
+def turn_options[F: Callable[..., Any]](rounds: int, seconds: float) -> Callable[[F], F]:
     """Return a decorator that gives a command the options of ``run_by_turns``, with these defaults."""
     options = [
         click.option("--rounds", default=rounds, type=click.IntRange(1), help="In each, every system has its turns."),

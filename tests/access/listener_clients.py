@@ -174,7 +174,7 @@ class BrokerClient(Client):
                 b"Unavailable": Answer.TRY_AGAIN,
             }
             return answers[error.remoteType.rpartition(b".")[2]]
-        except (pb.PBConnectionLost, pb.DeadReferenceError):
+        except pb.PBConnectionLost, pb.DeadReferenceError:
             return Answer.REFUSED
         return Answer.DONE
 

@@ -318,7 +318,7 @@ def private_mounts() -> bool:
             Path("/proc/self/uid_map").write_text(f"0 {user} 1")
             Path("/proc/self/gid_map").write_text(f"0 {group} 1")
         return bool(libc.mount(b"none", b"/", None, _MS_REC_PRIVATE, None) == 0)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return False
 
 

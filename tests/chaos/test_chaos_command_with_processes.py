@@ -129,7 +129,7 @@ def wait_until_gone(pid):
     while True:
         try:
             state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return
         if state in "ZX":
             return

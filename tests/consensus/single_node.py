@@ -2,12 +2,11 @@
 
 from collections.abc import Iterator
 from random import Random
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import Entry, HardState, Position, Ready, Restored
 
-Kind = TypeVar("Kind")
 VOTERS = frozenset({1, 2, 3})
 START = Position()
 BLANK = Restored()
@@ -82,7 +81,7 @@ class Node:
         raise AssertionError("the election timer does not run")
 
 
-def select(kind: type[Kind], sent: list[Any], to: int | None = None) -> list[Kind]:
+def select[Kind](kind: type[Kind], sent: list[Any], to: int | None = None) -> list[Kind]:
     """Return the messages of one kind, or those of them for one peer."""
     return [message for message in sent if type(message) is kind and to in (None, message.to)]
 

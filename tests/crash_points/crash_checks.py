@@ -11,7 +11,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from twisted.logger import globalLogPublisher
 
@@ -54,7 +54,6 @@ class Inspection(NamedTuple):
 
 
 Machine = Callable[[], Any]
-Result = TypeVar("Result")
 
 
 class DirectoryChecker:
@@ -117,7 +116,7 @@ class DirectoryChecker:
             error_text=self._in_scratch(disk_state, lambda path: boot(path, member_config, state))
         )
 
-    def _in_scratch(self, disk_state: DiskState, function: Callable[[str], Result]) -> Result:
+    def _in_scratch[Result](self, disk_state: DiskState, function: Callable[[str], Result]) -> Result:
         disk_state.put(self._path)
         try:
             return function(str(self._path / REPLICA))

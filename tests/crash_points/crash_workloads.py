@@ -149,7 +149,7 @@ def marked(recorder: Recorder, file: str, effect: list[Any], write: Callable[...
     except SaveRefused:
         recorder.mark("refused", file)
         raise
-    except (sqlite3.Error, OSError):
+    except sqlite3.Error, OSError:
         recorder.mark("unknown", file)
         raise
     recorder.mark("done", file)

@@ -53,7 +53,7 @@ async def run_on_reactor(clerk: SimulatedClerk, name: str, work: Any, clock: Any
                         raise
         except Closed:
             raise
-        except (Overloaded, Unavailable):
+        except Overloaded, Unavailable:
             await deferLater(clock, 1)
 
 

@@ -342,7 +342,7 @@ def running(name: str, port: int, command: Sequence[str], directory: Path) -> It
                 try:
                     Server(JsonClient(port))
                     break
-                except (OSError, LookupError):
+                except OSError, LookupError:
                     if process.poll() is not None or time.monotonic() > deadline:
                         raise SystemExit(f"{name} does not answer:\n{log.read_text()}") from None
                     time.sleep(0.1)

@@ -116,7 +116,7 @@ def _same(one: Any, other: Any) -> bool:
     if isinstance(one, msgspec.Struct) and not isinstance(one, Configuration):
         return all(_same(getattr(one, name), getattr(other, name)) for name in one.__struct_fields__)
     if isinstance(one, tuple | list):
-        return len(one) == len(other) and all(map(_same, one, other))
+        return len(one) == len(other) and all(map(_same, one, other, strict=False))
     return bool(one == other) or one != one
 
 

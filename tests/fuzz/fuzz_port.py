@@ -73,7 +73,7 @@ class Port(Target):
         verdict = self._verdict(client)
         if not self.peers and not self._may_change(client):
             after = servers.fingerprints(port)
-            if any(map(_differ, before, after)):
+            if any(map(_differ, before, after, strict=False)):
                 raise Finding(f"refused ({verdict.reason}), but {before} became {after}")
         if self._fed % DIGEST_EVERY == 0:
             self._compare_digests(port)

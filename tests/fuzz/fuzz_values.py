@@ -9,14 +9,12 @@ import zlib
 from collections.abc import Callable, Sequence
 from functools import cache
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Raw, inspect, msgpack
 
 from twisted_kv.codec import FORMAT_VERSION
-
-T = TypeVar("T")
 
 SMALL = (0, 1, 1, 1, 2, 2, 3, 4, 5, 7, 100, 101)
 EXTREME = (-1, -2, -(1 << 31), -(1 << 63), 1 << 31, 1 << 32, (1 << 53) + 1, 1 << 62, (1 << 62) + 1, (1 << 63) - 1)
@@ -25,12 +23,12 @@ TEXTS = ("a", "b", "k", "key", "{t}a", "{t}b", "{}", "}{", "", "\x00", "é", "\u
 PIECES = (b"", b"\x00", b"\xff", b"\x80", b"\xc1", b"\xdd\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\x7f" * 9)
 
 
-def one_of(random: Random, choices: Sequence[T]) -> T:
+def one_of[T](random: Random, choices: Sequence[T]) -> T:
     """Return one of the choices; the same on every Python version."""
     return choices[int(random.random() * len(choices))]
 
 
-def weighted(random: Random, choices: Sequence[tuple[float, T]]) -> T:
+def weighted[T](random: Random, choices: Sequence[tuple[float, T]]) -> T:
     """Return one of the choices, drawn by weight."""
     drawn = random.random() * sum(weight for weight, _ in choices)
     for weight, choice in choices:

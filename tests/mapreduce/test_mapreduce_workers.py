@@ -40,7 +40,7 @@ def is_greeted(address):
         try:
             with context.wrap_socket(connection) as secured:
                 return bool(secured.recv(1))
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             return False
 
 

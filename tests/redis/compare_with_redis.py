@@ -252,7 +252,7 @@ class Connections:
         if type(theirs) is not type(ours) or isinstance(theirs, str):
             return bool(theirs == ours)
         if name == "EXEC" and queued and theirs:
-            return len(theirs) == len(ours) and all(map(self.is_same, queued, theirs, ours))
+            return len(theirs) == len(ours) and all(map(self.is_same, queued, theirs, ours, strict=False))
         if name in TIMES and theirs > 0 and (name.endswith("TTL") or theirs < FAR * TIMES[name]):
             return bool(abs(theirs - ours) <= SECONDS_DIFFERENT_MAX * TIMES[name])
         if name == "SORT" and request[2:4] == ["BY", "none"] and self.last_type == "set":

@@ -180,7 +180,7 @@ def test_the_numbers_of_shards_need_the_fewest_moves():
     spreads = [owners for owners in product((1, 2, 3), repeat=5) if sorted(map(owners.count, (1, 2, 3))) == [1, 2, 2]]
     for shards in product((0, 1, 2, 3, 4), repeat=5):
         shares = shards_per_group(shards, {1, 2, 3})
-        kept_most = max(sum(map(int.__eq__, shards, owners)) for owners in spreads)
+        kept_most = max(sum(map(int.__eq__, shards, owners, strict=False)) for owners in spreads)
         assert sum(min(shards.count(gid), share) for gid, share in shares.items()) == kept_most
         assert shares == {gid: rebalance(shards, (1, 2, 3)).count(gid) for gid in (1, 2, 3)}
 

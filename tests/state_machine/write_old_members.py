@@ -85,7 +85,7 @@ class OldCluster:
         for step in self.random.choices(steps, weights, k=self.random.choice((40, 200, 500))):
             step(self.logs[self.random.choice(GIDS)])
             for log in map(self.logs.get, GIDS):
-                self.highest = [*map(max, self.highest, log.machine.revisions(range(SHARDS)))]
+                self.highest = [*map(max, self.highest, log.machine.revisions(range(SHARDS)), strict=False)]
 
     def change(self, change: Any) -> None:
         self.sequence += 1

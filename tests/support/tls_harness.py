@@ -90,7 +90,7 @@ class TlsHarness(ProcessHarness):
         """Return whether a call is permitted; servers learn of new users one after the other."""
         try:
             await call(*arguments)
-        except (NotAuthorized, CallNotAuthorized):
+        except NotAuthorized, CallNotAuthorized:
             return False
         return True
 

@@ -155,7 +155,7 @@ async def test_old_tls_versions_are_refused(certificates: Certificates, version:
                 try:
                     with context.wrap_socket(plain, server_hostname="localhost") as secure:
                         return secure.version()
-                except (stdlib_ssl.SSLError, OSError):
+                except stdlib_ssl.SSLError, OSError:
                     return None
 
         agreed = await deferToThread(handshake)

@@ -155,7 +155,7 @@ def parameters(thing: Any) -> list[str]:
     """Return the names of parameters in order, with ``=`` behind those that have a default."""
     try:
         signature = inspect.signature(thing)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     return [
         KINDS[each.kind] + each.name + ("=" if each.default is not each.empty else "")
@@ -202,7 +202,10 @@ def commands(command: click.Command, name: str) -> Iterator[tuple[str, list[str]
     options = [each for each in command.params if isinstance(each, click.Option)]
     yield (
         name,
-        [*map(argument, range(len(arguments)), arguments), *[word for each in options for word in written(each)]],
+        [
+            *map(argument, range(len(arguments)), arguments, strict=False),
+            *[word for each in options for word in written(each)],
+        ],
     )
     for part, inner in getattr(command, "commands", {}).items():
         yield from commands(inner, f"{name} {part}")

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from functools import partial, update_wrapper
 from itertools import islice
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred
 
@@ -30,10 +30,7 @@ class IClosable(Protocol):
     def close(self) -> Deferred[None]: ...
 
 
-Client = TypeVar("Client", bound=IClosable)
-
-
-class ClientCache(Generic[Client]):
+class ClientCache[Client: IClosable]:
     """A cache of clients of one kind. If there are too many, idle ones are closed, least recently used first.
 
     Args:
@@ -97,7 +94,9 @@ class FunctionCache:
         functions_of: returns the functions that use a client, by name.
     """
 
-    def __init__(self, make: Callable[[str], Client], functions_of: Callable[[Client], Functions]) -> None:
+    def __init__[Client: IClosable](
+        self, make: Callable[[str], Client], functions_of: Callable[[Client], Functions]
+    ) -> None:
         def make_counted(caller: str) -> _CountedClient:
             client = make(caller)
             return _CountedClient(client, functions_of(client), self._cache.close_excess)

@@ -21,7 +21,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, DeferredSemaphore
 from twisted.internet.interfaces import IReactorTime
@@ -29,8 +29,6 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.errors import NotAuthorized, Overloaded, Unavailable
 from twisted_kv.transport.rate_limit import SLOTS_KEY_BYTES, HashedKeys, TokenBuckets
-
-T = TypeVar("T")
 
 LOGINS_AT_ONCE: Final = 20
 LOGINS_PER_SECOND: Final = 0.2
@@ -69,7 +67,7 @@ class LoginThrottle:
         """Undo ``begin`` for a login that succeeded, could not be checked, or used a previous password."""
         self._logins.give_back(self._slots.of(place, name))
 
-    async def run(self, place: str, name: str, check: Callable[[], Coroutine[Deferred[Any], Any, T]]) -> T:
+    async def run[T](self, place: str, name: str, check: Callable[[], Coroutine[Deferred[Any], Any, T]]) -> T:
         """Run a login check once the limits allow it, and return its result.
 
         Raises:
@@ -93,7 +91,7 @@ class LoginThrottle:
             if not self._in_progress[place]:
                 del self._address_slots[place]
 
-    async def _check(self, place: str, name: str, check: Callable[[], Coroutine[Deferred[Any], Any, T]]) -> T:
+    async def _check[T](self, place: str, name: str, check: Callable[[], Coroutine[Deferred[Any], Any, T]]) -> T:
         try:
             found = await self._hash_slots.run(lambda: Deferred.fromCoroutine(check()))
             self.forgive(place, name)

@@ -9,15 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import islice
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred
 
 from twisted_kv.access.login import Login
 from twisted_kv.errors import NotAuthorized
 from twisted_kv.state_machine.users import Users, missing_right_text
-
-T = TypeVar("T")
 
 CHECK_SECONDS: Final = 0.1
 """How often a server calls ``Revocations.check``."""
@@ -77,7 +75,7 @@ class Revocations:
         """Return the logins of all holders."""
         return {holder.login for holder in self._holders if holder.login is not None}
 
-    def guard(
+    def guard[T](
         self, login: Login, call: Deferred[T], is_permitted: Callable[[Users], bool] = lambda users: True
     ) -> Deferred[T]:
         """Arrange for a waiting call to be cancelled if its client loses access, and return ``call``.

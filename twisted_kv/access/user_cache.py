@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
-
-V = TypeVar("V")
 
 
-class UserCache(Generic[V]):
+class UserCache[V]:
     """Stores values by user and key.
 
     When the cache exceeds a limit, it evicts the least recently used entry of the user with the largest share. A user

@@ -44,9 +44,10 @@ class DeferredClient(Protocol):
 
 
 C_co = TypeVar("C_co", bound=DeferredClient, covariant=True)
+"""mypy does not infer the covariance of a type parameter in the classes that use this variable."""
 
 
-class LoopClient(Generic[C_co]):
+class LoopClient(Generic[C_co]):  # noqa: UP046
     """A Deferred client with its reactor on one event loop. Use it only in the thread of that loop.
 
     Args:
@@ -184,7 +185,7 @@ class LoopReactor(AsyncioSelectorReactor):
         A loop has no hook for its end, but it closes the asynchronous generators that were begun in it.
         """
 
-        async def until_end() -> AsyncGenerator[None, None]:
+        async def until_end() -> AsyncGenerator[None]:
             try:
                 yield
             except GeneratorExit:

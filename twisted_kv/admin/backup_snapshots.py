@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from random import Random
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import CancelledError, ensureDeferred
 from twisted.internet.task import deferLater
@@ -35,8 +35,6 @@ from twisted_kv.transport.protocol import (
     PauseRequest,
     Relay,
 )
-
-T = TypeVar("T")
 
 REQUEST_SECONDS: Final = 5.0
 SNAPSHOT_SECONDS = 60.0
@@ -227,7 +225,7 @@ class _Interrupted(Exception):
         self.member = member
 
 
-async def ask_server(network: INetwork, endpoint: str, verb: str, body: bytes, seconds: float, kind: type[T]) -> T:
+async def ask_server[T](network: INetwork, endpoint: str, verb: str, body: bytes, seconds: float, kind: type[T]) -> T:
     """Send a request to one server, and return its answer.
 
     Raises:

@@ -120,7 +120,7 @@ class Authority:
             issuer = self._load_authorities()[0]
         except OSError as error:
             raise CommandRefused(f"{error.filename}: {error.strerror}") from None
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise CommandRefused(
                 f"{directory / AUTHORITY}.pem or .key is not a valid authority: restore both files, or use "
                 "another --out"
@@ -227,7 +227,7 @@ class Authority:
         """Return whether a file other than ``ca.pem`` is an unexpired certificate from one of these authorities."""
         try:
             certificate = x509.load_pem_x509_certificate(path.read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         if path.stem == AUTHORITY or certificate.not_valid_after_utc <= self._now():
             return False

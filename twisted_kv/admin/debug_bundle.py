@@ -239,7 +239,7 @@ def _safe_events(endpoint: str, lines: Sequence[str], unknown: set[str]) -> Iter
     for line in lines:
         try:
             event = json.loads(line)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
         if isinstance(event, dict):
             unknown |= {name for name, field in event.items() if not _is_safe_event_field(name, field)}

@@ -134,7 +134,7 @@ class EntryReader:
         for line in lines:
             try:
                 plain = _PLAIN_LINES.decode(line)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 if (line := _unmarked(line)).strip():
                     yield _parse_numbered(self._count, line)
             else:
@@ -369,7 +369,7 @@ def _starts_document(line: str) -> bool:
         value = json.loads(text)
     except json.JSONDecodeError as error:
         return text[0] in "[{" and error.pos == len(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return isinstance(value, list) or _is_etcd_export(value)
 

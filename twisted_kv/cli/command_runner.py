@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
 from functools import partial
-from typing import Any, BinaryIO, TypeVar, cast
+from typing import Any, BinaryIO, cast
 
 import click
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
@@ -36,7 +36,6 @@ class ExitStatus(IntEnum):
     INTERRUPTED = 130
 
 
-Read = TypeVar("Read")
 _interrupts: list[int] = []
 """The signals with which the user has interrupted the command."""
 Command = Callable[[Any], Coroutine[Any, Any, int]]
@@ -99,7 +98,7 @@ def last_interrupt() -> int:
     return _interrupts[-1] if _interrupts else signal.SIGTERM
 
 
-def call_interruptibly(read: Callable[[], Read]) -> Read:
+def call_interruptibly[Read](read: Callable[[], Read]) -> Read:
     """Call a function that may block reading from a terminal, and let Ctrl-C interrupt it.
 
     While it blocks, the reactor cannot cancel the command.

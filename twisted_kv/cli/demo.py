@@ -78,7 +78,7 @@ async def demo(
             write_line(f"    export TWISTED_KV_CONTROLLERS={endpoints}")
             write_line("    twisted-kv host list")
             await Deferred()
-    except (CancelledError, BrokenPipeError):
+    except CancelledError, BrokenPipeError:
         keep_logs = False
         raise
     finally:

@@ -44,7 +44,7 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     except (CommandRefused, KVError, OSError) as error:
         write_error(error_line(error))
         status = exit_status(error)
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         status = ExitStatus.INTERRUPTED
     sys.exit(int(status or 0))
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import Any, ClassVar, Final, TypeVar, overload
+from typing import Any, ClassVar, Final, overload
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
@@ -53,8 +53,6 @@ from twisted_kv.state_machine.transactions import (
     Step,
     Transaction,
 )
-
-T = TypeVar("T")
 
 _ABSENT: Final[Any] = object()
 _BUFFERS: Final = (bytearray, memoryview)
@@ -149,7 +147,7 @@ class Clerk(KeyCalls):
 
     # Transactions, and calls on many keys.
 
-    def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> Deferred[T]:
+    def transaction[T](self, function: TxFunction[T], *, timeout: float | None = None) -> Deferred[T]:
         """Run a function that reads and writes any keys in one transaction, isolated from all other clients.
 
         Args:
@@ -273,7 +271,7 @@ class Clerk(KeyCalls):
         return ensureDeferred(self._transaction(put_again, timeout, key))
 
     @overload
-    def typed(self, kind: type[T]) -> TypedClerk[T]: ...
+    def typed[T](self, kind: type[T]) -> TypedClerk[T]: ...
     @overload
     def typed(self, kind: Any) -> TypedClerk[Any]: ...
     def typed(self, kind: Any) -> TypedClerk[Any]:

@@ -8,7 +8,7 @@ for older servers. A new finding needs a line in ``ClusterReport``, its value in
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Literal, Self, TypeVar
+from typing import Any, Final, Literal, Self
 
 import msgspec
 from msgspec import Struct
@@ -22,8 +22,6 @@ MOVING: Final = ("pulling", "handing")
 """Phases of shard copies that delay the next configuration."""
 WAITING: Final = ("pulling", "owed")
 """Phases in which a shard depends on another group, which must still send the shard or delete its copy."""
-
-_S = TypeVar("_S", bound=Struct)
 
 
 # ── what a server sends ────────────────────────────────────────────────────────────────────────────
@@ -459,7 +457,7 @@ def group_title(group: GroupName) -> str:
 # ── conversion ─────────────────────────────────────────────────────────────────────────────────────
 
 
-def from_plain(kind: type[_S], fields: Mapping[str, Any]) -> _S:
+def from_plain[S: Struct](kind: type[S], fields: Mapping[str, Any]) -> S:
     """Convert plain values to one of this module's structs.
 
     A field whose type a newer server has changed is treated like an unknown one: it is only passed on to the output.

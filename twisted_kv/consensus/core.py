@@ -6,7 +6,7 @@ It also decides which messages may be sent before the save. A response may be se
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from twisted_kv.consensus.roles import LeaderBase
 from twisted_kv.consensus.state import CoreState
@@ -23,10 +23,8 @@ from twisted_kv.consensus.types import (
     Ticket,
 )
 
-S = TypeVar("S", bound=CoreState[Any])
 
-
-class Core(Generic[S]):
+class Core[S: CoreState[Any]]:
     """The base of ``RaftNode`` and ``PaxosNode``, which implements ``interfaces.IConsensus`` using the hooks below.
 
     Args:

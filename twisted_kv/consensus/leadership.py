@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from twisted_kv.consensus.progress import PeerProgress
 from twisted_kv.consensus.quorum import committed_index, is_quorum
-from twisted_kv.consensus.roles import LeaderBase, P, Transfer
+from twisted_kv.consensus.roles import LeaderBase, Transfer
 from twisted_kv.consensus.state import CoreState
 from twisted_kv.consensus.types import NOBODY, NodeID, PeerUnreachable, SaveResumed, TransferLeadership
 
@@ -79,7 +80,7 @@ def keeps_quorum(state: CoreState[Any], role: LeaderBase[Any]) -> bool:
     return True
 
 
-def record_contact(role: LeaderBase[P], node: NodeID) -> P | None:
+def record_contact[P: PeerProgress](role: LeaderBase[P], node: NodeID) -> P | None:
     """Record a message from a peer, and return the peer's progress, or None if the peer is unknown."""
     peer = role.peers.get(node)
     if peer is not None:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Generic, TypeVar
+from typing import ClassVar
 
 from twisted_kv.consensus.progress import PeerProgress
 from twisted_kv.consensus.read_index import ReadQueue
 from twisted_kv.consensus.types import NOBODY, NodeID, Role
-
-P = TypeVar("P", bound=PeerProgress)
 
 
 class Follower:
@@ -48,7 +46,7 @@ class Transfer:
         self.was_sent = False
 
 
-class LeaderBase(Generic[P]):
+class LeaderBase[P: PeerProgress]:
     """The state that Raft and Paxos leaders have in common.
 
     Attributes:

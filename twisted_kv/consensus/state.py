@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from random import Random
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from twisted_kv.consensus.roles import Follower, Learner
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import DiskFull, NodeID, Position, ReadIndex, SaveStalled, SnapshotSource
 
-R = TypeVar("R")
 
-
-class CoreState(Generic[R]):
+class CoreState[R]:
     """The state of one node, which each core extends.
 
     Attributes:

@@ -9,7 +9,7 @@ import logging
 import os
 from collections.abc import Mapping
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from django.conf import settings
@@ -19,8 +19,6 @@ from django.core.signals import setting_changed
 from twisted_kv.admin.app_permissions import app_prefixes
 from twisted_kv.blocking import BadRequest, Clerk, Credentials
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, TESTING_VARIABLE
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 log: Final = logging.getLogger("twisted_kv.django")
 
@@ -51,7 +49,7 @@ class StoreSettings(SettingsGroup, frozen=True):
             raise ValueError("CREDENTIALS must be the path of a credentials file, or a Credentials object")
 
 
-def parse_settings(value: object, kind: type[S], name: str) -> S:
+def parse_settings[S: msgspec.Struct](value: object, kind: type[S], name: str) -> S:
     """Convert the setting called ``name`` to a struct. Raises ImproperlyConfigured if it is invalid."""
     try:
         return msgspec.convert(dict(value) if isinstance(value, Mapping) else value, kind)

@@ -36,7 +36,7 @@ class CronSchedule(SettingsGroup, frozen=True):
             CronSim(self.cron, datetime.now(ZoneInfo(self.zone_name)))
         except CronSimError as error:
             raise ValueError(f"{self.cron!r} is not a valid cron expression: {error}") from None
-        except (ZoneInfoNotFoundError, OSError):
+        except ZoneInfoNotFoundError, OSError:
             raise ValueError(f"{self.zone_name!r} is not a known time zone") from None
 
     @property

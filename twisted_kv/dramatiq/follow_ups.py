@@ -65,6 +65,6 @@ def _is_annotated_with_none(function: Any) -> bool:
     function = unwrap(function)
     try:
         found = signature(function.perform if isinstance(function, dramatiq.GenericActor) else function)
-    except (TypeError, ValueError, NameError):  # it has no signature, or its annotations cannot be evaluated
+    except TypeError, ValueError, NameError:  # it has no signature, or its annotations cannot be evaluated
         return False
     return found.return_annotation in (None, "None")

@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import lru_cache, partial
 from math import ceil
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
@@ -62,8 +62,6 @@ from twisted_kv.state_machine.transactions import (
     TransactionResult,
 )
 from twisted_kv.state_machine.users import ANONYMOUS, Users
-
-T = TypeVar("T")
 
 VERSION: Final = "3.6.14"
 """The etcd version that this listener reports. Kubernetes sends progress requests from 3.5.13 on, kubeadm 1.34 requires
@@ -199,7 +197,7 @@ class Gateway:
 
     # ── calls that wait ────────────────────────────────────────────────────────────────────────────
 
-    async def _guard(
+    async def _guard[T](
         self, asked: Asked, call: Coroutine[Any, Any, T], is_permitted: Callable[[Users], bool] = lambda users: True
     ) -> T:
         """Run a call, and abort it if its client loses access meanwhile. Read permissions are checked by the group."""
@@ -388,7 +386,7 @@ class Gateway:
     async def _health(self, _: Asked) -> dict[str, Any]:
         try:
             await self.check_health()
-        except (KVError, EtcdError):
+        except KVError, EtcdError:
             return {"status": "NOT_SERVING"}
         return {"status": "SERVING"}
 

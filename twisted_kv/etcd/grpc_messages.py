@@ -189,7 +189,7 @@ class Method(NamedTuple):
         """Return the fields of a request."""
         try:
             return ProtobufFields(self.request.FromString(data))
-        except (DecodeError, UnicodeDecodeError):
+        except DecodeError, UnicodeDecodeError:
             raise EtcdError(INTERNAL, "grpc: the request is not a valid message") from None
 
     def encode(self, answer: Mapping[str, Any]) -> bytes:

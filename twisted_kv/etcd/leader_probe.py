@@ -7,7 +7,7 @@ responding.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -16,8 +16,6 @@ from twisted.internet.task import deferLater
 from twisted_kv.errors import KVError
 from twisted_kv.etcd.errors import NO_LEADER, EtcdError
 from twisted_kv.scheduling.tasks import RunningTasks
-
-T = TypeVar("T")
 
 PROBE_SECONDS: Final = 1.0
 NO_LEADER_SECONDS: Final = 3.0
@@ -58,7 +56,7 @@ class LeaderProbe:
         if self.is_lost:
             raise EtcdError(*NO_LEADER)
 
-    async def run_with_leader(self, stream: Coroutine[Any, Any, T]) -> T:
+    async def run_with_leader[T](self, stream: Coroutine[Any, Any, T]) -> T:
         """Run a stream or a read to its end, but abort it with the error "no leader" as soon as the leader is lost."""
         try:
             return await self._streams.add(Deferred.fromCoroutine(stream))

@@ -227,7 +227,7 @@ class LockCalls:
                     return done.revision
                 before = Entry(*others[0])
                 await self._wait_until_deleted(caller, before.key, done.revision)
-        except (CancelledError, KVError):
+        except CancelledError, KVError:
             is_free = [Condition(place.key, "revision", "=", place.changed)]
             if not place.is_new and before is not None:
                 is_free.append(Condition(before.key, "created", "=", before.created))

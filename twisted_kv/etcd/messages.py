@@ -12,7 +12,7 @@ import re
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -27,7 +27,6 @@ PART_BYTES: Final = 1 * MIB
 _KEY_BYTES: Final = 512
 """Converting a key takes about as long as converting this many bytes of its value."""
 
-T = TypeVar("T")
 
 _NUMBER: Final = re.compile(r"-?[0-9]{1,19}")
 _NOT_BASE64: Final = re.compile(r"[^A-Za-z0-9+/_\r\n-]")
@@ -173,7 +172,7 @@ class Many:
         self.is_encoded = True
 
 
-def many(items: list[T], convert: Callable[[T], dict[str, Any]]) -> Many | list[dict[str, Any]]:
+def many[T](items: list[T], convert: Callable[[T], dict[str, Any]]) -> Many | list[dict[str, Any]]:
     """Return a repeated response field made by converting each item.
 
     ``items`` is emptied gradually during encoding, because freeing a long list in one go could be slow.
@@ -181,7 +180,7 @@ def many(items: list[T], convert: Callable[[T], dict[str, Any]]) -> Many | list[
     return Many(map(convert, _take_all(items))) if len(items) > 1 else [*map(convert, items)]
 
 
-def _take_all(items: list[T]) -> Iterator[T]:
+def _take_all[T](items: list[T]) -> Iterator[T]:
     items.reverse()
     while items:
         yield items.pop()

@@ -147,7 +147,7 @@ class EtcdStore:
         reading = Deferred.fromCoroutine(self.read_at(INTERNAL, ReadAt(self.space.prefix, self.space.prefix)))
         try:
             return await reading.addTimeout(NO_LEADER_SECONDS, self.clock)
-        except (TimeoutError, Unavailable):
+        except TimeoutError, Unavailable:
             return None
 
     async def read_revision(self, caller: str = INTERNAL, bounds: KeyRange | None = None) -> int:

@@ -247,7 +247,7 @@ class HostCertificates:
         for name in identities_of(row, ""):
             try:
                 certificate = x509.load_pem_x509_certificate((self._path / f"{name}.pem").read_bytes())
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 return True
             # A certificate that was signed while the clock was ahead is not valid yet.
             if certificate.not_valid_after_utc < due or certificate.not_valid_before_utc > now:

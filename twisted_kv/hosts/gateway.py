@@ -136,7 +136,7 @@ class HostGateway:
                     return decoded
             except NotSent:
                 pass
-            except (LostAnswer, Malformed):
+            except LostAnswer, Malformed:
                 self._rotation = rotation + 1
                 return Unsettled(NOBODY, NOBODY)
             self._rotation = rotation + 1
@@ -146,7 +146,7 @@ class HostGateway:
         """Forward an ADM_HOSTS request to the controller leader. It is safe to retry, so it can avoid broken links."""
         try:
             return await self._call_leader(self._supervisor.controllers, protocol.ADM_HOSTS, body, FORWARD_SECONDS)
-        except (Unavailable, Overloaded):
+        except Unavailable, Overloaded:
             return Unsettled(NOBODY, NOBODY)
         except KVError as error:
             return ErrorAnswer(NOBODY, type(error).__name__, error.text)

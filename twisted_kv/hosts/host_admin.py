@@ -204,7 +204,7 @@ class HostAdmin:
         while True:
             try:
                 overview = await self.overview()
-            except (Unavailable, Overloaded):  # the controllers may be moving, too
+            except Unavailable, Overloaded:  # the controllers may be moving, too
                 if self._clock.seconds() + POLL_SECONDS >= deadline:  # a request ends shortly before its timeout
                     raise
                 overview = await self.overview()

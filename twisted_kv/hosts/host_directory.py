@@ -18,7 +18,7 @@ import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 from twisted.logger import Logger
@@ -39,8 +39,6 @@ from twisted_kv.storage.nested_stores import holds_replica
 from twisted_kv.storage.read_only import TookTooLong, open_read_only, process_with_lock
 from twisted_kv.storage.schema import LOG
 from twisted_kv.storage.sqlite_file import reading
-
-T = TypeVar("T")
 
 RECORD_FILE: Final = "host.json"
 INIT_FILE: Final = "init.json"
@@ -233,9 +231,9 @@ class HostDirectory:
             with open_read_only(str(log_file), False, time.monotonic, READ_SECONDS) as connection, reading(LOG.file):
                 facts = dict(connection.execute("SELECT name, value FROM identity"))
             stored, record = read_membership(facts), self.load()
-        except (Damaged, Malformed):
+        except Damaged, Malformed:
             return False
-        except (StartRefused, TookTooLong, OSError):
+        except StartRefused, TookTooLong, OSError:
             return True
         current = record.assignment.identities.get(server.gid, "") if record is not None else ""
         return bool(facts.get(EXCLUDED_FACT)) or (stored is not None and current not in ("", stored.members.identity))
@@ -310,10 +308,10 @@ class HostDirectory:
             text = "{path} is no longer needed, but cannot be deleted ({error}): look at what is left, and delete it"
             self.log.warn(text, event="directory_left", path=str(path), error=error.strerror)
 
-    def _read(self, name: str, kind: type[T], complaint: str) -> T | None:
+    def _read[T](self, name: str, kind: type[T], complaint: str) -> T | None:
         try:
             return msgspec.json.decode((self.path / name).read_bytes(), type=kind)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except OSError as error:
             raise StartRefused(f"{self.path / name}: {error.strerror}") from None

@@ -5,15 +5,13 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from twisted_kv.placement.balance import ShardLoad, find_imbalance
 from twisted_kv.placement.growth import BUSY_CORES
 from twisted_kv.placement.layout import Demand, HostUsage
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.transport.protocol import GroupLoad
-
-K = TypeVar("K")
 
 SMOOTHING_SHARE: Final = 1 / 8
 """Request rates are averaged over this fraction of the period that an imbalance must last."""
@@ -171,5 +169,5 @@ class DemandMeter:
         return self._demand if self._busy_seconds.keys() == owners.groups.keys() else Demand()
 
 
-def _smooth(averages: Mapping[K, float], sample: Mapping[K, float], weight: float) -> dict[K, float]:
+def _smooth[K](averages: Mapping[K, float], sample: Mapping[K, float], weight: float) -> dict[K, float]:
     return {key: weight * value + (1 - weight) * averages.get(key, value) for key, value in sample.items()}

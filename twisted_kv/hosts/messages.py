@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct, field
@@ -20,8 +20,6 @@ from twisted_kv.state_machine.feature_level import GROUPS_LEVEL, LEADERS_LEVEL
 from twisted_kv.state_machine.hosts import BackupSettings, HostAddress, HostEvent, HostRow, PlacementSettings, ServerID
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import HostsRequest
-
-T = TypeVar("T")
 
 SILENT_SECONDS: Final = 6
 """A host reports every two seconds. It counts as silent after this time, so that one report may be lost."""
@@ -355,7 +353,7 @@ def as_answer(value: Struct) -> Done:
     return Done(msgspec.json.encode(value).decode())
 
 
-def from_answer(answer: Any, kind: type[T]) -> T:
+def from_answer[T](answer: Any, kind: type[T]) -> T:
     """Decode the value in a response. If the response is an error, raise the corresponding KVError."""
     if isinstance(answer, ErrorOutcome):
         raise by_name(answer.error, answer.text)

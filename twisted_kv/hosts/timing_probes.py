@@ -124,7 +124,7 @@ class _Gauge:
     async def _run(self) -> None:
         try:
             self._add(await self._measure())
-        except (OSError, NotSent, LostAnswer, CancelledError):
+        except OSError, NotSent, LostAnswer, CancelledError:
             if self._failing_since is None:
                 self._failing_since = self._begun_at
         else:

@@ -63,6 +63,6 @@ def parse_token(text: str) -> JoinToken:
         token = _TOKENS.decode(base64.b64decode(encoded + "=" * (-len(encoded) % 4), b"-_", validate=True))
         for gateway in token.gateways or ("",):
             check_endpoint(gateway.replace("tls:", "tcp:", 1))  # this machine may lack the extra tls
-    except (binascii.Error, Malformed, ValueError):
+    except binascii.Error, Malformed, ValueError:
         raise ValueError("the token is incomplete or was changed: copy the whole of it again") from None
     return token

@@ -147,7 +147,7 @@ def _dask_errors() -> Iterator[None]:
     """Raise JobFailed in place of the errors of Dask."""
     try:
         yield
-    except (KVError, sqlite3.Error):
+    except KVError, sqlite3.Error:
         raise
     except KilledWorker as error:
         raise JobFailed(

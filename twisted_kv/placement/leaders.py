@@ -154,7 +154,7 @@ class Voters:
         """Return how long a commit would take if this voter led. A leader syncs in parallel with its followers."""
         trips = [(_round_trip(voter, other), _sync_timing(other)) for other in self._others(voter)]
         majority = self._of_majority([Timing(*map(sum, zip(*trip, strict=True))) for trip in trips])
-        return Timing(*map(max, _sync_timing(voter), majority))
+        return Timing(*map(max, _sync_timing(voter), majority, strict=False))
 
     @cached_property
     def _followers_needed(self) -> int:

@@ -131,7 +131,7 @@ class RequestParser:
         try:
             found = [*iter(reader.gets, False)]
             encoded = b"".join(map(self._hiredis.pack_command, map(tuple, found)))
-        except (self._hiredis.HiredisError, TypeError, ValueError):
+        except self._hiredis.HiredisError, TypeError, ValueError:
             return 0
         if not (window.startswith(encoded) and all(found)):
             return 0

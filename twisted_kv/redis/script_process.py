@@ -172,7 +172,7 @@ class _Sandbox:
         self._libraries.reset()
         try:
             reply = self._run(digest, text, self._lua.table_from(keys), self._lua.table_from(arguments), protocol)
-        except (LuaMemoryError, MemoryError):
+        except LuaMemoryError, MemoryError:
             reply = None
         calls.end()
         return reply

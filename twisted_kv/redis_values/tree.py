@@ -14,7 +14,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -36,15 +36,12 @@ _Change = tuple[bytes | None, bool]
 _Patch = dict[bytes, _Change]
 _PATCHES: Final = msgspec.msgpack.Decoder(_Patch)
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 
 class NotRead(Exception):
     """Raised when a command needs a key or page that has not been read. The view reads it, and the command is rerun."""
 
 
-def each(function: Callable[[T], R], arguments: Iterable[T]) -> list[R]:
+def each[T, R](function: Callable[[T], R], arguments: Iterable[T]) -> list[R]:
     """Return the results of calling a function with each argument.
 
     If any calls raise NotRead, the rest are still made before it is re-raised, so that one read serves them all.

@@ -6,7 +6,7 @@ Only a few steps of a large transaction are decoded. All functions raise Malform
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from typing import Annotated, Any, Final, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
@@ -24,8 +24,6 @@ from twisted_kv.transport.protocol import KV_OPEN, KV_READ, KV_SCAN, KV_WAIT, KV
 KEYS_MAX: Final = 32
 """The number of keys that are taken from one call."""
 KINDS: Final = {KV_WRITE: "write", KV_READ: "read", KV_SCAN: "scan", KV_OPEN: "open"}
-
-T = TypeVar("T")
 
 
 class WriteCall(msgspec.Struct, array_like=True, gc=False):
@@ -163,13 +161,13 @@ def _transaction_keys(encoded: bytes, offset: float) -> list[tuple[str, bool]]:
     return found
 
 
-def _spread(items: Sequence[T], offset: float, count: int = KEYS_MAX) -> Sequence[T]:
+def _spread[T](items: Sequence[T], offset: float, count: int = KEYS_MAX) -> Sequence[T]:
     """Return at most ``count`` evenly spaced items."""
     stride = -(-len(items) // count) or 1
     return items[int(offset * stride) :: stride]
 
 
-def _decode(encoded: msgspec.Raw, kind: type[T]) -> T:
+def _decode[T](encoded: msgspec.Raw, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(encoded, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -12,9 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from contextvars import ContextVar
 from math import inf
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 
 class UserShare:
@@ -93,7 +91,7 @@ class Caller:
         self.permitted_at = inf
         self.long_calls: dict[Hashable, tuple[float, int]] = {}
 
-    def call(self, handler: Callable[[bytes], T], body: bytes) -> T:
+    def call[T](self, handler: Callable[[bytes], T], body: bytes) -> T:
         """Call a handler with ``CALLER`` set to this caller."""
         token = CALLER.set(self)
         try:

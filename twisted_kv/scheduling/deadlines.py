@@ -9,14 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from operator import itemgetter
-from typing import Generic, TypeVar
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-T = TypeVar("T")
 
-
-class Deadlines(Generic[T]):
+class Deadlines[T]:
     """A set of items, each with a deadline.
 
     Args:

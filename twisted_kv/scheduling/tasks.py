@@ -7,13 +7,11 @@ directly, to save function calls.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
-
-T = TypeVar("T")
 
 ROUNDING_SECONDS: Final = 1e-6
 """A deadline this close counts as reached, because a timer's delay and the clock are rounded separately."""
@@ -89,7 +87,7 @@ class RunningTasks:
     def __init__(self) -> None:
         self._running: dict[Deferred[Any], None] = {}
 
-    def add(self, running: Deferred[T]) -> Deferred[T]:
+    def add[T](self, running: Deferred[T]) -> Deferred[T]:
         """Add a Deferred and return it. Its callbacks get a cancellation like any other failure."""
         self._running[running] = None
         return running.addBoth(self._forget, running)

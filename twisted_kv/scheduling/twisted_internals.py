@@ -140,7 +140,7 @@ def shorten_tls_reads(transport: Any) -> None:
         connection.bio_write(data)
         try:
             decrypted = connection.recv(len(data))
-        except (WantReadError, ZeroReturnError):  # a TLS-level record, such as a session ticket or close_notify
+        except WantReadError, ZeroReturnError:  # a TLS-level record, such as a session ticket or close_notify
             transport._flushReceiveBIO()
         except Error:
             transport._tlsShutdownFinished(Failure())  # type: ignore[no-untyped-call]

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from twisted.internet.defer import Deferred, DeferredList, FirstError, gatherResults  # noqa: TID251
 from twisted.python.failure import Failure
 
-T = TypeVar("T")
 
-
-def gather(deferreds: Sequence[Deferred[T]]) -> Deferred[list[T]]:
+def gather[T](deferreds: Sequence[Deferred[T]]) -> Deferred[list[T]]:
     """Fire with all results in order, or fail as soon as one fails. The others continue, and their errors are dropped.
 
     Twisted's ``gatherResults`` wraps the error in ``FirstError``, so that callers do not recognize a cancellation, and

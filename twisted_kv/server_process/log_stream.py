@@ -105,5 +105,5 @@ def without_blocking(file: TextIO, reactor: Any) -> Any:
     """Return a LogStream for a file, or the file itself if it has no descriptor."""
     try:
         return LogStream(file, reactor)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return file

@@ -112,5 +112,5 @@ def _watchdog_seconds(environment: Mapping[str, str]) -> float | None:
         return None
     try:
         return max(0, int(environment["WATCHDOG_USEC"])) / 1e6 or None
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None

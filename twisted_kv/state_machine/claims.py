@@ -15,14 +15,12 @@ For a group of two servers, the controllers also decide which server may end the
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import msgspec
 
 from twisted_kv.codec import Malformed
 from twisted_kv.state_machine.members import Members, Membership
-
-T = TypeVar("T")
 
 CLAIM_SPACE: Final = "claim"  # gid.joined → identity
 VOTERS_SPACE: Final = "voters"  # identity → GroupVoters
@@ -204,7 +202,7 @@ class Claims:
             self._voters[name] = _parse(text, GroupVoters)
 
 
-def _parse(text: str, kind: type[T]) -> T:
+def _parse[T](text: str, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(text, type=kind)
     except msgspec.DecodeError as error:

@@ -8,14 +8,12 @@ versions.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import msgspec
 
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import BALANCE_SECONDS_DEFAULT, HOST_PORT_DEFAULT, REPLACE_SECONDS_DEFAULT
-
-T = TypeVar("T")
 
 HEADER_SPACE: Final = "hosts"  # "header" → HostsHeader
 HOST_SPACE: Final = "host"  # id → HostRow
@@ -313,7 +311,7 @@ def _to_json(value: msgspec.Struct) -> str:
     return msgspec.json.encode(value).decode()
 
 
-def _parse(text: str, kind: type[T]) -> T:
+def _parse[T](text: str, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(text, type=kind)
     except msgspec.DecodeError as error:

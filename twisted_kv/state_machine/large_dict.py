@@ -10,11 +10,9 @@ from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sized
 from itertools import chain
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from sortedcontainers import SortedList
-
-V = TypeVar("V")
 
 LARGE_KEYS = 20_000
 """A dict of this size takes more than a few milliseconds to grow. Some simulated runs lower it."""
@@ -26,7 +24,7 @@ FREED_SHARE: Final = 100
 _discarded: deque[Sized] = deque()
 
 
-def with_room(mapping: MutableMapping[str, V], more: int) -> MutableMapping[str, V]:
+def with_room[V](mapping: MutableMapping[str, V], more: int) -> MutableMapping[str, V]:
     """Return the mapping, or a LargeDict that replaces it, so that ``more`` keys can be added without a long pause."""
     return LargeDict(mapping) if type(mapping) is dict and len(mapping) + more > LARGE_KEYS else mapping
 
@@ -79,7 +77,7 @@ def sublists_of(sorted_list: Any) -> list[list[Any]]:
     return sublists
 
 
-class LargeDict(MutableMapping[str, V]):
+class LargeDict[V](MutableMapping[str, V]):
     """An insertion-ordered mapping that grows without long pauses. Keys cannot be deleted.
 
     It is a sequence of dicts. Keys often arrive in ascending order, so the highest key of each dict shows where to

@@ -15,14 +15,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from enum import Enum
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from twisted_kv.codec import Malformed
 from twisted_kv.errors import Reason
-
-T = TypeVar("T")
 
 RECOVERIES_SPACE: Final = "members"
 RECOVERIES_ROW: Final = "current"
@@ -409,7 +407,7 @@ def parse_recoveries(text: str | bytes) -> Recoveries:
     return _parse(text, Recoveries)
 
 
-def _parse(text: str | bytes, kind: type[T]) -> T:
+def _parse[T](text: str | bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(text, type=kind)
     except msgspec.DecodeError as error:

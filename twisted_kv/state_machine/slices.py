@@ -20,13 +20,12 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
 from operator import is_
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.state_machine.rows import SORTED_AT_ONCE, sorted_run
 
-T = TypeVar("T")
-Work = Generator[int, None, T]
+type Work[T] = Generator[int, None, T]
 """Work that yields amounts. One unit is the work of copying or hashing one byte."""
 
 KEY_WORK: Final = 1 * KIB
@@ -41,7 +40,7 @@ LARGER_STEP_WORK = SLICE_WORK // 32
 """The step size of ``in_larger_steps``. Some simulated runs lower it."""
 
 
-def finish(work: Work[T]) -> T:
+def finish[T](work: Work[T]) -> T:
     """Run work to its end without pausing, and return its result."""
     try:
         while True:
@@ -65,7 +64,7 @@ def in_larger_steps(work: Iterable[int]) -> Work[None]:
     yield done
 
 
-def returning(result: T, amount: int = 0) -> Work[T]:
+def returning[T](result: T, amount: int = 0) -> Work[T]:
     """Return work that yields this amount and returns this result. With an amount of 0, it never causes a pause."""
     yield amount
     return result
@@ -90,5 +89,5 @@ def in_order(
         runs.append(run)
         yield len(run) * KEY_WORK // 2
     ends = [item for run in runs for item in (run[0], run[-1])]
-    was_sorted = all(map(is_, ends, sorted(ends, key=key, reverse=reverse)))
+    was_sorted = all(map(is_, ends, sorted(ends, key=key, reverse=reverse), strict=False))
     return chain(*runs) if was_sorted else iter(merge(*runs, key=key, reverse=reverse))

@@ -11,7 +11,7 @@ has keys of several shards (state_machine/group/cross_shard_transactions).
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -32,8 +32,6 @@ from twisted_kv.state_machine.operations import TRANSACT as TRANSACT
 from twisted_kv.state_machine.operations import TRANSACT_CROSS_SHARD as TRANSACT_CROSS_SHARD
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import KEY_WORK, Work
-
-K = TypeVar("K")
 
 READ_STEP: Final = "g"
 READ_LEASE: Final = "q"
@@ -176,7 +174,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
             else:
                 yield step
 
-    def split(self, targets: Mapping[str, K]) -> dict[K, Transaction]:
+    def split[K](self, targets: Mapping[str, K]) -> dict[K, Transaction]:
         """Split the transaction into one transaction for each target, such as a shard or a group.
 
         ``targets`` maps keys to their targets, and keys without a target are omitted. The result is ordered by each

@@ -414,7 +414,7 @@ def _file_ids(path: str) -> dict[str, tuple[int, int] | None]:
     for name in (_LOCK_FILE, LOG.file, DATA.file):
         try:
             seen = os.stat(os.path.join(path, name))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             found[name] = None
         else:
             found[name] = (seen.st_dev, seen.st_ino)

@@ -13,15 +13,13 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, execute, succeed
 from twisted.internet.interfaces import IReactorFromThreads
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
-
-T = TypeVar("T")
 
 BUSY_SECONDS: Final = 0.01
 """The disk counts as busy after an operation that took longer than this."""
@@ -61,7 +59,7 @@ def processor_wait_seconds() -> float:
 class DirectDisk:
     """An IDisk that runs the work in the reactor's thread."""
 
-    def run(self, work: Callable[[], T]) -> Deferred[T]:
+    def run[T](self, work: Callable[[], T]) -> Deferred[T]:
         """Run the work and return a Deferred that has fired."""
         return execute(work)
 
@@ -87,7 +85,7 @@ class ThreadDisk:
         self._pool: ThreadPool | None = None
         self._open = True
 
-    def run(self, work: Callable[[], T]) -> Deferred[T]:
+    def run[T](self, work: Callable[[], T]) -> Deferred[T]:
         """Run the work in the thread, and fire in the reactor's thread. Canceling does not stop the work."""
         assert self._open
         for disk in self._beside:
@@ -123,7 +121,7 @@ class AdaptiveDisk:
         self._queued = 0
         self._busy_until = 0.0
 
-    def run(self, work: Callable[[], T]) -> Deferred[T]:
+    def run[T](self, work: Callable[[], T]) -> Deferred[T]:
         """Run the work after all earlier work."""
         now = self._seconds()
         if not self._queued and now >= self._busy_until:
@@ -141,7 +139,7 @@ class AdaptiveDisk:
         """Record that long work is starting, on this disk or elsewhere on the same device."""
         self._busy_until = max(self._busy_until, self._seconds() + BESIDE_SECONDS)
 
-    def _measure(self, work: Callable[[], T], waited: float) -> T:
+    def _measure[T](self, work: Callable[[], T], waited: float) -> T:
         begun = self._seconds()
         try:
             return work()
@@ -150,7 +148,7 @@ class AdaptiveDisk:
             if seconds > BUSY_SECONDS and seconds - (self._waited() - waited) > BUSY_SECONDS:
                 self._busy_until = begun + seconds + THREAD_SECONDS
 
-    def _on_done(self, result: T) -> T:
+    def _on_done[T](self, result: T) -> T:
         self._queued -= 1
         return result
 

@@ -133,7 +133,7 @@ def process_with_lock(directory: str) -> int | None:
     try:
         readings = (_find_lock(found, named) for _ in range(_LOCK_READINGS if is_alive else 1))
         return next(filter(None, readings), None)
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return named if is_alive else None
 
 

@@ -103,7 +103,7 @@ def _check_host_and_port(text: str) -> None:
         try:
             host = named["host"] if "host" in named else positional.pop(0)
             port = int(named["port"] if "port" in named else positional.pop(0))
-        except (IndexError, ValueError):  # a host with an escaped "=", a port with any other escape
+        except IndexError, ValueError:  # a host with an escaped "=", a port with any other escape
             host, port = "", 0
         if host.startswith("//"):
             raise ValueError(f"bad endpoint {text!r}: it is written without //, as {kind}:{host[2:] or 'HOST'}:{port}")
@@ -275,7 +275,7 @@ def _socket_address(text: str) -> Any:
     try:
         with socket.socket(fileno=os.dup(server_endpoint(None, text).fileno)) as adopted:  # type: ignore[attr-defined]
             return adopted.getsockname()
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return None
 
 

@@ -73,7 +73,7 @@ def from_jelly(jelly: Jelly) -> PlainValue:
     """
     try:
         return _Reader().value(jelly)
-    except (LookupError, ValueError, TypeError, RecursionError):
+    except LookupError, ValueError, TypeError, RecursionError:
         raise WrongType("the message does not have the form of a plain value") from None
 
 

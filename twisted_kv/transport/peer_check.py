@@ -28,7 +28,7 @@ def read_silence(handle: socket.socket) -> tuple[float, int]:
         return 0, 0
     try:
         info = TCP_INFO.unpack(handle.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0, 0
     retransmits, probes, sent_ms, received_ms, acknowledged_ms = info
     silent_ms = min(received_ms, acknowledged_ms)

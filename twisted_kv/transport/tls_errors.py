@@ -175,6 +175,6 @@ def _hosts(certificate: x509.Certificate) -> list[str]:
 def _names(certificate: x509.Certificate, kind: type[x509.GeneralName]) -> list[Any]:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         return []
     return [name.value for name in names if isinstance(name, kind)]

@@ -65,7 +65,7 @@ def from_wire(jelly: Jelly) -> KVError:
         state = from_jelly(content)
         kind = state["type"].decode()
         value = str(state["value"])
-    except (KVError, LookupError, ValueError, TypeError, AttributeError):
+    except KVError, LookupError, ValueError, TypeError, AttributeError:
         return OutcomeUnknown("the other side failed and did not say how")
     found = _DESCRIBED.fullmatch(value)
     if tag != _TAG or not kind.startswith(_MODULE) or found is None:

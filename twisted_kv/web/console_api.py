@@ -223,7 +223,7 @@ def origin_of(request: Request) -> str:
 def _parse_arguments(request: Request) -> dict[str, Any]:
     try:
         asked = json.loads(unquote(header_text(request, HEADER), errors="strict"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise BadRequest(f"the header {HEADER} contains no JSON") from None
     if not isinstance(asked, dict):
         raise BadRequest(f"the JSON in the header {HEADER} is not an object")

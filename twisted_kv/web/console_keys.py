@@ -153,5 +153,5 @@ def _key(asked: Mapping[str, Any], name: str) -> str:
     encoded = asked.get(name) or ""
     try:
         return b64decode(encoded, validate=True).decode()
-    except (TypeError, ValueError, binascii.Error):
+    except TypeError, ValueError, binascii.Error:
         raise BadRequest(f"{name} is not text in Base64") from None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred
 from twisted.internet.threads import deferToThreadPool
@@ -31,8 +31,6 @@ from twisted_kv.web.health import Check, all_passed
 from twisted_kv.web.monitor import ServerMonitor
 from twisted_kv.web.restricted_http import HttpAnswer, Page, Root, make_factory
 from twisted_kv.web.server_view import ServerView
-
-T = TypeVar("T")
 
 INDEX: Final = b"""twisted-kv
 
@@ -128,7 +126,7 @@ class WebServer:
 
     # ── pages ──────────────────────────────────────────────────────────────────────────────────────
 
-    def _run_in_thread(self, work: Callable[[], T]) -> Deferred[T]:
+    def _run_in_thread[T](self, work: Callable[[], T]) -> Deferred[T]:
         return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), work)
 
     def _metrics(self, request: Request) -> Deferred[HttpAnswer]:

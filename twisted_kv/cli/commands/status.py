@@ -180,7 +180,7 @@ async def shard_explain(options: ConnectionOptions, clients: CommandClients, key
     """
     try:
         newest = await clients.admin.query(-1, timeout=options.timeout_seconds)
-    except (Unavailable, Overloaded):
+    except Unavailable, Overloaded:
         newest = None
     report = await collector.StatusCollector(clients.network, clients.endpoints).collect()
     shards = len(newest.shards if newest is not None else report.config.shards)

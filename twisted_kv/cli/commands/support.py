@@ -57,7 +57,7 @@ async def bundle_command(options: ConnectionOptions, clients: CommandClients, fi
         first = max(0, newest.num + 1 - debug_bundle.CONFIGURATIONS_MAX)
         query = partial(clients.admin.query, timeout=options.timeout_seconds)
         history = [*await wait_for_all([query(num) for num in range(first, newest.num)]), newest]
-    except (Unavailable, Overloaded):
+    except Unavailable, Overloaded:
         history = None
     hosts = None
     if history is not None:

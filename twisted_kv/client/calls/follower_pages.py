@@ -49,7 +49,7 @@ class FollowerPages:
         pause = REFUSED_PAUSE_SECONDS
         try:
             answer: Any = ANSWERS.decode(await self._in_flight.add(request))
-        except (LostAnswer, NotSent):
+        except LostAnswer, NotSent:
             answer, pause = None, SILENT_PAUSE_SECONDS
         except Malformed:
             answer = None

@@ -90,7 +90,7 @@ def _with_value(part: Mapping[str, Any], location: str) -> dict[str, Any]:
             raise BadRequest(f"{location} has both value and value_base64")
         try:
             fields["value"] = base64.b64decode(fields.pop("value_base64"), validate=True)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise BadRequest(f"{location}: value_base64 is not base64") from None
     return fields
 

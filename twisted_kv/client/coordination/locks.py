@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred, succeed
@@ -42,8 +42,6 @@ from twisted_kv.state_machine.commands import ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction, TransactionResult
-
-T = TypeVar("T")
 
 GUARD_AFTER_SECONDS: Final = 1.0
 """A holder starts watching its key after this time, so that briefly held locks need no additional requests."""
@@ -328,7 +326,7 @@ class Lock(NotAwaitable):
     def _key_of(self, lease: Lease) -> str:
         return f"{self._prefix}{lease.number:016x}"
 
-    async def _repeat(
+    async def _repeat[T](
         self, call: Callable[[], Awaitable[T]], lease: Lease, ends_at: float | None, has_waited: bool
     ) -> T:
         """Make a call, and return its result.
@@ -339,7 +337,7 @@ class Lock(NotAwaitable):
         while True:
             try:
                 return await call()
-            except (Unavailable, Overloaded, OutcomeUnknown):
+            except Unavailable, Overloaded, OutcomeUnknown:
                 left = inf if ends_at is None else ends_at - self._clock.seconds()
                 if not has_waited or left <= 0 or self._router.is_closed:
                     raise

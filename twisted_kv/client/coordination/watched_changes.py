@@ -152,7 +152,7 @@ def parse_position(after: Any) -> tuple[str, dict[int, ShardPosition], Readable]
         raise WrongType(f"a position is text, not {type(after).__name__}")
     try:
         position = msgspec.json.decode(str.__str__(after), type=_Positions)
-    except (msgspec.DecodeError, UnicodeEncodeError):
+    except msgspec.DecodeError, UnicodeEncodeError:
         raise BadRequest("this is not the position of a change: give the position that a watch has returned") from None
     return position.cluster, {each.shard: each for each in position.shards}, position.readable
 

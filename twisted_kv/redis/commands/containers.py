@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
-from typing import Final, TypeVar
+from typing import Final
 
 from twisted_kv.redis.arguments import INTEGER_MAX, at_least, integer, timeout_of
 from twisted_kv.redis.cursors import scan_options
@@ -21,7 +21,6 @@ MEMBERS_MAX = 100_000
 """The maximum number of members that one command reads or writes."""
 CURSOR_BYTES_MAX: Final = 4096
 
-T = TypeVar("T")
 Entries = tuple[list[bytes], list[bytes]]
 """Keys, and their values."""
 
@@ -115,7 +114,7 @@ def entries_of(tree: Tree, start: int, stop: int) -> Entries:
     return tree.slice(start, stop)
 
 
-def flat(*columns: Iterable[T]) -> list[T]:
+def flat[T](*columns: Iterable[T]) -> list[T]:
     """Interleave the items of several sequences.
 
     >>> flat("ab", "12")

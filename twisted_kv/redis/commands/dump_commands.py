@@ -69,7 +69,7 @@ def restore(view: View, key: str, time: bytes, data: bytes, *words: bytes) -> Re
         raise RedisError(_WRONG)
     try:
         _store(view, key, *astuple(_DUMPS.decode(data[len(_MARK) : -4])))
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         raise RedisError("ERR Bad data format") from None
     item = view.get(key)
     if item is not None:

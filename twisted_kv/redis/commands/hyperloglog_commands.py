@@ -72,7 +72,7 @@ def _merged(view: View, keys: Sequence[str]) -> bytes:
     view.require(keys)
     merged, *others = [_registers(view, key) for key in dict.fromkeys(keys)]
     for first in range(0, len(others), MERGED_AT_ONCE):
-        merged = bytes(map(max, merged, *others[first : first + MERGED_AT_ONCE]))
+        merged = bytes(map(max, merged, *others[first : first + MERGED_AT_ONCE], strict=False))
     return merged
 
 

@@ -89,7 +89,7 @@ async def _read_ahead(view: View, keys: Iterable[str]) -> bool:
     view.wanted_keys.update(dict.fromkeys(unread[: KEYS_MAX - len(view.found)]))
     try:
         await view.load()
-    except (BadRequest, NotAuthorized):
+    except BadRequest, NotAuthorized:
         return False
     return True
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from twisted_kv.constants import KIB, MIB
 from twisted_kv.redis.execution.view import View
@@ -40,10 +40,8 @@ This helps with short-lived keys, such as the keys of a single job.
 _DOUBTED: Final = -1
 _ENTRY_BYTES: Final = 200
 
-T = TypeVar("T")
 
-
-class SizedCache(Generic[T]):
+class SizedCache[T]:
     """An LRU cache with a limit on the total size of its values."""
 
     def __init__(self, bytes_max: int) -> None:

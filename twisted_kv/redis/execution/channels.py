@@ -163,7 +163,7 @@ class Channels:
             try:
                 sender, messages = _ROWS.decode(change.new.value) if change.new else (self.sender, [])
                 channel = change.key.removeprefix(PREFIX).encode("latin-1")
-            except (msgspec.DecodeError, TypeError, UnicodeEncodeError):  # a Clerk wrote this key
+            except msgspec.DecodeError, TypeError, UnicodeEncodeError:  # a Clerk wrote this key
                 continue
             if sender != self.sender:
                 known = [message for message in messages if message[1] in (PLAIN, SHARDED)]

@@ -95,7 +95,7 @@ class BackupHandlers(Handlers):
             await replica.read(_NO_KEYS)
             await checkpoints.write_up_to(replica.applied)
             opened = await self._snapshots.open()
-        except (NotLeader, ReadAbandoned):
+        except NotLeader, ReadAbandoned:
             return NotLeading(self._node, replica.soft_state.leader)
         except SaveRefused:
             return Busy(self._node, FULL_SECONDS, leads=True)

@@ -71,7 +71,7 @@ class FollowerReads(Handlers):
         if index is not None and replica is not None:
             try:
                 return await replica.read_at(index, query).addTimeout(APPLY_SECONDS, self._clock)
-            except (NotLeader, ReadAbandoned, TimeoutError):
+            except NotLeader, ReadAbandoned, TimeoutError:
                 pass
         return NotLeading(self._node, 0 if replica is None else replica.soft_state.leader)
 
@@ -107,6 +107,6 @@ class FollowerReads(Handlers):
         body = INDEX_REQUESTS.encode(IndexRequest(self._gid, replica.identity))
         try:
             answer = ANSWERS.decode(await self._network.call(endpoint, PEER_INDEX, body, INDEX_SECONDS))
-        except (NotSent, LostAnswer, KVError, Malformed):  # an older leader does not support the call
+        except NotSent, LostAnswer, KVError, Malformed:  # an older leader does not support the call
             return None
         return answer.value if isinstance(answer, Done) else None

@@ -205,7 +205,7 @@ class GroupWrites(Handlers):
     async def _execute(self, batch: CheckedWrite, budget: WaitBudget) -> Any:
         """Execute a batch's short operations. If none of them can run, execute its oldest long operation instead."""
         sizes = [self._size_of(operation, batch.caller) for operation in batch.command.operations]
-        is_short = [plan is SHORT for plan in map(self._plan, batch.command.operations, sizes)]
+        is_short = [plan is SHORT for plan in map(self._plan, batch.command.operations, sizes, strict=False)]
         if any(is_short):
             write = batch if all(is_short) else batch.part(is_short)
             if (invalid := await self._check(write)) is not None:

@@ -110,7 +110,7 @@ def with_small_pages(query: ScanQuery, rate: int) -> ScanQuery:
 def _count_keys(transaction: Any) -> int:
     try:
         return max(1, len({part.key for part in _SMALL_TRANSACTIONS.decode(transaction).parts()}))
-    except (Malformed, RecursionError):
+    except Malformed, RecursionError:
         return max(1, count_many_steps(transaction))
 
 

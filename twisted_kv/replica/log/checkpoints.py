@@ -341,7 +341,7 @@ class Checkpoints:
                     work.end_soon()
                     self.has_unfinished_merge = True
                 await self._next_iteration()
-        except (SaveRefused, CancelledError):
+        except SaveRefused, CancelledError:
             self.has_unfinished_merge = True
             self._abort(work)
             if self._stopped:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import Enum
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
@@ -56,8 +56,6 @@ from twisted_kv.state_machine.slices import STEP_WORK, Work, returning
 _log: Final = Logger("twisted_kv.replica.ready_loop.Replica")
 TRANSFER_SECONDS_MAX = 2.0
 LAST_ENTRY_SECONDS = 0.4
-
-T = TypeVar("T")
 
 
 class Phase(Enum):
@@ -320,7 +318,7 @@ class Replica:
         """Return work that answers from the local state, for use with ``run``."""
         return self._machine.query_in_slices(query)
 
-    def run(self, work: Work[T], conflicts: Conflicts = always) -> Deferred[T]:
+    def run[T](self, work: Work[T], conflicts: Conflicts = always) -> Deferred[T]:
         """Run work on the local state in the work queue, so that no entry is applied while it is in progress.
 
         Args:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -36,7 +36,6 @@ An iteration reads only 64 KiB per connection, and a heartbeat may be queued beh
 do_step: Callable[[Work[Any]], int] = next
 """Runs work up to its next yield. Some simulated runs replace it, so that work takes time."""
 
-T = TypeVar("T")
 Conflicts = Callable[[], bool]
 """Returns whether a job must wait for the long job."""
 
@@ -51,7 +50,7 @@ def never() -> bool:
     return False
 
 
-async def run_in_slices(work: Work[T], clock: IReactorTime) -> T:
+async def run_in_slices[T](work: Work[T], clock: IReactorTime) -> T:
     """Run work in slices and return its result. The work bypasses the queue, so it must not use a state machine."""
     left = slices.SLICE_WORK
     try:

@@ -130,5 +130,5 @@ class ReportCheck:
         try:
             answer = await self._parts.network.call(endpoint, PEER_INDEX, body, READ_SECONDS)
             return isinstance(ANSWERS.decode(answer), Done)
-        except (NotSent, LostAnswer, KVError, Malformed):
+        except NotSent, LostAnswer, KVError, Malformed:
             return False

@@ -95,7 +95,7 @@ class LevelRaiser:
         try:
             # The controllers use the same encoding for this command.
             raised = self._replica.submit(GROUP_COMMANDS.encode(RaiseLevel(understood, __version__)))
-        except (NotLeader, Overloaded):
+        except NotLeader, Overloaded:
             self.start()
             return
         raised.addCallbacks(self._on_raised, self._on_failed, callbackArgs=(understood,))

@@ -243,7 +243,7 @@ class MemoryWatch:
     def _submit(self, state: SetFull, planned_bytes: int) -> None:
         try:
             logged = self._replica.submit(GROUP_COMMANDS.encode(state))
-        except (NotLeader, Overloaded):
+        except NotLeader, Overloaded:
             return
         self._is_logging = True
         logged.addCallbacks(self._on_logged, self._on_failed, callbackArgs=(state, planned_bytes))

@@ -68,7 +68,7 @@ class SessionEviction(Periodic):
             return
         try:
             logged = self._replica.submit(GROUP_COMMANDS.encode(EvictSessions(sessions)))
-        except (NotLeader, Overloaded):
+        except NotLeader, Overloaded:
             return
         self._is_logging = True
         logged.addCallbacks(self._on_logged, self._on_failed)

@@ -117,7 +117,7 @@ class ShardPulls:
                 if not self._lost_groups.is_known_lost(task.source):
                     await self._pull(task)
                     return
-            except (KVError, NotReady):  # new servers may answer at the addresses of the lost ones
+            except KVError, NotReady:  # new servers may answer at the addresses of the lost ones
                 if not await self.is_abandoned(task.source):
                     raise
             await self._replace_lost_source(task)
@@ -303,7 +303,7 @@ class ShardPulls:
                 answer = await self._old_owners.ask(task, SHARD_DROP, drop)
                 if not (isinstance(answer, Done) and answer.value is True):
                     raise NotReady
-            except (KVError, NotReady):
+            except KVError, NotReady:
                 if not await self.is_abandoned(task.source):
                     raise
         await self._replica.submit(GROUP_COMMANDS.encode(Dropped(task.shard, task.source.num)))

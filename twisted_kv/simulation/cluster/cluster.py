@@ -357,7 +357,7 @@ class Cluster(ReplaceableMembers):
         elif member.replica is not None and member.replica.is_leader:
             try:
                 repeated = member.replica.submit(command)
-            except (NotLeader, Overloaded):
+            except NotLeader, Overloaded:
                 return  # it is no longer the leader, and has not reported this yet
             repeated.addErrback(lambda failure: failure.trap(LeadershipLost, Overwritten))
 

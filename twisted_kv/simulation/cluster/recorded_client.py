@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial, wraps
 from inspect import signature
 from random import Random
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -22,8 +22,6 @@ from twisted_kv.simulation.checkers.linearizability import findings
 from twisted_kv.state_machine.commands import Operation
 from twisted_kv.state_machine.transactions import keys_written
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Value = str | bytes
 
 
@@ -93,7 +91,7 @@ class RecordedHistory:
                 calls = "".join([f"\n  {call}" for call in self._history.by_key()[finding.key]])
                 raise NotLinearizable(f"{finding.key!r}: {finding.verdict.value}: {finding.reason}{calls}")
 
-    def record(
+    def record[T](
         self, client: str, verb: Verb, key: str, value: Value | None, ask: Callable[[], Deferred[T]]
     ) -> Deferred[T]:
         """Record the call that ``ask()`` makes, and its result. Returns the Deferred that ``ask`` returns."""
@@ -104,7 +102,7 @@ class RecordedHistory:
         call = self._history.begin(client, verb, key, _text(value), self._clock.seconds())
         return ask().addCallbacks(self._on_result, self._on_failure, callbackArgs=(call,), errbackArgs=(call,))
 
-    def _on_result(self, result: T, call: RecordedCall) -> T:
+    def _on_result[T](self, result: T, call: RecordedCall) -> T:
         self._history.succeeded(call, result if isinstance(result, bool) else _text(result))
         return result
 
@@ -117,7 +115,7 @@ class RecordedHistory:
         return failure
 
 
-def recorded(
+def recorded[**P, T](
     verb: Verb, method: Callable[Concatenate[clerk.Clerk, P], Deferred[T]]
 ) -> Callable[Concatenate[SimulatedClerk, P], Deferred[T]]:
     """Wrap a Clerk's single-key method so that its calls are recorded in the history."""
@@ -176,7 +174,7 @@ class SimulatedClerk(clerk.Clerk):
         if not self._is_recorded:
             self._history._leave_out(keys_written(operation))
 
-    def _record(self, verb: Verb, key: str, value: Value | None, ask: Callable[[], Deferred[T]]) -> Deferred[T]:
+    def _record[T](self, verb: Verb, key: str, value: Value | None, ask: Callable[[], Deferred[T]]) -> Deferred[T]:
         self._is_recorded = True
         try:
             return self._history.record(self.name, verb, key, value, ask)

@@ -13,7 +13,7 @@ import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from unittest.mock import patch
 
 import msgspec
@@ -48,8 +48,6 @@ from twisted_kv.simulation.world.links import RELIABLE, UNRELIABLE
 from twisted_kv.simulation.world.world import Event, World, between, chance, one_of, shuffled, weighted
 from twisted_kv.state_machine.hosts import PlacementSettings
 from twisted_kv.state_machine.members import CONTROLLERS
-
-T = TypeVar("T")
 
 SHARDS: Final = 6
 VOTERS: Final = 3
@@ -333,7 +331,7 @@ class HostsRun:
             )
             self._clients[-1].start()
 
-    def _await(self, work: Callable[[], Awaitable[T]]) -> T:
+    def _await[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run until a call has returned, and return its result. Raises its error."""
 
         async def call() -> T:

@@ -204,7 +204,7 @@ class LeaseClient(ClerkOwner):
             except BadRequest as error:
                 self.violations.append(f"{key} cannot be put with lease {lease.number}: {error!r}")
                 return False
-            except (KVError, CancelledError):
+            except KVError, CancelledError:
                 continue
         return False
 
@@ -212,7 +212,7 @@ class LeaseClient(ClerkOwner):
         """Check that a key exists, unless its lease is lost or is reported lost within the clock drift."""
         try:
             value = await clerk.get(key, None, timeout=self._timeout)
-        except (KVError, CancelledError):
+        except KVError, CancelledError:
             return
         if value is None and not lease.is_lost and self._ahead != inf:
             read_at = self._clock.seconds()
@@ -306,7 +306,7 @@ class LockClient(ClerkOwner):
             await self._acquiring
         except BadRequest as error:
             self.violations.append(f"a lock cannot be acquired: {error!r}")
-        except (KVError, CancelledError):
+        except KVError, CancelledError:
             pass
         else:
             await self._hold(clerk, lock)
@@ -336,7 +336,7 @@ class LockClient(ClerkOwner):
                 await self._writer.write_under(clerk, lock, self._resource.tokens)
             except BadRequest as error:
                 self.violations.append(f"a transaction cannot require a lock: {error!r}")
-            except (KVError, CancelledError):
+            except KVError, CancelledError:
                 pass
         if chance(self._random, RELEASED_SHARE):
             await lock.release()

@@ -105,7 +105,7 @@ class FencedWriter:
             return False
         except BadRequest:
             raise
-        except (KVError, CancelledError):
+        except KVError, CancelledError:
             return None
         if newest > token:
             self._violations.append(f"the holder of token {token} has written although {newest} had taken over")

@@ -369,7 +369,7 @@ class ExpiringKeyClient(Client):
         until = self._fastest_time() + ttl * (1 - self._drift)
         try:
             await self._clerk.put(key, value, ttl=ttl, timeout=self._timeout)
-        except (KVError, CancelledError):
+        except KVError, CancelledError:
             # The put may have been executed, or may still be, in which case the key has the new time to live.
             self._lives_until = min(self._lives_until, until)
             return not is_first
@@ -380,7 +380,7 @@ class ExpiringKeyClient(Client):
         """Read the key; return whether it exists."""
         try:
             value = await self._clerk.get(key, None, timeout=self._timeout)
-        except (KVError, CancelledError):
+        except KVError, CancelledError:
             return True
         now = self._fastest_time()
         if value is None and now < self._lives_until:
@@ -408,7 +408,7 @@ class ScanningClient(ClerkOwner):
         request = PageRequest((names[0], None), chance(self._random, 0.5), PAGE_KEYS, "items", is_continued=True)
         try:
             page = await self._clerk.router.read_page(request, timeout=self._timeout)
-        except (KVError, CancelledError):
+        except KVError, CancelledError:
             found = None
         else:
             # With more keys, the page would end before some of these.

@@ -64,7 +64,7 @@ class Operator(Actor):
             try:
                 await work()
                 return
-            except (KVError, CommandRefused):
+            except KVError, CommandRefused:
                 await deferLater(self._clock, RETRY_SECONDS)
 
     def _admin(self, gid: int) -> MemberAdmin:

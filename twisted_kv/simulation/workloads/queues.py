@@ -114,7 +114,7 @@ class QueueClient(ClerkOwner):
                 await self._add_and_do(clerk)
             except BadRequest as error:
                 self.violations.append(f"a call of a queue is refused: {error!r}")
-            except (KVError, CancelledError):
+            except KVError, CancelledError:
                 await deferLater(self._clock, between(self._random, *WORK_SECONDS))
         await clerk.close()
 

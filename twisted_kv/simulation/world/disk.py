@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 
@@ -22,8 +22,6 @@ from twisted_kv.simulation.world.world import Host, between, chance
 
 NORMAL_SECONDS: Final = (0.001, 0.005)
 NO_LATENCY: Final = (0.0, 0.0)
-
-T = TypeVar("T")
 
 
 class InjectedError(sqlite3.OperationalError):
@@ -70,7 +68,7 @@ class SimulatedDisk:
         self.on_disk_full: Callable[[Callable[[], Any]], None] = _ignore
         self.on_false_failure: Callable[[Callable[[], Any]], None] = _ignore
 
-    def run(self, work: Callable[[], T]) -> Deferred[T]:
+    def run[T](self, work: Callable[[], T]) -> Deferred[T]:
         return self._enqueue(_Work(work))
 
     def close(self) -> Deferred[None]:

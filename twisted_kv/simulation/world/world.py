@@ -10,15 +10,13 @@ import hashlib
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from twisted_kv.simulation.world.clock import HostClock, VirtualClock
 from twisted_kv.simulation.world.rare_events import COUNTED_EVENTS
 
 EVENTS_KEPT: Final = 4000
 _HASHED_LINES: Final = 500
-
-T = TypeVar("T")
 
 
 class World:
@@ -161,12 +159,12 @@ def chance(random: Random, probability: float) -> bool:
     return random.random() < probability
 
 
-def one_of(random: Random, choices: Sequence[T]) -> T:
+def one_of[T](random: Random, choices: Sequence[T]) -> T:
     """Return one of the choices, each with the same probability."""
     return choices[int(random.random() * len(choices))]
 
 
-def weighted(random: Random, weights: Mapping[T, float]) -> T:
+def weighted[T](random: Random, weights: Mapping[T, float]) -> T:
     """Return one of the keys, with a probability proportional to its weight. At least one weight is above 0."""
     drawn = random.random() * sum(weights.values())
     for choice, weight in weights.items():
@@ -176,7 +174,7 @@ def weighted(random: Random, weights: Mapping[T, float]) -> T:
     return choice
 
 
-def shuffled(random: Random, items: Sequence[T]) -> list[T]:
+def shuffled[T](random: Random, items: Sequence[T]) -> list[T]:
     """Return the items in random order (Fisher-Yates shuffle)."""
     order = list(items)
     for last in range(len(order) - 1, 0, -1):

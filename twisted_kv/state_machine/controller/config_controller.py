@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -68,8 +68,6 @@ from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Cha
 from twisted_kv.state_machine.sessions import Sessions
 from twisted_kv.state_machine.slices import Work, returning
 from twisted_kv.state_machine.users import TABLE_BYTES_MAX, Users, missing_right_text
-
-T = TypeVar("T")
 
 # Spaces of the rows, all in MACHINE_SHARD. Values are text, so that SQL can read them; only sessions are encoded.
 CLUSTER_SPACE: Final = "cluster"  # "id" → cluster id
@@ -570,7 +568,7 @@ def _to_json(value: msgspec.Struct) -> str:
     return _encode_json(value).decode()
 
 
-def _from_json(text: str, decode: Callable[[str], T], what: str) -> T:
+def _from_json[T](text: str, decode: Callable[[str], T], what: str) -> T:
     try:
         return decode(text)
     except msgspec.DecodeError as error:

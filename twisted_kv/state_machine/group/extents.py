@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from sys import maxsize
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from twisted_kv.codec import Malformed
 from twisted_kv.state_machine.keys.jobs import range_of_kind
@@ -19,8 +19,6 @@ from twisted_kv.state_machine.transactions import Condition, Step, Transaction, 
 
 LONG_KEYS = 2000
 """Work on more keys than this is *long*. Some simulated runs lower it."""
-
-T = TypeVar("T")
 
 
 class NeededRange(NamedTuple):
@@ -103,7 +101,7 @@ def piece_keys() -> int:
     return max(1, LONG_KEYS // 4)
 
 
-def in_pieces(items: Iterable[T], count_keys: Callable[[T], int]) -> Iterator[list[T]]:
+def in_pieces[T](items: Iterable[T], count_keys: Callable[[T], int]) -> Iterator[list[T]]:
     """Split work into pieces, so that other calls can run in between. A long item gets its own piece.
 
     >>> [*in_pieces([100, 300, 300, 5000, 1], int)]

@@ -51,9 +51,11 @@ def read_sizes(query: ReadRange, copies: ShardTable, shards: int, readable: Iter
         is_requested = [shard in tables for shard in owners]
         keys, owners = [*compress(keys, is_requested)], [*compress(owners, is_requested)]
     lookups: dict[int, Any] = {shard: each.parts[0] if len(each.parts) == 1 else each for shard, each in tables.items()}
-    records: list[Any] = [*map(getitem, map(lookups.__getitem__, owners), keys)]
+    records: list[Any] = [*map(getitem, map(lookups.__getitem__, owners), keys, strict=False)]
     text, length = "".join(keys), max(0, min(query.length_max, len(query.start)))
-    sizes: list[int] = [*map(add, value_sizes(records), map(len, keys) if text.isascii() else map(size_of, keys))]
+    sizes: list[int] = [
+        *map(add, value_sizes(records), map(len, keys) if text.isascii() else map(size_of, keys), strict=False)
+    ]
     found = RangeSizes(_sum_by_prefix(keys, sizes, length), sum(sizes))
     indexes = _sum_collections(keys, sizes, found.collections) if REDIS_PAGE_MARK in text else range(len(keys))
     found.largest = {keys[index]: sizes[index] for index in nlargest(query.keys_max, indexes, key=sizes.__getitem__)}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from itertools import chain, islice
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from twisted_kv.entry import Entry
 from twisted_kv.state_machine.commands import KeyRange
@@ -62,8 +62,6 @@ runs lower it.
 NO_END: Final = End()
 DELETED_AT_ONCE = 250
 """The number of keys that a large deletion processes between pauses. Some simulated runs lower it."""
-
-T = TypeVar("T")
 
 
 class StoredTable(Protocol):
@@ -468,7 +466,7 @@ class KeyTable:
         """Return the keys in the range [start, end), in ascending order. Run ``order.sort`` first."""
         return self.order.range(start, end)
 
-    def find_expiring(self, footprint: Footprint, find: Callable[[str], T | None]) -> Work[list[T]]:
+    def find_expiring[T](self, footprint: Footprint, find: Callable[[str], T | None]) -> Work[list[T]]:
         """Apply ``find`` to the keys that a footprint covers, and return the results that are true.
 
         ``find`` must return a false value for a key that never expires, because such keys may be skipped.

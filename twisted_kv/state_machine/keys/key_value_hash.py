@@ -38,7 +38,7 @@ def hash_items(values: Mapping[str, Value]) -> int:
     >>> hash_items({"k": "é", "é": b"v"}) == (hash_item("k", "é") + hash_item("é", b"v")) & MASK
     True
     """
-    return sum(map(hash_item, values, values.values())) & MASK
+    return sum(map(hash_item, values, values.values(), strict=False)) & MASK
 
 
 def format_hash(content: int) -> str:

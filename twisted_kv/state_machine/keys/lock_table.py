@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from twisted_kv.codec import Codec
 from twisted_kv.state_machine.commit_commands import Begun, Decided, LockedPart, TransactionId
@@ -21,10 +21,8 @@ COORDINATOR_SPACE: Final = "transaction"
 COORDINATOR_ROWS: Final[Codec[Begun | Decided]] = Codec(Begun | Decided)
 _LOCK_ROWS: Final[Codec[LockedPart]] = Codec(LockedPart)
 
-R = TypeVar("R")
 
-
-class TransactionRows(Generic[R]):
+class TransactionRows[R]:
     """A StoredTable with one row for each transaction.
 
     Attributes:

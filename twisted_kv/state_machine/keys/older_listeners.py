@@ -36,5 +36,5 @@ def _count_trees(value: Value) -> int:
         return 0
     try:
         return len(_STREAMS.decode(value[line.end() :])[1])
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return 0

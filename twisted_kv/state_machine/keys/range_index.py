@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.key_ranges import common_prefix
 
-T = TypeVar("T")
 
-
-class RangeIndex(Generic[T]):
+class RangeIndex[T]:
     """An index of items by key range.
 
     Each range is stored under the longest prefix that all its keys share, so a search examines only the prefixes of the

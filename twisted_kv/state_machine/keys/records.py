@@ -76,7 +76,9 @@ def value_sizes(records: Sequence[Any]) -> Iterable[int]:
     """Return the value sizes of packed records, faster than one by one."""
     # A separate loop in C lets the CPU fetch many records from memory at the same time.
     lengths = [*map(len, records)]
-    return map(sub, lengths, [record.find("\n" if type(record) is str else b"\n") + 1 for record in records])
+    return map(
+        sub, lengths, [record.find("\n" if type(record) is str else b"\n") + 1 for record in records], strict=False
+    )
 
 
 def numbers_of(record: Value) -> tuple[int, int, int]:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -48,8 +48,6 @@ PAGE_KEYS_PER_READ: Final = 10
 """This many keys in a page of a scan count as much load as one read of a single key."""
 KEYS_FREED_AT_ONCE: Final = 5000
 
-T = TypeVar("T")
-
 
 class ShardTable:
     """All shard copies of a group.
@@ -80,7 +78,7 @@ class ShardTable:
         for _, copies in sorted(self._by_shard.items()):
             yield from sorted(copies, key=lambda copy: copy.rows_num)
 
-    def as_holder(self, work: Work[T]) -> Work[T]:
+    def as_holder[T](self, work: Work[T]) -> Work[T]:
         """Wrap ``work`` so that, from now until it ends, it uses only the held shards and nothing else uses them.
 
         If the work raises an exception, the shards stay reserved.
@@ -89,12 +87,12 @@ class ShardTable:
         self.forbidden = self.held
         return self._release_after(self.forbidding(frozenset(self._by_shard) - self.held, work))
 
-    def _release_after(self, work: Work[T]) -> Work[T]:
+    def _release_after[T](self, work: Work[T]) -> Work[T]:
         result = yield from work
         self.forbidden = frozenset()
         return result
 
-    def forbidding(self, shards: frozenset[int], work: Work[T]) -> Work[T]:
+    def forbidding[T](self, shards: frozenset[int], work: Work[T]) -> Work[T]:
         """Run work with ``forbidden`` set to these shards, and restore the previous value at each pause."""
         while True:
             previous, self.forbidden = self.forbidden, shards

@@ -8,15 +8,13 @@ elected, and leaders that are isolated with uncommitted entries. Some phases run
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted_kv.consensus.types import NOBODY, PeerUnreachable, Role, TransferLeadership
 from twisted_kv.simulation.cores.fuzzer.cluster import CoreCluster, CoreMember
 from twisted_kv.simulation.cores.fuzzer.scripted_faults import SCRIPTED_FAULTS, ScriptedFault
 from twisted_kv.simulation.nemesis.crash_points import ELECTION_POINTS, LOG_POINTS
 from twisted_kv.simulation.world.world import between, chance, one_of, shuffled, weighted
-
-T = TypeVar("T")
 
 PHASE_TURNS: Final = (8, 20, 40, 80)
 CHECKPOINT_POINTS: Final = tuple(
@@ -163,7 +161,7 @@ class RandomFaults:
             "run", ", ".join(names), loss=network.loss, withheld=withheld, until=self._phase_end
         )
 
-    def _draw(self, kind: str, choices: Sequence[T]) -> T:
+    def _draw[T](self, kind: str, choices: Sequence[T]) -> T:
         """Draw one of the choices, or return the first (no fault) if this run excludes this kind of fault."""
         drawn = one_of(self._random, choices)
         return choices[0] if kind in self._left_out_kinds else drawn

@@ -13,15 +13,12 @@ from array import array
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from heapq import heappop, heappush
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
-State = TypeVar("State", bound=Hashable)
-Step = TypeVar("Step")
 
-
-class Model(Protocol[State, Step]):
+class Model[State: Hashable, Step](Protocol):
     """A graph of states. All methods are pure functions, and states are immutable."""
 
     def initial(self) -> State:
@@ -43,7 +40,7 @@ class Model(Protocol[State, Step]):
         """Return a description of this step, taken from this state."""
 
 
-class CoveringModel(Model[State, Step], Protocol[State, Step]):
+class CoveringModel[State: Hashable, Step](Model[State, Step], Protocol):
     """A model in which extra elements in a state, such as messages that may never arrive, never disable a step."""
 
     def covering_key(self, state: State) -> tuple[Hashable, frozenset[Any]]:
@@ -119,7 +116,7 @@ class Search(msgspec.Struct, frozen=True):
         return f"{self.states:,} states visited, depth {self.depth}, {end} ({self.seconds:.1f} s, {rate:,.0f} states/s)"
 
 
-def explore(
+def explore[State: Hashable, Step](
     model: Model[State, Step],
     *,
     depth: int | None = None,
@@ -170,11 +167,13 @@ def explore(
     return Search(len(seen), steps, reached, clock() - began, not layer)
 
 
-def _is_end(model: Model[State, Step], state: State, goal: Callable[[State], bool] | None) -> bool:
+def _is_end[State: Hashable, Step](
+    model: Model[State, Step], state: State, goal: Callable[[State], bool] | None
+) -> bool:
     return bool(model.find_violation(state)) or (goal is not None and goal(state))
 
 
-def exhaust(
+def exhaust[State: Hashable, Step](
     model: CoveringModel[State, Step],
     *,
     cost_max: int | None = None,
@@ -236,7 +235,7 @@ def exhaust(
     return Search(len(seen), steps, reached, clock() - began, True)
 
 
-def _chain(seen: dict[State, int], parents: Sequence[int], state: State) -> list[State]:
+def _chain[State: Hashable](seen: dict[State, int], parents: Sequence[int], state: State) -> list[State]:
     """Return the chain of canonical states from the initial state to ``state``."""
     order = list(seen)
     chain, at = [], seen[state]
@@ -246,7 +245,7 @@ def _chain(seen: dict[State, int], parents: Sequence[int], state: State) -> list
     return chain[::-1]
 
 
-def retrace(model: Model[State, Step], origin: State, chain: Sequence[State]) -> Path:
+def retrace[State: Hashable, Step](model: Model[State, Step], origin: State, chain: Sequence[State]) -> Path:
     """Return the concrete path that corresponds to a chain of canonical states, with consistent node names.
 
     Canonicalization may rename nodes at each step. The chain is therefore followed again from ``origin``, each time
@@ -267,7 +266,9 @@ def retrace(model: Model[State, Step], origin: State, chain: Sequence[State]) ->
     return path
 
 
-def replay(model: Model[State, Step], steps: Sequence[Step], origin: State | None = None) -> Path | None:
+def replay[State: Hashable, Step](
+    model: Model[State, Step], steps: Sequence[Step], origin: State | None = None
+) -> Path | None:
     """Return the path of these steps up to the first violation, or None if one of them is impossible.
 
     Args:
@@ -285,7 +286,7 @@ def replay(model: Model[State, Step], steps: Sequence[Step], origin: State | Non
     return Path(model.find_violation(states[-1]), tuple(lines), tuple(steps[: len(states) - 1]), states[-1])
 
 
-def shorten(model: Model[State, Step], path: Path) -> Path:
+def shorten[State: Hashable, Step](model: Model[State, Step], path: Path) -> Path:
     """Remove steps from the path as long as it still ends with a violation."""
     size = len(path.model_steps)
     while size:
@@ -315,7 +316,7 @@ class Walks(msgspec.Struct, frozen=True):
         return f"{self.walks:,} walks, {self.steps:,} steps, {end} ({self.seconds:.1f} s)"
 
 
-def walk(
+def walk[State: Hashable, Step](
     model: Model[State, Step],
     random: Random,
     *,
