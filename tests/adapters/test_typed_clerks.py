@@ -4,9 +4,11 @@ import asyncio
 import pickle
 from dataclasses import dataclass, replace
 from inspect import isawaitable
+from typing import get_type_hints
 
 import pytest
 
+import twisted_kv
 from twisted_kv import Conflict, Put, TypedEntry, WrongType, blocking
 from twisted_kv import asyncio as with_asyncio
 from twisted_kv.testing import SimulatedCluster
@@ -166,3 +168,10 @@ def test_a_blocking_view_and_its_queue_can_be_pickled(node):
                     users.put("pickled", job.value)
                 break
             assert clerk.typed(User).get("pickled") == ANN and queue.count() == 0
+
+
+@pytest.mark.parametrize("module", [twisted_kv, blocking, with_asyncio])
+def test_generic_classes_can_be_inspected_and_pickled(module):
+    """Both would fail if the classes declared type parameters instead of using ``TypeVar``."""
+    assert "value" in get_type_hints(module.JobQueue.put)
+    assert pickle.loads(pickle.dumps(module.Job[str])) == module.Job[str]

@@ -71,7 +71,7 @@ def summary(summaries: Sequence[TargetSummary]) -> str:
 
 def _guided(options: argparse.Namespace) -> int:
     if not is_installed():
-        _print("atheris is not installed: pip install atheris")
+        _print("atheris is not installed; see tests/fuzz/README.md")
         return 2
     kinds = [BY_NAME[name] for name in options.target or ("banana", "codec")]
     statuses = [guided(kind, options.inputs // len(kinds), options.seed, options.findings.absolute()) for kind in kinds]

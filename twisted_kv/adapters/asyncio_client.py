@@ -10,14 +10,14 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial
 from types import TracebackType
-from typing import Any, Concatenate, Self, Unpack, overload
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
 
 from twisted.internet.defer import Deferred
 
 import twisted_kv
 from twisted_kv.adapters.asyncio_collections import JobQueue, LiveDict
 from twisted_kv.adapters.asyncio_coordination import Lock, NewLease, Once, Watch, pass_result, to_future
-from twisted_kv.adapters.asyncio_reactor import C_co, DeferredClient, LoopClient
+from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.asyncio_typed import TypedClerk
 from twisted_kv.adapters.client_base import ClientBase
 from twisted_kv.adapters.signatures import ClerkOptions, ClientOptions, copied_from, copy_signature
@@ -29,6 +29,10 @@ from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.state_machine.commands import RangePage
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints
+
+P = ParamSpec("P")
+T = TypeVar("T")
+L = TypeVar("L", bound=Lock)
 
 
 class AsyncioClient(ClientBase[C_co]):
@@ -62,12 +66,12 @@ class AsyncioClient(ClientBase[C_co]):
         return client
 
 
-def as_coroutine[C: DeferredClient, **P, T](
-    method: Callable[Concatenate[C, P], Deferred[T]],
-) -> Callable[Concatenate[AsyncioClient[C], P], Coroutine[Any, Any, T]]:
+def as_coroutine(
+    method: Callable[Concatenate[C_co, P], Deferred[T]],
+) -> Callable[Concatenate[AsyncioClient[C_co], P], Coroutine[Any, Any, T]]:
     """Return a coroutine method that calls the given method of the Deferred client."""
 
-    async def call(self: AsyncioClient[C], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call(self: AsyncioClient[C_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
         client = self._open_client()
         future: asyncio.Future[T] = client.loop.create_future()
         deferred = method(client.wrapped, *args, **kwargs).addBoth(pass_result, future)
@@ -86,8 +90,8 @@ async def _read_page(clerk: Clerk, request: PageRequest, *, timeout: float | Non
     return await to_future(clerk._open_client().wrapped.router.read_page(request, timeout=timeout))
 
 
-def as_async_iterator[C: DeferredClient, **P, T](
-    method: Callable[Concatenate[C, P], KeyIterator[T]],
+def as_async_iterator(
+    method: Callable[Concatenate[C_co, P], KeyIterator[T]],
 ) -> Callable[Concatenate[Clerk, P], AsyncIterator[T]]:
     """Return a method that exposes a scan of the Deferred client to ``async for``."""
 
@@ -98,9 +102,7 @@ def as_async_iterator[C: DeferredClient, **P, T](
     return copy_signature(call, method, "AsyncIterator[{}]")
 
 
-def as_lock[C: DeferredClient, **P, L: Lock](
-    method: Callable[Concatenate[C, P], locks.Lock], kind: type[L]
-) -> Callable[Concatenate[Clerk, P], L]:
+def as_lock(method: Callable[Concatenate[C_co, P], locks.Lock], kind: type[L]) -> Callable[Concatenate[Clerk, P], L]:
     """Return a method that creates an asyncio lock of class ``kind``."""
 
     def call(self: Clerk, /, *args: P.args, **kwargs: P.kwargs) -> L:
@@ -117,7 +119,7 @@ def _start(_: Any, call: Callable[[], Deferred[Any]]) -> Deferred[Any]:
 _await: Callable[[Clerk, Callable[[], Deferred[Any]]], Awaitable[Any]] = as_coroutine(_start)
 
 
-def as_tx_read[**P, T](
+def as_tx_read(
     method: Callable[Concatenate[Any, P], Deferred[T]],
 ) -> Callable[Concatenate[Tx, P], Coroutine[Any, Any, T]]:
     """Wrap a transaction's read method as a coroutine method."""
@@ -128,9 +130,7 @@ def as_tx_read[**P, T](
     return copy_signature(call, method)
 
 
-def as_tx_scan[**P, T](
-    method: Callable[Concatenate[Any, P], KeyIterator[T]],
-) -> Callable[Concatenate[Tx, P], AsyncIterator[T]]:
+def as_tx_scan(method: Callable[Concatenate[Any, P], KeyIterator[T]]) -> Callable[Concatenate[Tx, P], AsyncIterator[T]]:
     """Wrap a transaction's scan method for use with ``async for``."""
 
     def call(self: Tx, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
@@ -150,7 +150,7 @@ class Tx(optimistic.TransactionWrites):
     count = as_tx_read(optimistic.Tx.count)
 
 
-type TxFunction[T] = Callable[[Tx], Awaitable[T]]
+TxFunction = Callable[[Tx], Awaitable[T]]
 
 
 class Clerk(AsyncioClient[twisted_kv.Clerk]):
@@ -195,7 +195,7 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
     configuration = as_coroutine(twisted_kv.Clerk.configuration)
 
     @copied_from(twisted_kv.Clerk.transaction)
-    async def transaction[T](self, function: TxFunction[T], *, timeout: float | None = None) -> T:
+    async def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> T:
         attempts = optimistic.begin_attempts(self._open_client().wrapped, function, timeout)
         result: T = await optimistic.run_attempts(partial(Tx, attempts, partial(_await, self)), function)
         return result
@@ -233,7 +233,7 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
         return JobQueue(lambda: self._open_client().wrapped.queue(name, **options))
 
     @overload
-    def typed[T](self, kind: type[T]) -> TypedClerk[T]: ...
+    def typed(self, kind: type[T]) -> TypedClerk[T]: ...
     @overload
     def typed(self, kind: Any) -> TypedClerk[Any]: ...
     def typed(self, kind: Any) -> TypedClerk[Any]:

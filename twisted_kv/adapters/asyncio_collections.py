@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
-from typing import Any, Concatenate, Self, overload
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from twisted.internet.defer import Deferred
 
 from twisted_kv.adapters.asyncio_coordination import LossFuture, keep_in, to_future
 from twisted_kv.adapters.signatures import copied_from, copy_signature
 from twisted_kv.client.calls.leases import Seconds
-from twisted_kv.client.calls.value_codecs import PlainCodec
+from twisted_kv.client.calls.value_codecs import PlainCodec, V, W
 from twisted_kv.client.coordination import job_queue, live_dict
 from twisted_kv.client.coordination.job_loops import job_iterator
 
+P = ParamSpec("P")
+T = TypeVar("T")
 
-class LiveDict[V = Any](live_dict.LiveMapping[V]):
+
+class LiveDict(live_dict.LiveMapping[V]):
     """A live, read-only view of the keys under a prefix: ``async with clerk.live_dict("config/") as settings``.
 
     It keeps its last contents while the servers are unresponsive, and after ``close``. After a non-retryable error,
@@ -51,7 +54,7 @@ class LiveDict[V = Any](live_dict.LiveMapping[V]):
         self.close()
 
 
-class Job[V = Any, W = V]:
+class Job(Generic[V, W]):
     """A job claimed by this worker. ``async with job`` finishes it on success and requeues it on an error."""
 
     def __init__(self, wrapped: job_queue.Job[V, W]) -> None:
@@ -108,7 +111,7 @@ class Job[V = Any, W = V]:
         await to_future(self.wrapped.leave_block(kind, error))
 
 
-def _as_queue_call[**P, T](
+def _as_queue_call(
     method: Callable[Concatenate[job_queue.JobQueue, P], Deferred[T]],
 ) -> Callable[Concatenate[JobQueue, P], Coroutine[Any, Any, T]]:
     async def call(self: JobQueue, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -117,7 +120,7 @@ def _as_queue_call[**P, T](
     return copy_signature(call, method)
 
 
-class JobQueue[V = Any, W = V](AsyncIterator[Job[V, W]]):
+class JobQueue(AsyncIterator[Job[V, W]]):
     """A job queue. Add jobs with ``await queue.put("…")``; any number of workers can run ``async for job in queue``.
 
     Args:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from contextlib import suppress
 from contextvars import copy_context
-from typing import Any, Self, cast, overload
+from typing import Any, Self, TypeVar, cast, overload
 from weakref import ref
 
 from twisted.internet.defer import Deferred
@@ -19,8 +19,10 @@ from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.errors import Closed
 
+T = TypeVar("T")
 
-def to_future[T](deferred: Deferred[T]) -> asyncio.Future[T]:
+
+def to_future(deferred: Deferred[T]) -> asyncio.Future[T]:
     """Return a Future for a Deferred's result. Cancelling the Future cancels the Deferred."""
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     deferred.addBoth(pass_result, future)
@@ -72,7 +74,7 @@ class LossFuture(asyncio.Future[None]):
         self._lost.cancel()
 
 
-def keep_in[T](result: T, found: list[Any]) -> T:
+def keep_in(result: T, found: list[Any]) -> T:
     """Append a result to ``found`` unless it is None, and return it. For use as a callback."""
     if result is not None:
         found.append(result)

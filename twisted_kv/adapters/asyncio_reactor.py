@@ -44,10 +44,9 @@ class DeferredClient(Protocol):
 
 
 C_co = TypeVar("C_co", bound=DeferredClient, covariant=True)
-"""mypy does not infer the covariance of a type parameter in the classes that use this variable."""
 
 
-class LoopClient(Generic[C_co]):  # noqa: UP046
+class LoopClient(Generic[C_co]):
     """A Deferred client with its reactor on one event loop. Use it only in the thread of that loop.
 
     Args:

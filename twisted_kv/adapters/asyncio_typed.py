@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from typing import Any, Unpack, cast, overload
+from typing import Any, TypeVar, Unpack, cast, overload
 
 from twisted_kv.adapters.asyncio_collections import JobQueue, LiveDict
 from twisted_kv.client.calls.optimistic import TransactionWrites
@@ -20,8 +20,11 @@ from twisted_kv.client.typed_clerk import (
     TypedView,
 )
 
+T = TypeVar("T")
+D = TypeVar("D")
 
-class TypedClerk[T](TypedView[T]):
+
+class TypedClerk(TypedView[T]):
     """A view of a Clerk for values of one type: ``users = clerk.typed(User)``.
 
     The arguments are the same as for the Clerk's calls. A call fails with WrongType if a given or stored value does not
@@ -35,7 +38,7 @@ class TypedClerk[T](TypedView[T]):
     @overload
     async def get(self, key: str, *, timeout: float | None = None) -> T | None: ...
     @overload
-    async def get[D](self, key: str, default: D, *, timeout: float | None = None) -> T | D: ...
+    async def get(self, key: str, default: D, *, timeout: float | None = None) -> T | D: ...
     async def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
         """Read the value of a key, or ``default`` if the key does not exist."""
         return self._value_of(await self._clerk.get(key, None, timeout=timeout), key, default)

@@ -14,14 +14,14 @@ from functools import partial, wraps
 from operator import methodcaller
 from queue import Empty, SimpleQueue
 from types import TracebackType
-from typing import Any, Concatenate, Final, Self, Unpack, cast, overload
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack, cast, overload
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, maybeDeferred, succeed
 from twisted.python.failure import Failure
 
 import twisted_kv
 from twisted_kv.adapters import background_loop
-from twisted_kv.adapters.asyncio_reactor import C_co, DeferredClient, LoopClient
+from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.blocking_collections import JobQueue, LiveDict
 from twisted_kv.adapters.blocking_coordination import Lease, Lock, Once, Watch
 from twisted_kv.adapters.blocking_typed import TypedClerk
@@ -37,6 +37,11 @@ from twisted_kv.errors import Closed
 from twisted_kv.state_machine.commands import RangePage
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints
+
+P = ParamSpec("P")
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+L = TypeVar("L", bound=Lock)
 
 INTERRUPT_SECONDS: Final = 0.25
 """A waiting thread wakes up this often, so that it can receive an exception raised in it by another thread.
@@ -73,7 +78,7 @@ class BlockingClient(ClientBase[C_co]):
             done.get()
         background_loop.release(self, thread)
 
-    def _start[T](self, call: Callable[[Any], Deferred[T]]) -> Future[T]:
+    def _start(self, call: Callable[[Any], Deferred[T]]) -> Future[T]:
         """Start a call of the Deferred client. Cancelling the Future cancels the call."""
         future: Future[T] = Future()
         running = _Running(self, call, partial(self._settle, future))
@@ -86,7 +91,7 @@ class BlockingClient(ClientBase[C_co]):
         future.add_done_callback(lambda done: running.cancel() if done.cancelled() else None)
         return future
 
-    def _call[T](self, call: Callable[[Any], Deferred[T]]) -> T:
+    def _call(self, call: Callable[[Any], Deferred[T]]) -> T:
         """Call a function with the Deferred client in the background thread, and wait for its result.
 
         An interrupt, such as Ctrl-C, cancels the call. A signal handler can make another one meanwhile: unlike a
@@ -120,7 +125,7 @@ class BlockingClient(ClientBase[C_co]):
             raise closed_error()
         return self._acquire_thread()
 
-    def _settle[T](self, future: Future[T], result: T | Failure) -> None:
+    def _settle(self, future: Future[T], result: T | Failure) -> None:
         """Set a Future's result in the results thread, because the thread that waits for it may hold its lock."""
         if self._thread is None or sys.is_finalizing():
             set_result(future, result)
@@ -158,7 +163,7 @@ class BlockingClient(ClientBase[C_co]):
             self._client.close().addBoth(lambda _: done(None))
 
 
-class _Running[T]:
+class _Running(Generic[T]):
     """A call in the background thread.
 
     Args:
@@ -197,7 +202,7 @@ class _Running[T]:
             self._deferred.cancel()
 
 
-def _next_result[T](results: SimpleQueue[T]) -> T:
+def _next_result(results: SimpleQueue[T]) -> T:
     while True:
         try:
             return results.get(timeout=INTERRUPT_SECONDS)
@@ -205,7 +210,7 @@ def _next_result[T](results: SimpleQueue[T]) -> T:
             continue
 
 
-def set_result[T](future: Future[T], result: T | Failure) -> None:
+def set_result(future: Future[T], result: T | Failure) -> None:
     """Give a Future its result, unless it was cancelled."""
     if not future.set_running_or_notify_cancel():
         return
@@ -215,8 +220,8 @@ def set_result[T](future: Future[T], result: T | Failure) -> None:
         future.set_result(result)
 
 
-def as_future[C: DeferredClient, **P, T](
-    method: Callable[Concatenate[C, P], Deferred[T]],
+def as_future(
+    method: Callable[Concatenate[C_co, P], Deferred[T]],
 ) -> Callable[Concatenate[Futures, P], Future[T]]:
     """Return a method that starts a call of the Deferred client and returns a Future."""
 
@@ -226,8 +231,8 @@ def as_future[C: DeferredClient, **P, T](
     return copy_signature(call, method, "Future[{}]")
 
 
-def as_list_future[C: DeferredClient, **P, T](
-    method: Callable[Concatenate[C, P], KeyIterator[T]],
+def as_list_future(
+    method: Callable[Concatenate[C_co, P], KeyIterator[T]],
 ) -> Callable[Concatenate[Futures, P], Future[list[T]]]:
     """Return a method that starts to read all keys of a scan and returns a Future of the list."""
 
@@ -237,22 +242,22 @@ def as_list_future[C: DeferredClient, **P, T](
     return copy_signature(call, method, "Future[list[{}]]")
 
 
-async def _read_all[T](found: KeyIterator[T]) -> list[T]:
+async def _read_all(found: KeyIterator[T]) -> list[T]:
     return [item async for item in found]
 
 
-def as_blocking[C: DeferredClient, **P, T](
-    method: Callable[Concatenate[C, P], Deferred[T]],
-) -> Callable[Concatenate[BlockingClient[C], P], T]:
+def as_blocking(
+    method: Callable[Concatenate[C_co, P], Deferred[T]],
+) -> Callable[Concatenate[BlockingClient[C_co], P], T]:
     """Return a method that calls the Deferred client and waits for the result."""
 
-    def call(self: BlockingClient[C], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call(self: BlockingClient[C_co], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._call(lambda wrapped: method(wrapped, *args, **kwargs))
 
     return copy_signature(call, method)
 
 
-def with_listed_keys[F: Callable[..., Any]](method: F) -> F:
+def with_listed_keys(method: F) -> F:
     """Wrap a method so that the caller's thread iterates ``keys``, since iterating may use a store or database."""
 
     @wraps(method)
@@ -269,13 +274,13 @@ def read_page(clerk: Clerk, request: PageRequest, *, timeout: float | None = Non
     return page
 
 
-def _iterate[T](found: KeyIterator[T], read: Callable[..., Any]) -> Iterator[T]:
+def _iterate(found: KeyIterator[T], read: Callable[..., Any]) -> Iterator[T]:
     while found.scan.request is not None:
         yield from found.scan.take(read(found.scan.request, timeout=found.timeout))
 
 
-def as_iterator[C: DeferredClient, **P, T](
-    method: Callable[Concatenate[C, P], KeyIterator[T]],
+def as_iterator(
+    method: Callable[Concatenate[C_co, P], KeyIterator[T]],
 ) -> Callable[Concatenate[Clerk, P], Iterator[T]]:
     """Return a method that exposes a scan of the Deferred client to a ``for`` loop."""
 
@@ -286,9 +291,7 @@ def as_iterator[C: DeferredClient, **P, T](
     return copy_signature(call, method, "Iterator[{}]")
 
 
-def as_lock[C: DeferredClient, **P, L: Lock](
-    method: Callable[Concatenate[C, P], locks.Lock], kind: type[L]
-) -> Callable[Concatenate[Clerk, P], L]:
+def as_lock(method: Callable[Concatenate[C_co, P], locks.Lock], kind: type[L]) -> Callable[Concatenate[Clerk, P], L]:
     """Return a method that creates a blocking lock of class ``kind``."""
 
     def call(self: Clerk, /, *args: P.args, **kwargs: P.kwargs) -> L:
@@ -298,7 +301,7 @@ def as_lock[C: DeferredClient, **P, L: Lock](
     return copy_signature(call, method)
 
 
-def as_tx_read[**P, T](method: Callable[Concatenate[Any, P], Deferred[T]]) -> Callable[Concatenate[Tx, P], T]:
+def as_tx_read(method: Callable[Concatenate[Any, P], Deferred[T]]) -> Callable[Concatenate[Tx, P], T]:
     """Wrap a transaction's read method. It already blocks, because the Tx was given ``Clerk._call``."""
 
     def call(self: Tx, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -307,9 +310,7 @@ def as_tx_read[**P, T](method: Callable[Concatenate[Any, P], Deferred[T]]) -> Ca
     return copy_signature(call, method)
 
 
-def as_tx_scan[**P, T](
-    method: Callable[Concatenate[Any, P], KeyIterator[T]],
-) -> Callable[Concatenate[Tx, P], Iterator[T]]:
+def as_tx_scan(method: Callable[Concatenate[Any, P], KeyIterator[T]]) -> Callable[Concatenate[Tx, P], Iterator[T]]:
     """Wrap a transaction's scan method for use in a ``for`` loop."""
 
     def call(self: Tx, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
@@ -330,7 +331,7 @@ class Tx(optimistic.TransactionWrites):
     count = as_tx_read(optimistic.Tx.count)
 
 
-type TxFunction[T] = Callable[[Tx], T]
+TxFunction = Callable[[Tx], T]
 
 
 class Futures:
@@ -448,10 +449,10 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
         return getattr(getattr(self, name), "__func__", None) is not getattr(Clerk, name)
 
     @copied_from(twisted_kv.Clerk.transaction)
-    def transaction[T](self, function: TxFunction[T], *, timeout: float | None = None) -> T:
+    def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> T:
         return self._transaction(function, timeout)
 
-    def _transaction[T](self, function: TxFunction[T], timeout: float | None, key: str | None = None) -> T:
+    def _transaction(self, function: TxFunction[T], timeout: float | None, key: str | None = None) -> T:
         attempts = self._call(lambda wrapped: succeed(optimistic.begin_attempts(wrapped, function, timeout, key)))
         make = partial(Tx, attempts, lambda call: self._call(lambda _: call()))
         return optimistic.run_blocking_attempts(make, function)
@@ -490,7 +491,7 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
         return JobQueue(self, methodcaller("queue", name, **options))  # can be pickled
 
     @overload
-    def typed[T](self, kind: type[T]) -> TypedClerk[T]: ...
+    def typed(self, kind: type[T]) -> TypedClerk[T]: ...
     @overload
     def typed(self, kind: Any) -> TypedClerk[Any]: ...
     def typed(self, kind: Any) -> TypedClerk[Any]:

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Concatenate, Self, overload
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from twisted.internet.defer import Deferred, DeferredList, TimeoutError, maybeDeferred, succeed
 
@@ -16,14 +16,17 @@ from twisted_kv.adapters.blocking_coordination import Background, OfClient, set_
 from twisted_kv.adapters.signatures import copied_from, copy_signature
 from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.calls.router import Router
-from twisted_kv.client.calls.value_codecs import PlainCodec
+from twisted_kv.client.calls.value_codecs import PlainCodec, V, W
 from twisted_kv.client.coordination import job_queue, live_dict
 from twisted_kv.client.coordination.job_loops import job_iterator
 from twisted_kv.client.coordination.stored_jobs import describe_error
 from twisted_kv.errors import KVError, OutcomeUnknown
 
+P = ParamSpec("P")
+T = TypeVar("T")
 
-class LiveDict[V = Any](OfClient, live_dict.LiveMapping[V]):
+
+class LiveDict(OfClient, live_dict.LiveMapping[V]):
     """A live, read-only, thread-safe view of the keys under a prefix: ``with clerk.live_dict("config/") as settings``.
 
     Args:
@@ -71,7 +74,7 @@ class LiveDict[V = Any](OfClient, live_dict.LiveMapping[V]):
         self.close()
 
 
-class Job[V = Any, W = V](OfClient):
+class Job(OfClient, Generic[V, W]):
     """A job claimed by this worker. ``with job`` finishes it on success and requeues it on an error.
 
     Attributes:
@@ -115,11 +118,11 @@ class Job[V = Any, W = V](OfClient):
         reason = describe_error(error)
         self._do(lambda: self.wrapped.fail(reason, value=value))
 
-    def call[T](self, step: Callable[[], Deferred[T]]) -> T:
+    def call(self, step: Callable[[], Deferred[T]]) -> T:
         """Call ``step`` in the background thread, and return its result. For the Dramatiq broker."""
         return self._ask(step)
 
-    def start[T](self, step: Callable[[], Deferred[T]]) -> Future[T]:
+    def start(self, step: Callable[[], Deferred[T]]) -> Future[T]:
         """Call ``step`` in the background thread without waiting."""
         return self._background._start(partial(self._in_own_process, step))
 
@@ -131,7 +134,7 @@ class Job[V = Any, W = V](OfClient):
         (self._ask if kind is None else self._do)(lambda: self.wrapped.leave_block(kind, reason))
 
 
-def _as_queue_call[**P, T](
+def _as_queue_call(
     method: Callable[Concatenate[job_queue.JobQueue, P], Deferred[T]],
 ) -> Callable[Concatenate[JobQueue, P], T]:
     def call(self: JobQueue, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -140,7 +143,7 @@ def _as_queue_call[**P, T](
     return copy_signature(call, method)
 
 
-class JobQueue[V = Any, W = V](Iterator[Job[V, W]]):
+class JobQueue(Iterator[Job[V, W]]):
     """A job queue. Add jobs with ``queue.put("…")``; any number of workers can run ``for job in queue``.
 
     Args:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, Self, cast, overload
+from typing import Any, Protocol, Self, TypeVar, cast, overload
 
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
 
@@ -20,14 +20,16 @@ from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.errors import BadRequest, Closed, KVError
 
+T = TypeVar("T")
+
 
 class Background(Protocol):
     """The parts of the blocking Clerk that these objects need."""
 
-    def _call[T](self, call: Callable[[Any], Deferred[T]]) -> T:
+    def _call(self, call: Callable[[Any], Deferred[T]]) -> T:
         """Call a function with the Deferred client in the background thread, and wait for its result."""
 
-    def _start[T](self, call: Callable[[Any], Deferred[T]]) -> Future[T]:
+    def _start(self, call: Callable[[Any], Deferred[T]]) -> Future[T]:
         """Call a function with the Deferred client in the background thread, without waiting."""
 
 
@@ -42,7 +44,7 @@ class OfClient:
         self._background = background
         self._client = client
 
-    def _ask[T](self, step: Callable[[], Deferred[T]]) -> T:
+    def _ask(self, step: Callable[[], Deferred[T]]) -> T:
         """Call ``step`` in the background thread, and return its result.
 
         Raises:
@@ -50,7 +52,7 @@ class OfClient:
         """
         return self._background._call(partial(self._in_own_process, step))
 
-    def _in_own_process[T](self, step: Callable[[], Deferred[T]], client: Any) -> Deferred[T]:
+    def _in_own_process(self, step: Callable[[], Deferred[T]], client: Any) -> Deferred[T]:
         if client is not self._client:
             raise self._parents_error()
         return step()

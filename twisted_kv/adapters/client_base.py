@@ -18,7 +18,7 @@ from twisted_kv.transport.endpoints import Endpoints
 preload_tls()
 
 
-class ClientBase(Generic[C_co]):  # noqa: UP046
+class ClientBase(Generic[C_co]):
     """Wraps a Deferred client, which is made at the first call.
 
     It can be pickled, for a process of ``multiprocessing``: there it has its own connections and sessions.

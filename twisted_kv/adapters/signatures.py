@@ -9,9 +9,11 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import Callable
-from typing import Any, Final, TypedDict
+from typing import Any, Final, TypedDict, TypeVar
 
 from twisted_kv.credentials import Credentials
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 RETURNS: Final = (("Fires with", "Returns"), ("Fire with", "Return"))
 BLOCKS: Final = (("async for ", "for "), ("async with ", "with "), ("await ", ""))
@@ -30,12 +32,12 @@ class ClerkOptions(ClientOptions, total=False):
     follow_any_cluster: bool
 
 
-def copied_from[F: Callable[..., Any]](method: Callable[..., Any], result: str = "{}") -> Callable[[F], F]:
+def copied_from(method: Callable[..., Any], result: str = "{}") -> Callable[[F], F]:
     """Return a decorator that calls ``copy_signature``."""
     return lambda call: copy_signature(call, method, result)
 
 
-def copy_signature[F: Callable[..., Any]](call: F, method: Callable[..., Any], result: str = "{}") -> F:
+def copy_signature(call: F, method: Callable[..., Any], result: str = "{}") -> F:
     """Copy name, adapted docstring and signature of a method of the Deferred client to ``call``, and return ``call``.
 
     The module of the method must have ``from __future__ import annotations``: its types are handled as text.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import Any, ClassVar, Final, overload
+from typing import Any, ClassVar, Final, TypeVar, overload
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
@@ -53,6 +53,8 @@ from twisted_kv.state_machine.transactions import (
     Step,
     Transaction,
 )
+
+T = TypeVar("T")
 
 _ABSENT: Final[Any] = object()
 _BUFFERS: Final = (bytearray, memoryview)
@@ -147,7 +149,7 @@ class Clerk(KeyCalls):
 
     # Transactions, and calls on many keys.
 
-    def transaction[T](self, function: TxFunction[T], *, timeout: float | None = None) -> Deferred[T]:
+    def transaction(self, function: TxFunction[T], *, timeout: float | None = None) -> Deferred[T]:
         """Run a function that reads and writes any keys in one transaction, isolated from all other clients.
 
         Args:
@@ -271,7 +273,7 @@ class Clerk(KeyCalls):
         return ensureDeferred(self._transaction(put_again, timeout, key))
 
     @overload
-    def typed[T](self, kind: type[T]) -> TypedClerk[T]: ...
+    def typed(self, kind: type[T]) -> TypedClerk[T]: ...
     @overload
     def typed(self, kind: Any) -> TypedClerk[Any]: ...
     def typed(self, kind: Any) -> TypedClerk[Any]:

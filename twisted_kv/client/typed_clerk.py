@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping
 from inspect import iscoroutine
-from typing import Any, TypedDict, Unpack, overload
+from typing import Any, Generic, TypedDict, TypeVar, Unpack, overload
 
 import msgspec
 from twisted.internet.defer import Deferred, maybeDeferred
@@ -23,6 +23,9 @@ from twisted_kv.client.coordination.live_dict import LiveDict
 from twisted_kv.entry import Entry
 from twisted_kv.errors import WrongType
 from twisted_kv.state_machine.rows import Value
+
+T = TypeVar("T")
+D = TypeVar("D")
 
 
 class ExpiryOptions(TypedDict, total=False):
@@ -71,13 +74,13 @@ class QueueOptions(TypedDict, total=False):
     partitions: int | None
 
 
-class TypedEntry[T](Entry, frozen=True):
+class TypedEntry(Entry, Generic[T], frozen=True):
     """An Entry whose value has been decoded."""
 
     value: T
 
 
-class TypedView[T]:
+class TypedView(Generic[T]):
     """Converts the arguments and results of a Clerk's calls."""
 
     def __init__(self, kind: Any) -> None:
@@ -128,7 +131,7 @@ class TypedView[T]:
         return change
 
 
-class DecodedItems[T](AsyncIterator[tuple[str, T]]):
+class DecodedItems(AsyncIterator[tuple[str, T]]):
     """Decodes the values of a scan. It is not a generator, which a Twisted program could not finalize."""
 
     def __init__(self, view: TypedView[T], items: AsyncIterable[tuple[str, Any]]) -> None:
@@ -140,7 +143,7 @@ class DecodedItems[T](AsyncIterator[tuple[str, T]]):
         return key, self._view._value_of(stored, key)
 
 
-class TypedClerk[T](TypedView[T]):
+class TypedClerk(TypedView[T]):
     """A view of a Clerk for values of one type: ``users = clerk.typed(User)``.
 
     The arguments are the same as for the Clerk's calls. A call fails with WrongType if a given or stored value does not
@@ -154,7 +157,7 @@ class TypedClerk[T](TypedView[T]):
     @overload
     def get(self, key: str, *, timeout: float | None = None) -> Deferred[T | None]: ...
     @overload
-    def get[D](self, key: str, default: D, *, timeout: float | None = None) -> Deferred[T | D]: ...
+    def get(self, key: str, default: D, *, timeout: float | None = None) -> Deferred[T | D]: ...
     def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Deferred[Any]:
         """Read the value of a key, or ``default`` if the key does not exist."""
         return self._clerk.get(key, None, timeout=timeout).addCallback(self._value_of, key, default)

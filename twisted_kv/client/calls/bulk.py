@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from contextlib import suppress
 from itertools import islice, pairwise
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredList, DeferredQueue, ensureDeferred
 from twisted.python.failure import Failure
@@ -90,6 +90,7 @@ PROBES_IN_FLIGHT: Final = 60
 READ_KEYS: Final = 250
 READS_IN_FLIGHT: Final = 4
 
+T = TypeVar("T")
 Changes = dict[str, Value | None]
 """Maps each key to its new value, or to None to delete it."""
 SingleCall = Callable[[str], Deferred[Any]]
@@ -320,7 +321,7 @@ class BulkWriter:
             else:
                 result.raiseException()
 
-    def _note_progress[T](self, result: T) -> T:
+    def _note_progress(self, result: T) -> T:
         self._written_at = self._router.clock.seconds()
         return result
 
@@ -534,7 +535,7 @@ def _size(changes: Changes) -> int:
         return 0
 
 
-async def _side_by_side[T](items: Sequence[T], handle: Callable[[T], Awaitable[None]], workers: int) -> None:
+async def _side_by_side(items: Sequence[T], handle: Callable[[T], Awaitable[None]], workers: int) -> None:
     """Handle all items in order, up to ``workers`` at a time."""
     left = iter(items)
 

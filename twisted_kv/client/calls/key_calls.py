@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property, partial
 from itertools import chain, islice
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail, succeed
 
@@ -35,6 +35,8 @@ from twisted_kv.state_machine.commands import Scan, Scanned
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.operations import DELETE, PUT
 from twisted_kv.state_machine.rows import Value
+
+T = TypeVar("T")
 
 TOGETHER_MAX: Final = 1000
 """The number of calls that start together. The next batch starts when they have all finished."""
@@ -388,7 +390,7 @@ class KeyCalls(ABC):
         return await self._router.reader.count(request, self._router.deadline_after(timeout))
 
 
-async def for_each_key[T](keys: Iterable[str], call: Callable[[str], Deferred[T]]) -> dict[str, T]:
+async def for_each_key(keys: Iterable[str], call: Callable[[str], Deferred[T]]) -> dict[str, T]:
     """Make a call for each key. Return the results by key when all calls have finished."""
     left = iter(keys)
     results: dict[str, T] = {}

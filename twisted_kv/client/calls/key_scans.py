@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from operator import itemgetter
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -29,6 +29,7 @@ LONG_PAGES: Final = 4
 """Pages after the first are longer by this factor, because each page costs a round of heartbeats."""
 
 What = Literal["items", "keys", "entries"]
+T = TypeVar("T")
 
 
 class PageRequest(msgspec.Struct, frozen=True):
@@ -155,7 +156,7 @@ def _widest(rests: Sequence[KeyRange], reverse: bool) -> KeyRange:
     return rests[0][0], max(ends) if len(ends) == len(rests) else None
 
 
-class KeyIterator[T](AsyncIterator[T]):
+class KeyIterator(AsyncIterator[T]):
     """An asynchronous iterator over the keys or items of a scan.
 
     Args:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from math import ceil, inf
-from typing import Any, Final, Protocol, cast, overload
+from typing import Any, Final, Protocol, TypeVar, cast, overload
 from weakref import ref
 
 from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, succeed
@@ -27,6 +27,8 @@ from twisted_kv.scheduling.tasks import Occurrence, Timer
 from twisted_kv.scheduling.twisted_internals import has_callbacks
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
+
+T = TypeVar("T")
 
 RELEASE_SECONDS: Final = 2.0
 """How long a closing client waits for the servers to delete its leased keys."""
@@ -240,7 +242,7 @@ class Lease:
             self._check()
         self._refuse_if_ended(key)
 
-    async def begin_with[T](self, key: str, send: Callable[[], Deferred[T]], deadline: float) -> T:
+    async def begin_with(self, key: str, send: Callable[[], Deferred[T]], deadline: float) -> T:
         """Grant a new lease in a key's shard together with a call that uses the lease, and return the call's result.
 
         ``send`` makes the call, which travels in the same request as the grant. In the rare case that the call is
@@ -262,7 +264,7 @@ class Lease:
 
         return await self.begin_by(key, send_both, deadline)
 
-    async def begin_by[T](self, key: str, grant: Callable[[], Awaitable[T]], deadline: float) -> T:
+    async def begin_by(self, key: str, grant: Callable[[], Awaitable[T]], deadline: float) -> T:
         """Run a call that grants a new lease in a key's shard, and return its result.
 
         After an error, the caller must revoke the lease.

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from inspect import isasyncgenfunction, isawaitable, iscoroutine, isgeneratorfunction
 from itertools import chain
 from operator import call
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 
@@ -24,6 +24,8 @@ from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, Unavailable, WrongType
 from twisted_kv.scheduling.budget import CROSS_GROUP_WRITES
 from twisted_kv.state_machine.rows import Value
+
+T = TypeVar("T")
 
 
 class Fence(NamedTuple):
@@ -150,7 +152,7 @@ class TransactionWrites:
         """Read the next page of a scan. ``run`` converts the result to the form that this kind of Clerk uses."""
         return self._request(lambda: self._attempts.read_page(self._attempt, request))
 
-    def _request[T](self, begin: Callable[[], Awaitable[T]]) -> Deferred[T]:
+    def _request(self, begin: Callable[[], Awaitable[T]]) -> Deferred[T]:
         """Run a read in the Clerk's reactor. For other kinds of Clerk, ``run`` converts the Deferred."""
 
         async def request() -> T:
@@ -315,7 +317,7 @@ class Tx(TransactionWrites):
         return self._request(lambda: succeed(0) if request is None else self._attempts.count(self._attempt, request))
 
 
-type TxFunction[T] = Callable[[Tx], Awaitable[T]]
+TxFunction = Callable[[Tx], Awaitable[T]]
 
 
 def begin_attempts(clerk: KeyCalls, function: object, timeout: float | None, key: str | None = None) -> Attempts:
@@ -356,7 +358,7 @@ async def run_attempts(make: Callable[[], TransactionWrites], function: Callable
                 return result
 
 
-def run_blocking_attempts[T](make: Callable[[], TransactionWrites], function: Callable[[Any], T]) -> T:
+def run_blocking_attempts(make: Callable[[], TransactionWrites], function: Callable[[Any], T]) -> T:
     """Like ``run_attempts``, but for attempts whose requests block."""
     while True:
         attempt = make()

@@ -8,7 +8,7 @@ server that does not support batches answers only the first read, and the client
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -51,7 +51,8 @@ RETRY_SECONDS: Final = 0.1
 SPARE_KEYS: Final = 16
 """The number of keys requested from each group beyond its share of a page, because shards differ in size."""
 
-type Covered[T] = tuple[T, Collection[int]]
+T = TypeVar("T")
+Covered = tuple[T, Collection[int]]
 """A result, and the shards that it covers."""
 
 
@@ -211,7 +212,7 @@ class RangeReader:
         answer = await _call(leader, KV_SCAN, SCANS.encode(query), deadline)
         return await self._after_locks(leader, query, answer, deadline)
 
-    async def _read_shard[T](
+    async def _read_shard(
         self, shard: int, query: Scan | ReadRange | ReadSteps | ReadAt, kind: type[T], deadline: float
     ) -> T:
         async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[T] | None:
@@ -225,7 +226,7 @@ class RangeReader:
         (found,) = await self._ask_all([shard], ask, deadline)
         return found
 
-    async def _after_locks[T](
+    async def _after_locks(
         self, leader: LeaderClient, query: Scan | ReadRange | ReadSteps | ReadAt, answer: T, deadline: float
     ) -> T:
         """Return ``answer``, unless it reports a locked key. In that case, repeat the query as a long poll.
@@ -263,7 +264,7 @@ class RangeReader:
         answer = await _call(leader, KV_SCAN, SCANS.encode(query), deadline)
         return answer if isinstance(answer, RangePage) else None
 
-    async def _ask_all[T](
+    async def _ask_all(
         self,
         wanted: Collection[int],
         ask: Callable[[LeaderClient, Sequence[int]], Awaitable[Covered[T] | None]],
@@ -304,7 +305,7 @@ def _is_locked(answer: object) -> bool:
     return isinstance(answer, RangePage | WrongGroup) and answer.is_locked
 
 
-async def _try[T](answer: Awaitable[T]) -> T | Unavailable:
+async def _try(answer: Awaitable[T]) -> T | Unavailable:
     try:
         return await answer
     except Closed:
@@ -313,7 +314,7 @@ async def _try[T](answer: Awaitable[T]) -> T | Unavailable:
         return error
 
 
-async def _gather[T](answers: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+async def _gather(answers: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
     """Wait for all answers concurrently. If one fails, raise its error once all have finished."""
     if len(answers) == 1:
         return [await answers[0]]

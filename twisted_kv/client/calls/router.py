@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail
@@ -59,6 +59,8 @@ from twisted_kv.state_machine.transactions import (
     TransactionResult,
     with_redirects,
 )
+
+T = TypeVar("T")
 
 OLD_GROUP_SECONDS: Final = 1.0
 """After a group rejects the job operation, the Clerk uses transactions instead for this long."""
@@ -117,7 +119,7 @@ class Router(KeyRouter):
             call.verb == CHANGE_LEASE for call in self.calls.pending.waiting
         )
 
-    def shield[T](
+    def shield(
         self, work: Deferred[T], undo: Callable[[T], object], deadline: float, kind: Hashable = None
     ) -> Deferred[T]:
         """Wait for work that continues even if the wait is cancelled or times out (see ``ShieldedWork.wait``).
@@ -128,7 +130,7 @@ class Router(KeyRouter):
         self.finish_before_close(lambda: work)
         return waiting
 
-    def finish_before_close[T](self, start: Callable[[], Deferred[T]]) -> Deferred[T]:
+    def finish_before_close(self, start: Callable[[], Deferred[T]]) -> Deferred[T]:
         """Call ``start`` to begin some work, which may make calls even if the Clerk is already closing.
 
         Closing the Clerk or exiting the program waits briefly for the work to finish.

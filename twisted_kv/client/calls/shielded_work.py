@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred, TimeoutError
 from twisted.internet.interfaces import IReactorTime
@@ -15,6 +15,8 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.scheduling.deadlines import Deadlines
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True, eq=False)
@@ -30,7 +32,7 @@ class ShieldedWork:
         self._awaited: Deadlines[_Shielded] = Deadlines(clock, lambda work: self._end_wait(work, TimeoutError()))
         self._abandoned: dict[_Shielded, None] = {}
 
-    def wait[T](
+    def wait(
         self, running: Deferred[T], undo: Callable[[T], object], deadline: float, kind: Hashable = None
     ) -> Deferred[T]:
         """Fire with the result of ``running``, or fail with TimeoutError at the deadline.

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from twisted_kv.errors import WrongType
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
+
+V = TypeVar("V", default=Any)
+"""The type of the values that a queue or live dictionary returns."""
+W = TypeVar("W", default=V)
+"""The type of the values that a queue accepts."""
 
 CODECS_MAX: Final = 256
 MASKED_SECRET: Final = b'"**********"'

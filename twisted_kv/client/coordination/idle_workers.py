@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, repeat
-from typing import Final
+from typing import Final, TypeVar
 
 from twisted.internet.defer import TimeoutError, ensureDeferred
 
@@ -30,6 +30,8 @@ from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.operations import to_number
 from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction
 
+T = TypeVar("T")
+
 WAKE_MAX: Final = 32
 """The most workers that the watcher wakes at a time."""
 
@@ -41,7 +43,7 @@ class _Woken(Exception):
         self.partition = partition
 
 
-def _after[T](result: T, clean_up: Callable[[], object]) -> T:
+def _after(result: T, clean_up: Callable[[], object]) -> T:
     """A callback that replaces ``finally``, which would also run when a waiting coroutine is garbage-collected."""
     clean_up()
     return result

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, Self, overload
+from typing import Any, Final, Generic, Self, overload
 from weakref import ref
 
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from twisted_kv.client.calls.new_jobs import Receipt, TrackedEnqueue, checked_de
 from twisted_kv.client.calls.optimistic import JobFence
 from twisted_kv.client.calls.queue_layouts import REFRESH_SECONDS, KnownQueue, check_partitions
 from twisted_kv.client.calls.transactions import Enqueue, Get, Is, queue_prefix
-from twisted_kv.client.calls.value_codecs import PLAIN, PlainCodec
+from twisted_kv.client.calls.value_codecs import PLAIN, PlainCodec, V, W
 from twisted_kv.client.coordination.idle_workers import IdleWorker
 from twisted_kv.client.coordination.job_claim import LOST, JobClaim, Steps
 from twisted_kv.client.coordination.job_loops import job_iterator
@@ -80,7 +80,7 @@ def reason_to_give_back(error: BaseException | str | JobError | None) -> JobErro
     return describe_error((sys.exception() or "the worker has given the job back") if error is None else error)
 
 
-class Job[V = Any, W = V]:
+class Job(Generic[V, W]):
     """A job claimed by this worker. ``async with job`` finishes it on success and requeues it on an error.
 
     If the program discards an unfinished job, or skips it with ``continue`` in ``for job in queue``, the job is
@@ -251,10 +251,8 @@ class _IdleLock(Lock):
         return f"{self._prefix}{NEWER_WORKER_MARK}{lease.number:016x}"
 
 
-class JobQueue[V = Any, W = V]:
+class JobQueue(Generic[V, W]):
     """A job queue. Add jobs with ``await queue.put("…")``; any number of workers can run ``async for job in queue``.
-
-    ``V`` is the type of the values that the queue returns, and ``W`` the type of those that it accepts.
 
     Args:
         ttl: the number of seconds after which a dead worker's job is given to another worker.

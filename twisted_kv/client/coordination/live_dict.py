@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 
 from twisted_kv.client.calls.leases import Seconds
-from twisted_kv.client.calls.value_codecs import PLAIN, PlainCodec
+from twisted_kv.client.calls.value_codecs import PLAIN, PlainCodec, V
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.errors import BadRequest, Closed, NotAuthorized
 from twisted_kv.scheduling.tasks import Occurrence
@@ -51,7 +51,7 @@ class PresentValues(Mapping[str, Any]):
         return iter(self.copy())
 
 
-class LiveMapping[V = Any](Mapping[str, V]):
+class LiveMapping(Mapping[str, V]):
     """A mapping that changes while it is in use. Each iteration sees a snapshot, even in another thread."""
 
     _codec: PlainCodec = PLAIN
@@ -99,7 +99,7 @@ class LiveMapping[V = Any](Mapping[str, V]):
         return self.copy().values()
 
 
-class LiveDict[V = Any](LiveMapping[V]):
+class LiveDict(LiveMapping[V]):
     """A live, read-only view of the keys under a prefix: ``async with clerk.live_dict("config/") as settings``.
 
     Args:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred, succeed
@@ -42,6 +42,8 @@ from twisted_kv.state_machine.commands import ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction, TransactionResult
+
+T = TypeVar("T")
 
 GUARD_AFTER_SECONDS: Final = 1.0
 """A holder starts watching its key after this time, so that briefly held locks need no additional requests."""
@@ -326,7 +328,7 @@ class Lock(NotAwaitable):
     def _key_of(self, lease: Lease) -> str:
         return f"{self._prefix}{lease.number:016x}"
 
-    async def _repeat[T](
+    async def _repeat(
         self, call: Callable[[], Awaitable[T]], lease: Lease, ends_at: float | None, has_waited: bool
     ) -> T:
         """Make a call, and return its result.

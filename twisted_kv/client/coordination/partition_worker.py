@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import Any, Final, Protocol
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred
 from twisted.python.failure import Failure
@@ -34,13 +34,16 @@ class Returnable(Protocol):
     def return_unused(self) -> Deferred[None]: ...
 
 
+J = TypeVar("J", bound=Returnable)
+
+
 def is_temporary(error: BaseException | None) -> bool:
     """Return whether a worker keeps waiting for a job after this error."""
     is_outage = isinstance(error, LeaseLost | OutcomeUnknown | Overloaded | Unavailable)
     return is_outage and not isinstance(error, Closed)
 
 
-class PartitionWorker[J: Returnable]:
+class PartitionWorker(Generic[J]):
     """One call of ``JobQueue.next``.
 
     Args:

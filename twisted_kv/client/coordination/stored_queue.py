@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.python.failure import Failure
@@ -29,6 +29,8 @@ from twisted_kv.state_machine.keys.job_partitions import (
 )
 from twisted_kv.state_machine.keys.jobs import queue_of, range_of_kind
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
+
+T = TypeVar("T")
 
 _UNREADABLE_LAYOUT: Final = (NotAuthorized, KeyTooLong)
 """The user may be allowed to read only the jobs, and a long queue name leaves no room for the layout key."""
@@ -158,7 +160,7 @@ class StoredQueue:
     def _partition(self, partition: int, timeout: float | None, size: int = 1) -> StoredJobs:
         return StoredJobs(self._clerk, self._queue.prefix(partition), timeout, size)
 
-    async def _in_all[T](
+    async def _in_all(
         self,
         layout: QueueLayout,
         call: Callable[[StoredJobs], Coroutine[Any, Any, T]],
@@ -181,7 +183,7 @@ class StoredQueue:
             error.definite = error.definite and size == 1 and not is_first_done  # type: ignore[misc]
             raise
 
-    async def _change_if_unpartitioned[T](
+    async def _change_if_unpartitioned(
         self, change: Callable[[StoredJobs], Coroutine[Any, Any, T]]
     ) -> tuple[T | None, Deferred[QueueLayout | None]]:
         """If the queue is believed to have no partitions, change partition 0 while the layout is being read.
