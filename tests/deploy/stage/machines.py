@@ -8,6 +8,8 @@ from pathlib import Path
 from tests.deploy.stage.sandbox import FILES, RUN, bash, connect, in_background, run
 from tests.support.real_processes import wait_until
 
+PATH = "/usr/local/bin:/usr/sbin:/usr/bin"
+
 
 class Machine:
     """A booted machine with the address 10.0.0.NUMBER. Its commands run as root, in a clone of the repository."""
@@ -52,7 +54,7 @@ class Machine:
 
     def run(self, script: str) -> str:
         enter = f"nsenter --target {self._init} --mount --uts --ipc --net --pid --root --wd"
-        return run(f"{enter} env -i -C /clone HOME=/root PATH=/usr/sbin:/usr/bin {shlex.join(bash(script))}")
+        return run(f"{enter} env -i -C /clone HOME=/root PATH={PATH} {shlex.join(bash(script))}")
 
     def reboot(self) -> None:
         run(f"kill -s RTMIN+4 {self._init}")  # powers off
