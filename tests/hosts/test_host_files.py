@@ -121,6 +121,20 @@ def test_a_directory_that_a_recovery_has_left_out_is_kept_even_if_it_cannot_be_o
     assert directory.kept_paths() == [tmp_path / "group-1-2.kept"]
 
 
+def test_a_directory_is_kept_if_the_disk_cannot_say_whether_it_has_a_log(tmp_path, monkeypatch):
+    make_replica(tmp_path / SERVER.name)
+    stat = os.stat
+
+    def fail_for_log(path, **options):
+        if str(path).endswith(f"{SERVER.name}/log.sqlite3"):
+            raise OSError(errno.EIO, "Input/output error")
+        return stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", fail_for_log)
+    HostDirectory(tmp_path).delete_server(SERVER)
+    assert (tmp_path / "group-1-2.kept" / "log.sqlite3").is_file()
+
+
 @pytest.mark.parametrize("intact_bytes", [0, 10, 4096])
 def test_a_directory_with_a_damaged_log_is_deleted(tmp_path, intact_bytes):
     make_replica(tmp_path / SERVER.name)

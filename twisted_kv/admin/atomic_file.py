@@ -11,6 +11,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final
 
+from twisted_kv.storage.path_checks import exists
+
 TEMPORARY_SUFFIX: Final = ".unfinished"
 
 
@@ -86,7 +88,7 @@ def write_atomically(path: str) -> Iterator[IO[str]]:
         return
     target = Path(os.path.realpath(path))
     with replacing(target, 0o666, "utf-8") as file:
-        if target.exists():
+        if exists(target):
             old = target.stat()
             with suppress(PermissionError):  # only root can give a file away
                 os.fchown(file.fileno(), old.st_uid, old.st_gid)

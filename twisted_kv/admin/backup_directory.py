@@ -35,6 +35,7 @@ from twisted_kv.state_machine.operations import total_size
 from twisted_kv.state_machine.quotas import Quota
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.users import User, Users
+from twisted_kv.storage.path_checks import exists
 
 FORMAT: Final = 2
 """Format 1 has no TTLs and no revisions, and includes keys that had a lease."""
@@ -176,7 +177,7 @@ class ArchiveWriter:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._created: list[Path] = []
-        self._is_new = not directory.exists()
+        self._is_new = not exists(directory)
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         names = os.listdir(directory)
         if MANIFEST in names:

@@ -23,6 +23,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from twisted_kv.admin.atomic_file import replacing, sync_file
 from twisted_kv.errors import CommandRefused
 from twisted_kv.state_machine.users import NAME_PATTERN
+from twisted_kv.storage.path_checks import exists
 from twisted_kv.transport.tls import HOST_ATTRIBUTE, HOST_PREFIX, SERVERS, Identity, identity_of, is_issued_by
 from twisted_kv.transport.tls_host_names import is_checkable, is_short_wildcard
 
@@ -70,7 +71,7 @@ def check(directory: Path, identities: Iterable[Identity], hosts: Sequence[str],
         if existing is not None and named != identity:
             owner = named or existing.subject.rfc4514_string()
             raise CommandRefused(f"{path} already exists, for {owner}: use another --out; nothing was created")
-        if not (renew or path.exists()) and (key := path.with_suffix(".key")).exists():
+        if not (renew or exists(path)) and exists(key := path.with_suffix(".key")):
             raise CommandRefused(f"{key} exists without a certificate: move it away; nothing was created")
         if identity.kind in SERVERS:
             _check_wildcards(hosts, existing)
@@ -108,14 +109,14 @@ class Authority:
         self.written_files: list[Path] = []
         key_file, file = (directory / f"{AUTHORITY}.{suffix}" for suffix in ("key", "pem"))
         advice = "create a new one with --new-authority"
-        if file.exists() and not (replace or key_file.exists()):
+        if exists(file) and not (replace or exists(key_file)):
             raise CommandRefused(
                 f"{key_file}, the key of the authority, is not here: run this where it is kept, or {advice}"
             )
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if replace or not key_file.exists():
-                self._create(label, self._load_authorities() if replace and file.exists() else [])
+            if replace or not exists(key_file):
+                self._create(label, self._load_authorities() if replace and exists(file) else [])
             key = serialization.load_pem_private_key(key_file.read_bytes(), None)
             issuer = self._load_authorities()[0]
         except OSError as error:
@@ -153,7 +154,7 @@ class Authority:
             CommandRefused: a host is neither a name nor an address.
         """
         path = _path(self._directory, identity)
-        if path.exists() and not renew:
+        if exists(path) and not renew:
             return False
         key = ec.generate_private_key(ec.SECP256R1())
         former = [str(name.value) for name in _hosts_of(_load_certificate(path))]

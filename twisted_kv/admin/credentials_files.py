@@ -20,6 +20,7 @@ from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.errors import BadRequest, CommandRefused, KVError
 from twisted_kv.settings.client_environment import CredentialsFile, read_credentials_file
 from twisted_kv.state_machine.users import Verifier
+from twisted_kv.storage.path_checks import exists, is_file
 from twisted_kv.transport import scram
 
 PRIVATE_MODE: Final = 0o600
@@ -33,10 +34,10 @@ def read_replaced_file(path: Path) -> tuple[Sequence[str], Credentials | None]:
     """
     if not os.access(os.path.dirname(os.path.realpath(path)), os.W_OK):
         raise CommandRefused(f"--out {path}: its directory is missing or not writable; nothing was changed")
-    if not path.exists() or (path.is_file() and not path.stat().st_size):
+    if not exists(path) or (is_file(path) and not path.stat().st_size):
         return (), None
     with suppress(BadRequest):
-        if path.is_file():
+        if is_file(path):
             return read_credentials_file(str(path))
     raise CommandRefused(f"--out {path} is another file than one of credentials; nothing was changed")
 
@@ -100,7 +101,7 @@ def replacing_file(path: Path, file: CredentialsFile, keeps_mode: bool, warn: Ca
 
 
 def _write(staged: Path, file: CredentialsFile, target: Path, keeps_mode: bool, warn: Callable[[str], None]) -> None:
-    old = target.stat() if target.exists() else None
+    old = target.stat() if exists(target) else None
     with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE_MODE), "wb") as stream:
         mode = PRIVATE_MODE
         if old is not None:

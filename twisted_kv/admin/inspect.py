@@ -53,6 +53,7 @@ from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS
 from twisted_kv.storage.data_store import make_reader
 from twisted_kv.storage.directory import disagreement
 from twisted_kv.storage.log_store import LogReader
+from twisted_kv.storage.path_checks import exists
 from twisted_kv.storage.position import read_state
 from twisted_kv.storage.read_only import (
     TookTooLong,
@@ -92,7 +93,7 @@ def find_replicas(directory: Path) -> list[Path]:
         CommandRefused: there is none.
     """
     candidates = (directory, directory / "controller", directory / "group")
-    found = [each for each in candidates if any((each / kind.file).exists() for kind in (LOG, DATA))]
+    found = [each for each in candidates if any(exists(each / kind.file) for kind in (LOG, DATA))]
     if not found:
         raise CommandRefused(
             f"{directory} is not a replica directory: it contains neither {LOG.file} nor {DATA.file}; name the "

@@ -40,6 +40,7 @@ from twisted_kv.hosts.messages import ReportAnswer
 from twisted_kv.hosts.supervisor import Supervisor
 from twisted_kv.state_machine.hosts import HostRow
 from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.storage.path_checks import exists
 from twisted_kv.transport.endpoints import client_endpoint
 from twisted_kv.transport.resolver import shared_resolver
 from twisted_kv.transport.tls import HOST_PREFIX, Identity, identity_of, owner_of
@@ -120,20 +121,20 @@ class HostCertificates:
 
     def has(self, name: str) -> bool:
         """Return whether there is a certificate with this name."""
-        return (self._path / f"{name}.pem").exists()
+        return exists(self._path / f"{name}.pem")
 
     def public_key(self) -> bytes:
         """Return the host's public key as PEM, generating the key first if necessary."""
         path = self._path / "host.key"
-        if not path.exists():
+        if not exists(path):
             write_durably(path, private_pem(ec.generate_private_key(ec.SECP256R1())))
         public = serialization.load_pem_private_key(path.read_bytes(), None).public_key()
         return public.public_bytes(_PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
 
     def check_unused(self) -> None:
         """Raise StartRefused if a new host would overwrite files that no host has written."""
-        is_empty = not self._path.exists() or (self._path.is_dir() and not any(self._path.iterdir()))
-        if not (is_empty or (self._path / MARK_FILE).exists() or self._has_own_certificate()):
+        is_empty = not exists(self._path) or (self._path.is_dir() and not any(self._path.iterdir()))
+        if not (is_empty or exists(self._path / MARK_FILE) or self._has_own_certificate()):
             raise StartRefused(
                 f"the host needs {self._path} for its own certificates, and has not written the files there: move "
                 "them out of its directory. To keep their authority, name the new place with host init --authority"
@@ -181,7 +182,7 @@ class HostCertificates:
             ValueError: the public key is invalid, or the host's address is not allowed in a certificate.
         """
         row = answer.assignment.row
-        if not self._authority_key.exists():
+        if not exists(self._authority_key):
             return answer
         try:
             certificates = self._sign(row, self._label(), public_key, names)
@@ -199,7 +200,7 @@ class HostCertificates:
     def sign_own(self, row: HostRow) -> None:
         """Renew this host's expiring certificates locally, if it has the CA key."""
         with self._logging_failure():
-            if self._authority_key.exists() and self.has(HOST) and self._are_due(row):
+            if exists(self._authority_key) and self.has(HOST) and self._are_due(row):
                 self._store(self._sign(row, self._label(), self.public_key(), self._names))
 
     async def renew(self, supervisor: Supervisor) -> None:
@@ -238,7 +239,7 @@ class HostCertificates:
                 self.log.warn(text, event="renewal_failed", path=str(self._path), error=self._problem)
 
     def _are_due(self, row: HostRow) -> bool:
-        if _runs_controller(row) and not self._authority_key.exists():
+        if _runs_controller(row) and not exists(self._authority_key):
             return True
         now = self._now()
         authority_ends = x509.load_pem_x509_certificates((self._path / "ca.pem").read_bytes())[0].not_valid_after_utc

@@ -36,6 +36,7 @@ from twisted_kv.storage.directory import delete_directory, lock_directory, open_
 from twisted_kv.storage.errors import Damaged
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.storage.nested_stores import holds_replica
+from twisted_kv.storage.path_checks import exists
 from twisted_kv.storage.read_only import TookTooLong, open_read_only, process_with_lock
 from twisted_kv.storage.schema import LOG
 from twisted_kv.storage.sqlite_file import reading
@@ -202,7 +203,7 @@ class HostDirectory:
         if self._is_excluded(server):
             self._keep_excluded(path)
             return
-        if mark.exists():
+        if exists(mark):
             with suppress(OSError):  # a mount point
                 self._keep(path)
                 mark.unlink()
@@ -225,7 +226,7 @@ class HostDirectory:
         """Return whether a group was recovered without this server, which may have the only copy of some writes."""
         log_file = self.path / server.name / LOG.file
         try:
-            if not log_file.exists() or not log_file.stat().st_size:
+            if not exists(log_file) or not log_file.stat().st_size:
                 return False
             # This needs no lock, no free space and no intact data file.
             with open_read_only(str(log_file), False, time.monotonic, READ_SECONDS) as connection, reading(LOG.file):
@@ -247,7 +248,7 @@ class HostDirectory:
         self.log.warn(text, event="directory_kept", server=name, path=str(path))
 
     def _keep(self, path: Path) -> None:
-        if path.exists():
+        if exists(path):
             self.delete_kept()
             kept = self._rename_to_kept(path)
             text = "The data of {server} has differed from that of its group, and is kept in {path}"
@@ -256,7 +257,7 @@ class HostDirectory:
     def _rename_to_kept(self, path: Path) -> Path:
         kept = path.with_suffix(KEPT_SUFFIX)
         # A recovered group can use the same node number again.
-        kept = path.rename(path.with_suffix(f".{secrets.token_hex(4)}{KEPT_SUFFIX}") if kept.exists() else kept)
+        kept = path.rename(path.with_suffix(f".{secrets.token_hex(4)}{KEPT_SUFFIX}") if exists(kept) else kept)
         sync_directory(self.path)
         return kept
 
@@ -267,7 +268,7 @@ class HostDirectory:
     def delete_kept(self) -> None:
         """Delete the directories that were kept because their data diverged from the group's. This blocks."""
         for path in self.kept_paths():
-            if not (path / EXCLUDED_FILE).exists():
+            if not exists(path / EXCLUDED_FILE):
                 self._delete(path)
 
     def empty_trash(self) -> None:

@@ -35,6 +35,7 @@ from twisted_kv.hosts.tokens import CHARACTERS_MAX, JoinToken, parse_token
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.hosts import HostAddress, HostRow
 from twisted_kv.state_machine.members import CONTROLLERS
+from twisted_kv.storage.path_checks import exists
 from twisted_kv.storage.text_files import read_text
 from twisted_kv.transport.endpoints import TLS_MISSING, check_endpoint, loopback_only, server_endpoint
 
@@ -111,7 +112,7 @@ class HostStart:
     async def find_record(self) -> tuple[HostRecord, JoinToken | None]:
         """Return the record, and the token if one is given. A new host waits until it has a token or a request."""
         stored, path = self._directory.load(), self._directory.path
-        if stored and stored.row.state == "removed" and not any((path / s.name).exists() for s in stored.row.servers):
+        if stored and stored.row.state == "removed" and not any(exists(path / s.name) for s in stored.row.servers):
             # If the process exited, Docker, Kubernetes or systemd would keep restarting it.
             self.is_removed = True
             text = (

@@ -20,6 +20,7 @@ from twisted_kv.constants import (
 )
 from twisted_kv.memory.process_memory import LIMIT_BYTES_MIN
 from twisted_kv.storage.home_paths import expand_home
+from twisted_kv.storage.path_checks import is_file
 from twisted_kv.transport.endpoints import (
     INT_ERROR,
     check_endpoint,
@@ -139,7 +140,7 @@ def read_file(raw: Any) -> Path:
     """Return the absolute path of an existing file."""
     path = read_directory(raw)
     try:
-        found = path.is_file()
+        found = is_file(path)
     except OSError as error:  # for example, the name is too long
         raise ValueError(f"{path}: {error.strerror}") from None
     if not found:

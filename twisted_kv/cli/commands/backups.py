@@ -67,6 +67,7 @@ from twisted_kv.state_machine.keys.job_partitions import other_partitions_prefix
 from twisted_kv.state_machine.quotas import Quota
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.users import User
+from twisted_kv.storage.path_checks import exists, is_file
 
 _UNORDERED_JOBS: Final = "this backup lacks the order of the waiting jobs, which versions before 0.3 do not provide"
 _PARTLY_RESTORED: Final = "warning: this backup was taken during a restore, so it may lack keys"
@@ -257,7 +258,7 @@ def _open_output(file: str, problems: _Problems) -> Iterator[IO[str]]:
     with click.open_file(file, "w", encoding="utf-8") if file == "-" else write_atomically(file) as opened:
         yield opened
         opened.flush()
-        if problems and file != "-" and Path(file).is_file():
+        if problems and file != "-" and is_file(Path(file)):
             raise CommandRefused(f"{file} was not replaced, because the dump is incomplete: name a new file")
 
 
@@ -517,7 +518,7 @@ class _Restore:
 
     async def _begin(self, clients: CommandClients, configuration: Configuration) -> None:
         clerk, manifest, timeout = clients.clerk, self._manifest, self._timeout
-        if not (self.archive.directory / MANIFEST).exists():
+        if not exists(self.archive.directory / MANIFEST):
             raise CommandRefused(f"{self.archive.directory} was deleted meanwhile; nothing was written")
         # Raising the revisions discards every watch's history, which would disturb other applications. A partial
         # restore into the original cluster therefore skips it.

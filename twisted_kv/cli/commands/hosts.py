@@ -62,6 +62,7 @@ from twisted_kv.state_machine.hosts import BackupSettings, PlacementSettings
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.state_machine.users import NAME_PATTERN
 from twisted_kv.storage.home_paths import expand_home
+from twisted_kv.storage.path_checks import is_file
 
 SECRET_BYTES: Final = 15
 INIT_SECONDS: Final = 60.0
@@ -152,7 +153,7 @@ def init_cluster(
         raise click.UsageError("Missing option '--data': name the directory of the host on this machine.")
     if NAME_PATTERN.fullmatch(label) is None:
         raise click.BadParameter("use at most 64 letters, digits and . _ @ -", param_hint="--label")
-    if authority is not None and not all((authority / name).is_file() for name in ("ca.pem", "ca.key")):
+    if authority is not None and not all(is_file(authority / name) for name in ("ca.pem", "ca.key")):
         raise click.BadParameter(f"{authority} does not contain both ca.pem and ca.key", param_hint="--authority")
     chosen: Any = {name: value for name, value in given.items() if value is not None}
     settings = check_settings(PlacementSettings(consensus=consensus, **chosen))

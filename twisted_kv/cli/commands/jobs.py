@@ -18,6 +18,7 @@ from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, PathParameter, pass_connection_options
 from twisted_kv.errors import CommandRefused
+from twisted_kv.storage.path_checks import exists
 
 JOBS = cli.add_section("Jobs")
 EXAMPLES: Final = {"word-count": "word_count.py", "inverted-index": "inverted_index.py"}
@@ -97,7 +98,7 @@ def load_job(job: str) -> tuple[Any, Any]:
         CommandRefused: there is no such file, it fails, or it lacks a function.
     """
     path = EXAMPLES_DIRECTORY / EXAMPLES[job] if job in EXAMPLES else Path(job)
-    if not path.exists():
+    if not exists(path):
         raise CommandRefused(f"{job}: no such file; the examples are {' and '.join(EXAMPLES)}")
     sys.path.insert(0, str(path.resolve().parent))
     try:

@@ -35,6 +35,7 @@ from twisted_kv.state_machine.audit import find_broken_record, parse_record
 from twisted_kv.state_machine.controller_commands import RotateSecret
 from twisted_kv.state_machine.feature_level import RATES_LEVEL
 from twisted_kv.state_machine.users import GRACE_SECONDS_MAX, RATE_MAX, User, Users, Verifier
+from twisted_kv.storage.path_checks import exists
 from twisted_kv.transport.endpoints import TLS_MISSING
 
 ENDPOINTS_MAX = 5
@@ -98,7 +99,7 @@ def certs(
         write_error(TLS_MISSING)
         return ExitStatus.NO
     status = ExitStatus.DONE
-    if renew and not (directory / f"{certificates.AUTHORITY}.pem").exists():
+    if renew and not exists(directory / f"{certificates.AUTHORITY}.pem"):
         write_error(f"there is no authority in {directory}, so nothing can be renewed: see --out")
         return ExitStatus.NO
     try:
