@@ -212,12 +212,14 @@ def test_an_interrupted_read_ends_at_once(signum: int) -> None:
     reading, writing = os.pipe()
     process = child(
         f"""
+        import os
         from twisted_kv.cli.command_runner import call_interruptibly
 
         file = open({reading}, "rb", buffering=0)
 
         def read():
-            print("reading", flush=True)
+            # After print(), Python would not handle a signal that has already arrived before it blocks.
+            os.write(1, b"reading\\n")
             return file.read(1)
 
         call_interruptibly(read)

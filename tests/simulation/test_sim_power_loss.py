@@ -1,6 +1,7 @@
 """Power failures while a directory is opened: unsynced names may be lost, and the next start handles this."""
 
 import os
+from contextlib import ExitStack, closing
 from functools import partial
 from random import Random
 
@@ -86,9 +87,11 @@ def test_a_program_that_syncs_no_names_is_detected(tmp_path, monkeypatch):
         path = tmp_path / str(seed) / "r"
 
         def opened_at_last(path=path):
-            made = opened(path)
-            sync(str(path))  # the power fails here at the latest
-            return made
+            with ExitStack() as held:
+                made = held.enter_context(closing(opened(path)))
+                sync(str(path))  # the power fails here at the latest
+                held.pop_all()
+                return made
 
         dice = Random(seed)
         dice.random()
