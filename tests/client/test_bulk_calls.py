@@ -298,6 +298,7 @@ def test_many_large_values_are_written_and_read_on_a_narrow_link(tmp_path) -> No
     assert ended == [None]
     setup.cluster.hub.set_conditions("far", *setup.cluster.groups[100], Conditions(bytes_per_second=70e3))
     assert len(setup.wait(clerk.get_many(map(str, range(250))))) == 250
+    setup.end()
 
 
 @pytest.mark.slow
@@ -307,6 +308,7 @@ def test_large_values_that_need_nearly_all_of_their_timeout_together_are_all_sen
     setup.wait(clerk.put("{tag}", ""))
     setup.cluster.hub.set_conditions("far", *setup.cluster.groups[100], Conditions(bytes_per_second=1.2e6))
     assert setup.wait(clerk.put_many({f"{{tag}}{number}": "x" * 600_000 for number in range(17)})) is None
+    setup.end()
 
 
 @pytest.mark.slow

@@ -24,7 +24,9 @@ def test_a_leader_stays_if_the_round_trip_is_set(tmp_path, consensus, settings, 
     assert (len(harness.cluster.checker.elections) == before) is is_stable
     if is_stable:
         assert harness.wait(harness.clerk.put("k", "v")) is None
-        harness.end()
+    else:
+        harness.cluster.hub.conditions = Conditions()
+    harness.end()
 
 
 @pytest.mark.slow
