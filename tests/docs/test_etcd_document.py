@@ -137,7 +137,8 @@ def test_a_user_logs_in_over_tls(tmp_path: Path) -> None:
                 with urllib.request.urlopen(request, timeout=SECONDS_MAX, context=trusted) as answer:
                     return json.load(answer)
             except urllib.error.HTTPError as error:
-                return json.load(error)["message"]
+                with error:
+                    return json.load(error)["message"]
 
         token = ask("auth/authenticate", name="patroni", password=secret)["token"]
         assert "header" in ask("kv/put", token, key=b64("/service/demo/leader"), value=b64("one"))

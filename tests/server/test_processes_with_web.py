@@ -37,7 +37,8 @@ def get(port: int, path: str) -> tuple[int, str]:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=TIMEOUT_SECONDS) as answer:
             return answer.status, answer.read().decode()
     except urllib.error.HTTPError as error:
-        return error.code, error.read().decode()
+        with error:
+            return error.code, error.read().decode()
     except OSError:
         return 0, ""
 
@@ -130,7 +131,8 @@ def test_the_console_of_a_group_with_tls_shows_keys(real_servers: RealServers) -
             with urllib.request.urlopen(request, context=context, timeout=TIMEOUT_SECONDS) as answer:
                 return [line["key"] for line in json.load(answer)["keys"]]
         except urllib.error.HTTPError as error:
-            return error.code
+            with error:
+                return error.code
 
     ports, webs = free_ports(2), free_ports(2)
     controllers, members = (f"tls:127.0.0.1:{port}" for port in ports)
