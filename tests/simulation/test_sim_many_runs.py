@@ -1,7 +1,6 @@
 """Runs of many seeds, in one process or several, until they are no longer wanted."""
 
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -127,12 +126,11 @@ def test_workers_end_with_the_main_process():
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) as process:
         process.stdout.readline()
         with open(f"/proc/{process.pid}/task/{process.pid}/children") as file:
-            children = [os.pidfd_open(int(child)) for child in file.read().split()]
+            outputs = [os.readlink(f"/proc/{child}/fd/1") for child in file.read().split()]
+        pipe = os.readlink(f"/proc/self/fd/{process.stdout.fileno()}")
         process.kill()
-    assert len(children) >= 2
-    for child in children:
-        assert select.select([child], [], [], 60)[0], "a worker continues without the main process"
-        os.close(child)
+        assert len(outputs) >= 2 and {*outputs} == {pipe}
+        process.communicate(timeout=60)  # the pipe stays open until all workers have ended
 
 
 def test_ignored_signals_stay_ignored():
