@@ -68,7 +68,8 @@ def _has_reader(code: CodeType, name: str, is_global: bool, idle: list[int]) -> 
     constants = code.co_consts
     for index in [index for index, each in enumerate(constants) if isinstance(each, CodeType)]:
         functions = sys.getrefcount(constants[index]) - sys.getrefcount(_UNUSED_CODE[0])
-        reads = name in (constants[index].co_names if is_global else constants[index].co_freevars)
+        # The variable of a comprehension is local, even in a module.
+        reads = name in constants[index].co_freevars or (is_global and name in constants[index].co_names)
         if reads and functions > idle.count(id(constants[index])):
             return True
         if _has_reader(constants[index], name, is_global, idle):
