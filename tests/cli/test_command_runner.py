@@ -218,7 +218,7 @@ def test_an_interrupted_read_ends_at_once(signum: int) -> None:
         file = open({reading}, "rb", buffering=0)
 
         def read():
-            # After print(), Python would not handle a signal that has already arrived before it blocks.
+            # Python checks for signals after os.write(), but not between print() and the read.
             os.write(1, b"reading\\n")
             return file.read(1)
 

@@ -20,6 +20,7 @@ import twisted_kv
 from twisted_kv.simulation.runner.many_runs import merge_ranges, run_seeds, seed_ranges
 from twisted_kv.simulation.runner.reports import Report
 from twisted_kv.simulation.runner.summary import Tally
+from twisted_kv.storage.path_checks import exists
 
 _RECORD_START: Final = '{"program"'
 RUNS_PER_RECORD: Final = 50
@@ -63,9 +64,9 @@ def read(file: Path) -> list[CampaignRecord]:
     Raises:
         CampaignError: a line is no record, or the file cannot be read.
     """
-    if not file.exists():
-        return []
     try:
+        if not exists(file):
+            return []
         text = file.read_text(encoding="utf-8")
         complete_lines = text[: text.rfind("\n") + 1]
         # An incomplete line will be deleted, so it must be the beginning of a record.
@@ -155,7 +156,7 @@ class Campaign:
 
     def _remove_partial_line(self) -> None:
         """Remove an incomplete last line."""
-        if self._file.exists():
+        if exists(self._file):
             text = self._file.read_bytes()
             if not text.endswith(b"\n"):
                 self._file.write_bytes(text[: text.rfind(b"\n") + 1])
