@@ -370,6 +370,12 @@ def test_nothing_is_unpickled_or_evaluated() -> None:
         assert not [(call, line) for call, line in source_of(module).calls if call in evaluating], module
 
 
+def test_an_inaccessible_path_is_not_taken_for_a_missing_one() -> None:
+    """``Path.exists`` and ``Path.is_file`` return False after any error. Use ``storage.path_checks`` instead."""
+    callers = {name for name, path in MODULES.items() if re.search(rb"\.(exists|is_file)\(\)", path.read_bytes())}
+    assert callers == {"twisted_kv.pytest_plugin"}  # it only looks for the tests' directories
+
+
 def test_the_login_of_perspective_broker_is_not_used() -> None:
     """Its challenge comes from ``random``, its answer is MD5, and both are compared by ``==``."""
     stock = {"respond", "checkMD5Password", "IUsernameMD5Password", "IUsernameHashedPassword", "IUsernamePassword"}
