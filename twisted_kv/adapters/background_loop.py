@@ -264,7 +264,7 @@ def _on_exit() -> None:
 
 @cache
 def _watch_exit_of_worker(pid: int) -> None:
-    """Call ``_on_exit`` at the end of a process of ``multiprocessing``, which forgets inherited functions of atexit."""
+    """Call ``_on_exit`` when a ``multiprocessing`` child ends. Such a child discards inherited ``atexit`` handlers."""
     if "multiprocessing" in sys.modules:
         from multiprocessing import parent_process, util
 

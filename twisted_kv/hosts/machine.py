@@ -19,7 +19,7 @@ from twisted_kv.storage.disk_executor import PROBE_BYTES, ThreadDisk, sync_data
 
 
 def count_cores(root: Path = Path("/")) -> int:
-    """Return the number of usable cores, limited by any cgroup quota such as ``docker --cpus``."""
+    """Return the number of usable cores, or ``PYTHON_CPU_COUNT``, limited by any cgroup quota (``docker --cpus``)."""
     counts = [os.process_cpu_count() or 1]
     for file in find_cgroup_files(root, "cpu", ["cpu.cfs_quota_us"], ["cpu.max"]):
         with suppress(OSError, ValueError):  # without a quota, version 2 writes "max", and version 1 writes -1
