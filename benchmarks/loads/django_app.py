@@ -61,6 +61,8 @@ def run_our_worker(threads: int, tasks: int) -> None:
 def run_rq_worker(kind: str, tasks: int) -> None:
     """Run an RQ worker until the queue is empty."""
     worker = import_module("django_rq").get_worker(job_class="django_tasks_rq.Job", worker_class=f"rq.{kind}")
+    # With RQ 3.1 and redis-py 8.2, stopping the thread that listens for commands can take a minute, which would count.
+    worker.subscribe = lambda: None
     worker.work(burst=True, logging_level="WARNING")
     assert worker.queues[0].count == worker.queues[0].failed_job_registry.count == 0
 
