@@ -1,7 +1,5 @@
 """Paxos phases 1 and 2, as the acceptor answers them."""
 
-import pytest
-
 from tests.consensus.paxos_single_node import START, Node, restored, select, value
 from twisted_kv.consensus.paxos.messages import (
     Accept,
@@ -14,7 +12,7 @@ from twisted_kv.consensus.paxos.messages import (
     SlotsCompacted,
 )
 from twisted_kv.consensus.settings import CoreSettings
-from twisted_kv.consensus.types import DiskFull, HardState, Position, Restored, SnapshotInstalled
+from twisted_kv.consensus.types import DiskFull, HardState, Position, Restored
 
 
 def test_a_promise_contains_the_accepted_entries_from_a_slot_on():
@@ -64,43 +62,6 @@ def test_a_slot_is_accepted_although_earlier_ones_are_missing():
     node = Node()
     assert node.step(Accept(2, 1, 1002, 0, (value(2, 1002), value(5, 1002)))) == [Accepted(1, 2, 1002, (2, 5), 0)]
     assert node.step(Accept(2, 1, 1002, 0, (value(1, 1002),))) == [Accepted(1, 2, 1002, (1,), 2)]
-
-
-def accept_large(node: Node, slot: int, chosen: int) -> bool:
-    """Propose an entry of about 1,000 bytes, and return whether the node acknowledges it."""
-    return bool(select(Accepted, node.step(Accept(2, 1, 1002, chosen, (value(slot, 1002, bytes(1000)),)))))
-
-
-@pytest.mark.parametrize(("log_bytes_max", "accepted"), [(1000, 5), (2000, 10), (-1, 30)])
-def test_the_log_of_a_member_that_lacks_chosen_entries_is_bounded(log_bytes_max, accepted):
-    node = Node(settings=CoreSettings(log_bytes_max=log_bytes_max))
-    assert sum(accept_large(node, slot, chosen=slot - 1) for slot in range(2, 32)) == accepted
-    assert len([*node.core.slots.entries_from(1)]) == accepted
-
-
-def test_a_full_log_accepts_a_proposal_that_the_leader_repeats():
-    """The leader has found no quorum without this member."""
-    node = Node(settings=CoreSettings(log_bytes_max=100))
-    assert [accept_large(node, slot, chosen=1) for slot in (2, 3, 4, 3, 4, 5)] == [
-        True,
-        False,
-        False,
-        True,
-        True,
-        False,
-    ]
-
-
-def test_a_full_log_accepts_new_proposals_if_no_chosen_entry_is_missing():
-    node = Node(settings=CoreSettings(log_bytes_max=100))
-    assert all(accept_large(node, slot, chosen) for slot, chosen in [(1, 0), (2, 1), (4, 2), (5, 2)])
-
-
-def test_a_snapshot_makes_room_in_a_full_log():
-    node = Node(settings=CoreSettings(log_bytes_max=100))
-    assert accept_large(node, 2, chosen=1) and not accept_large(node, 3, chosen=2)
-    node.step(SnapshotInstalled(2, 1002))
-    assert accept_large(node, 4, chosen=3)
 
 
 def test_a_higher_ballot_replaces_the_accepted_entry_and_a_lower_one_is_refused():

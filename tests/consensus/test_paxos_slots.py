@@ -45,15 +45,6 @@ def test_compaction_keeps_later_entries():
     assert slots.take_unsaved() == (entry(6),)
 
 
-def test_the_size_follows_restored_replaced_and_compacted_entries():
-    slots = Slots(entries=[entry(1, size=100), entry(2, size=200)])
-    slots.put(entry(2, 2002, 300))
-    slots.put(entry(5, size=400))
-    assert slots.size == sum(map(slots.size_of, (1, 2, 5)))
-    slots.compact(Position(3, 2002))
-    assert slots.size == slots.size_of(5)
-
-
 def test_compaction_may_go_beyond_the_last_entry():
     slots = Slots(entries=[entry(1)])
     slots.compact(Position(9, 3003))

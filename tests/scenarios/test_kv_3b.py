@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from tests.scenarios.kv_lab import GID, LOG_BYTES_MAX, KvLab, Workload, generic
-from twisted_kv.replica.log.snapshots import EXPIRED, Snapshots
 from twisted_kv.transport.protocol import PEER_ROWS
 
 SNAPSHOT_BYTES_MAX = 500
@@ -71,42 +70,6 @@ def test_snapshot_unreliable_recover_concurrent_partition_linearizable_3b(tmp_pa
     """
     workload = Workload(15, 7, True, True, True, LOG_BYTES_MAX, random_keys=True, seconds=4.0, calls_min=500)
     assert generic(tmp_path, consensus, workload).attempts[PEER_ROWS] > 0
-
-
-@pytest.mark.slow
-def test_a_paxos_server_without_a_snapshot_keeps_its_log_small_and_still_completes_a_majority(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Not from the course. Fails if a server accepts all proposals beyond a gap, or none once its log is full."""
-
-    async def expired(*_: object) -> object:
-        return EXPIRED
-
-    lab = KvLab(tmp_path, 3, LOG_BYTES_MAX, consensus="paxos")
-
-    async def scenario(lab: KvLab) -> None:
-        first, second, third = map(lab.server, lab.nodes)
-        clerk = lab.clerk()
-
-        async def put(count: int) -> None:
-            for number in range(count):
-                await lab.recorded(clerk, "put", str(number), 100 * "x")
-
-        await lab.lead(GID, 1)
-        lab.partition([first, second], [third])
-        await put(50)
-        with monkeypatch.context() as patch:
-            patch.setattr(Snapshots, "page", expired)
-            lab.heal()
-            await lab.sleep(0.5)
-            await put(100)
-            assert 4 * LOG_BYTES_MAX < lab.raft_state_bytes(GID, 3) <= 8 * LOG_BYTES_MAX
-            lab.partition([first, third], [second])
-            await put(5)
-        await lab.sleep(2.0)
-        assert lab.raft_state_bytes(GID, 3) < 4 * LOG_BYTES_MAX
-
-    lab.run_checked(scenario)
 
 
 @pytest.mark.slow

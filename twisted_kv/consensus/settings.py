@@ -11,7 +11,7 @@ from twisted_kv import constants
 
 
 class CoreSettings(msgspec.Struct, frozen=True):
-    """Settings that must be equal on all members of a group, except for ``log_bytes_max``.
+    """Settings that must be equal on all members of a group.
 
     Attributes:
         heartbeat_ticks: the interval at which a leader sends heartbeats.
@@ -23,8 +23,6 @@ class CoreSettings(msgspec.Struct, frozen=True):
         entry_bytes_max: the maximum size of the commands in one entry. A single larger command gets its own entry.
         committed_bytes_max: the maximum size of the entries to apply in one Ready, so that applying never blocks the
             reactor for long.
-        log_bytes_max: the size at which the driver compacts the log, or -1 for never. Paxos derives from it how much a
-            lagging member accepts.
     """
 
     heartbeat_ticks: int = constants.HEARTBEAT_TICKS
@@ -34,7 +32,6 @@ class CoreSettings(msgspec.Struct, frozen=True):
     append_bytes_max: int = 256 * constants.KIB
     entry_bytes_max: int = constants.ENTRY_BYTES_MAX
     committed_bytes_max: int = constants.APPLY_BYTES_MAX
-    log_bytes_max: int = -1
 
     def __post_init__(self) -> None:
         assert 0 < self.heartbeat_ticks < self.election_ticks

@@ -188,9 +188,7 @@ def _open_parts(
     memory: ProcessMemory,
 ) -> Iterator[MemberParts]:
     """Yield a member's parts, using real disks. If the member fails to start, close its directory and disks."""
-    core = CORES[settings.consensus]
-    log_bytes_max = _fit(settings.log_bytes_max, LOG_BYTES_MAX_DEFAULT, memory, LOG_DIVISOR)
-    core_settings = msgspec.structs.replace(settings_for(settings.round_trip_ms / 1000), log_bytes_max=log_bytes_max)
+    core, core_settings = CORES[settings.consensus], settings_for(settings.round_trip_ms / 1000)
     directory, random = directory or open_directory(str(settings.data)), fresh_random()
     log_disk, read_disk = choose_disks(str(settings.data), reactor, 2)
     data_disk = disk_for_long_work(reactor, log_disk)
@@ -213,7 +211,7 @@ def _open_parts(
             codec=core.codec,
             consensus=settings.consensus,
             machine=machine,
-            log_bytes_max=log_bytes_max,
+            log_bytes_max=_fit(settings.log_bytes_max, LOG_BYTES_MAX_DEFAULT, memory, LOG_DIVISOR),
             raises_level=True,
             joins=settings.joins,
             election_ticks=core_settings.election_ticks,

@@ -6,8 +6,6 @@ follow the save, so promises and accepted values survive a crash).
 
 from __future__ import annotations
 
-from typing import Final
-
 from twisted_kv.consensus.leadership import has_active_leader
 from twisted_kv.consensus.paxos import learner
 from twisted_kv.consensus.paxos.messages import (
@@ -24,9 +22,6 @@ from twisted_kv.consensus.paxos.promise import become_follower
 from twisted_kv.consensus.paxos.roles import Follower, Learner
 from twisted_kv.consensus.paxos.state import State
 from twisted_kv.consensus.types import DiskFull, Entry, NodeID
-
-FULL_LOG_TIMES: Final = 5
-"""The log of a lagging member is full at this multiple of ``log_bytes_max``."""
 
 
 def handle_prepare(state: State, role: object, message: Prepare) -> None:
@@ -74,9 +69,6 @@ def handle_accept(state: State, role: Follower | Learner, message: Accept) -> No
     if message.chosen < slots.boundary.index:
         state.outbox.append(SlotsCompacted(state.node, message.sender, state.ballot, slots.boundary))
         return
-    if _should_ignore(state, message):
-        state.ignored_up_to = message.entries[-1].index
-        return
     for entry in message.entries:
         index = entry.index
         is_chosen = index <= state.commit or index in state.learned_slots
@@ -108,18 +100,6 @@ def record_leader_contact(state: State, role: Follower | Learner, leader: NodeID
     """Record the leader, and reset the election timer. Only the leader's messages and a promise reset it."""
     role.leader = leader
     state.elapsed = 0
-
-
-def _should_ignore(state: State, message: Accept) -> bool:
-    """Return whether to treat new proposals as lost, because this node lacks chosen entries and its log is full.
-
-    The log cannot be compacted beyond a gap, so it would otherwise grow for as long as the node waits for a snapshot.
-    The leader repeats only proposals that have found no quorum. These are accepted, so that the group stays available.
-    """
-    is_full = 0 <= FULL_LOG_TIMES * state.settings.log_bytes_max < state.slots.size
-    if not is_full or not message.entries:
-        return False
-    return _update_accepted_up_to(state) < message.chosen and message.entries[0].index > state.ignored_up_to
 
 
 def _update_accepted_up_to(state: State) -> int:

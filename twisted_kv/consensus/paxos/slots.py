@@ -22,17 +22,15 @@ class Slots:
 
     Attributes:
         last: the highest slot ever filled, or the boundary's index.
-        size: the size of all entries in bytes.
     """
 
-    __slots__ = ("_entries", "_sizes", "_unsaved", "boundary", "last", "size")
+    __slots__ = ("_entries", "_sizes", "_unsaved", "boundary", "last")
 
     def __init__(self, boundary: Position = _START, entries: Iterable[Entry] = ()) -> None:
         self.boundary = boundary
         self._entries = {entry.index: entry for entry in entries}
         self._sizes = {index: entry_bytes(entry) for index, entry in self._entries.items()}
         self.last = max(self._entries, default=boundary.index)
-        self.size = sum(self._sizes.values())
         self._unsaved: dict[int, Entry] = {}
 
     def get(self, index: int) -> Entry | None:
@@ -72,9 +70,7 @@ class Slots:
         index = entry.index
         assert index > self.boundary.index, "compacted slots are chosen"
         self._entries[index] = self._unsaved[index] = entry
-        size = entry_bytes(entry)
-        self.size += size - self._sizes.get(index, 0)
-        self._sizes[index] = size
+        self._sizes[index] = entry_bytes(entry)
         self.last = max(self.last, index)
 
     def compact(self, place: Position) -> None:
@@ -82,7 +78,7 @@ class Slots:
         assert place.index > self.boundary.index
         for index in range(self.boundary.index + 1, min(place.index, self.last) + 1):
             if self._entries.pop(index, None) is not None:
-                self.size -= self._sizes.pop(index)
+                del self._sizes[index]
                 self._unsaved.pop(index, None)
         self.boundary = place
         self.last = max(self.last, place.index)

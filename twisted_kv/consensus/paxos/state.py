@@ -22,7 +22,6 @@ class State(CoreState[RoleState]):
         accepted_up_to: the slot up to which all slots are chosen or accepted in the current ballot.
         commit_source: the node that reported ``known_commit``, and has the values up to there.
         waited: the number of ticks without progress while chosen entries are missing.
-        ignored_up_to: the highest slot whose proposal was ignored because the log was full.
         min_needed_slot: the lowest slot that any member still needs.
         epoch_start: the slot of the entry that started this epoch.
         reported, reported_ballot: a slot that other nodes know to be chosen, and a ballot that a majority had promised.
@@ -33,7 +32,6 @@ class State(CoreState[RoleState]):
         "ballot",
         "commit_source",
         "epoch_start",
-        "ignored_up_to",
         "learned_slots",
         "min_needed_slot",
         "reported",
@@ -63,7 +61,6 @@ class State(CoreState[RoleState]):
         self.learned_slots: set[int] = set()
         self.commit_source = NOBODY
         self.waited = 0
-        self.ignored_up_to = 0
         self.min_needed_slot = 1
         self.epoch_start = restored.epoch_start.index
         self.reported, self.reported_ballot = restored.reported.index, restored.reported.term

@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from msgspec.structs import replace
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
@@ -240,8 +239,7 @@ class MemberFactory:
                 self._world.reach("torn write-ahead log harmless")
             if member.replica is None:  # a group waits for the controllers before it can elect a leader
                 self._checker.boots[spec.name] = self._checker.now()
-            settings = replace(self._options.knobs.settings, log_bytes_max=self._options.log_bytes_max)
-            core = kind.make(node, voters, restored, random, applied=applied, settings=settings)
+            core = kind.make(node, voters, restored, random, applied=applied, settings=self._options.knobs.settings)
             return ObservedCore(
                 core, observed, applied, clock, lambda: member.replica, on_proposed, restored.epoch_start.index
             )

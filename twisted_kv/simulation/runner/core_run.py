@@ -103,7 +103,6 @@ def draw_settings(random: Random, plan: CorePlan) -> ClusterSettings:
         append_bytes_max=one_of(random, (1, 1, 100, 1 << 20)) if extreme else 1 << 20,
         entry_bytes_max=one_of(random, (1, 1, 20, 1 << 20)) if extreme else 1 << 20,
         committed_bytes_max=one_of(random, (1, 100, 1 << 22)) if extreme else 1 << 22,
-        log_bytes_max=40 if extreme else -1,
     )
     return ClusterSettings(
         member_count=one_of(random, plan.sizes),
