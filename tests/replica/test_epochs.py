@@ -2,14 +2,16 @@
 
 import pytest
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail
 
 from tests.replica.changing_group import ChangingGroup
 from twisted_kv.consensus.paxos.messages import Accept
 from twisted_kv.consensus.raft.messages import Append
 from twisted_kv.consensus.types import Entry, Position
+from twisted_kv.interfaces import LostAnswer
 from twisted_kv.state_machine.commands import Done, SetMembers
 from twisted_kv.state_machine.members import GroupMember, Membership
+from twisted_kv.transport.protocol import PEER_HELLO, PEER_ROWS
 
 
 @pytest.mark.slow
@@ -55,6 +57,25 @@ def test_a_snapshot_is_installed_only_with_the_members_of_its_source(make_group,
     group.network.deaf.clear()
     group.advance(3)
     assert member.stats.snapshots_installed and member.record.members.find(4) is not None
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos"])
+def test_a_lost_handshake_does_not_discard_a_fetched_snapshot(make_group, monkeypatch, consensus):
+    group = ChangingGroup(make_group(consensus=consensus, log_bytes_max=1)).group
+    behind = next(node for node in group.members if node != group.leader())
+    member, verbs = group.members[behind], []
+    call = member.parts.network.call
+
+    def lose_the_first_handshake_after_rows(endpoint, verb, *rest):
+        verbs.append(verb)
+        return fail(LostAnswer("lost")) if verbs[-2:] == [PEER_ROWS, PEER_HELLO] else call(endpoint, verb, *rest)
+
+    monkeypatch.setattr(member.parts.network, "call", lose_the_first_handshake_after_rows)
+    group.network.cut.add(f"e{behind}")
+    group.put(5)
+    group.network.cut.clear()
+    group.advance(1)
+    assert (member.stats.snapshots_installed, member.stats.snapshots_failed) == (1, 0)
 
 
 def test_a_change_that_was_made_from_other_members_has_no_effect(make_group):

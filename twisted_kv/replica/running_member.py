@@ -49,6 +49,8 @@ CLAIM_SECONDS: Final = 1.0
 """How long a group that has just started waits for the controllers to confirm that it still owns its gid."""
 DISK_SPARE_BYTES: Final = 16 * MIB
 """The reserved disk space is restored only if this much remains free. Otherwise saves would soon fail again."""
+HANDSHAKE_ATTEMPTS: Final = 3
+"""How often the source of a snapshot is asked for the group's members. A failure discards the whole snapshot."""
 
 
 class IServer(Protocol):
@@ -301,8 +303,10 @@ class RunningMember:
         return ensureDeferred(self._learn_members(endpoint))
 
     async def _learn_members(self, endpoint: str) -> bool:
-        hello, own = await self._server.handshakes.ask(endpoint), self._record.members
-        found = None if hello is None else hello.membership
+        for _ in range(HANDSHAKE_ATTEMPTS):
+            if (hello := await self._server.handshakes.ask(endpoint)) is not None:
+                break
+        found, own = None if hello is None else hello.membership, self._record.members
         # A later epoch is entered after the next message of the leader, which cancels the snapshot anyway.
         if found is None or found.members.identity != own.identity or found.members.epoch > own.epoch:
             return False
