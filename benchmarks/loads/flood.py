@@ -86,7 +86,10 @@ async def run_overload(reactor: Any, task: OverloadTask) -> str:
     clerks = [Clerk(list(task.endpoints), reactor) for _ in range(task.connections)]
     rng = Random(task.seed)
     value = "v" * task.value_bytes
-    steps = [Workload(clerk, rng, task.keys, value, task.timeout_seconds).step_of(task.workload) for clerk in clerks]
+    steps = [
+        Workload(clerk, rng, task.keys, value, task.timeout_seconds, task.callers).step_of(task.workload)
+        for clerk in clerks
+    ]
     call_log = CallLog()
     stopped: list[bool] = []
     issued = 0

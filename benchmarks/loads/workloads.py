@@ -10,26 +10,31 @@ from twisted.internet.defer import Deferred, ensureDeferred
 
 from benchmarks.loads.closed_loop import key
 from twisted_kv import Clerk, Increment
+from twisted_kv.state_machine.keys.job_partitions import PARTITIONS_MAX
 
-PARTITIONS: Final = 64
+CALLERS_PER_PARTITION: Final = 8
+"""With a fixed number of partitions, more callers would share more requests, which looks like superlinear scaling."""
 WORKLOADS: Final = {
     "put": "a write of a random key",
     "transaction": "a transaction that increments two random keys",
-    "job": f"a job is added, taken and finished, in one queue with {PARTITIONS} partitions",
+    "job": f"a job is added, taken and finished, in one queue with a partition per {CALLERS_PER_PARTITION} callers",
     "mix": "60% gets, 20% puts, 8% reads of five keys, 4% transactions, 4% jobs, 2% locks and 2% puts with a scan",
 }
 _MIX: Final = {"get": 60, "put": 20, "get_many": 8, "transaction": 4, "job": 4, "lock": 2, "scan": 2}
 
 
 class Workload:
-    """The steps of one Clerk on ``keys`` random keys. Each public method starts one step."""
+    """The steps of one Clerk's ``callers`` on ``keys`` random keys. Each public method starts one step."""
 
-    def __init__(self, clerk: Clerk, random: Random, keys: int, value: str, timeout_seconds: float) -> None:
+    def __init__(
+        self, clerk: Clerk, random: Random, keys: int, value: str, timeout_seconds: float, callers: int
+    ) -> None:
         self._clerk = clerk
         self._random = random
         self._keys = keys
         self._value = value
         self._timeout = timeout_seconds
+        self._partitions = min(max(1, callers // CALLERS_PER_PARTITION), PARTITIONS_MAX)
         self._queue: Any = None
 
     def step_of(self, name: str) -> Callable[[], Deferred[Any]]:
@@ -67,7 +72,7 @@ class Workload:
         return int(self._random.random() * self._keys)
 
     async def _job(self) -> None:
-        self._queue = self._queue or self._clerk.queue("benchmark", ttl=60, partitions=PARTITIONS)
+        self._queue = self._queue or self._clerk.queue("benchmark", ttl=60, partitions=self._partitions)
         await self._queue.put(self._value)
         async with await self._queue.next():
             pass

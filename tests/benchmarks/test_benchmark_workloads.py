@@ -15,7 +15,7 @@ def test_a_workload_uses_all_groups_and_leaves_no_job(name):
         clerk, inner = cluster.clerk(), cluster._open_cluster
         cluster.pass_time(1)
         before = {gid: inner.replica(cluster.leader(gid)).applied for gid in cluster.groups}
-        step = Workload(clerk, Random(1), 100, "v", 10.0).step_of(name)
+        step = Workload(clerk, Random(1), 100, "v", 10.0, callers=512).step_of(name)
         for _ in range(60):
             cluster.run(step())
         assert all(inner.replica(cluster.leader(gid)).applied > before[gid] + 2 for gid in cluster.groups)
