@@ -42,7 +42,7 @@ from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import Cursor, RowKey
 from twisted_kv.state_machine.runs import Run
-from twisted_kv.transport import protocol
+from twisted_kv.transport import chunks, protocol
 from twisted_kv.transport.protocol import Hello, PeerStep, RowsRequest, Who
 
 pytestmark = pytest.mark.process
@@ -358,6 +358,10 @@ async def test_invalid_input_does_no_harm(tmp_path):
         for verb in VERBS:
             calls = [(verb, body) for body in bodies()]
             for answer in await harness.call(harness.node, *calls):
+                if verb == protocol.PEER_ROWS and isinstance(answer, tuple):
+                    # Some of these requests are valid, and the writer has made the snapshot too large for one message.
+                    assert answer[1] > chunks.PART_BYTES, answer
+                    continue
                 refused = isinstance(answer, pb.RemoteError) and answer.remoteType == b"twisted_kv.errors.BadRequest"
                 assert (
                     refused if verb in REFUSED_BY_ERROR and not isinstance(answer, bytes) else isinstance(answer, bytes)
