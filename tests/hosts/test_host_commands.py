@@ -72,6 +72,21 @@ def test_the_end_of_a_removal(monkeypatch, overviews, expected, text):
     assert result.return_value == expected and text in result.output
 
 
+@pytest.mark.parametrize(("seen_after", "ends_after"), [(0, 0), (3, 3), (99, 10), (None, 0)])
+def test_the_wait_for_a_recovered_group_ends_when_it_is_seen_and_never_fails(seen_after, ends_after):
+    async def prepared():
+        if seen_after is None:
+            raise BadRequest("refused")
+        return three_hosts(roles=("leader" if clock.seconds() >= seen_after else "unknown", "unknown", "unknown"))
+
+    clock, ended = Clock(), []
+    admin = HostAdmin(None, None, clock, 10)
+    admin.overview = prepared
+    ensureDeferred(admin.wait_for_leaders({1})).addCallback(lambda _: ended.append(clock.seconds()))
+    clock.pump([1] * 20)
+    assert ended == [ends_after]
+
+
 @pytest.mark.parametrize("option", ["--replace-after", "--balance-after"])
 def test_a_time_that_no_message_can_carry_is_refused(option):
     """The host would store it before it sends it, and then fail at each start."""

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
-from twisted.internet.defer import fail, succeed
+from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 
-from twisted_kv.errors import BadRequest, NotAuthorized, Unavailable
+from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.hosts.backup_schedule import BackupSchedule
 from twisted_kv.hosts.messages import (
     HOST_REPORTS,
@@ -43,18 +43,7 @@ from twisted_kv.state_machine.hosts import (
     PlacementSettings,
     ServerRow,
 )
-from twisted_kv.state_machine.members import GroupMember, MembersReport, encode_report
-from twisted_kv.transport.protocol import (
-    ADM_HOSTS,
-    ADM_LOAD,
-    ADM_MEMBERS,
-    ANSWERS,
-    HOST_REPORT,
-    HOSTS_REQUESTS,
-    Busy,
-    GroupLoad,
-    HostsRequest,
-)
+from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, HOST_REPORT, HOSTS_REQUESTS, Busy, HostsRequest
 
 ADDRESS = HostAddress("tcp", "kv2", 7000)
 OTHER = replace(ADDRESS, host="kv3")
@@ -71,7 +60,7 @@ class Leader(HostRegistry):
         member = SimpleNamespace(parts=SimpleNamespace(clock=clock), context=context, peers={1: ""})
         self.clock, self.observer, self.is_outrun = (
             clock,
-            ClusterObserver(self.machine, dict, lambda *_: fail(Unavailable("silent")), clock, clock.seconds),
+            ClusterObserver(self.machine, dict, None, clock, clock.seconds),
             False,
         )
         self.schedule = BackupSchedule(take_backup, clock.seconds)
@@ -123,22 +112,6 @@ def test_several_hosts_are_removed_together_or_not_at_all():
             leader.remove(names)
         assert {row.state for row in leader.machine.hosts.hosts.values()} == {"active"}
     assert leader.remove("a kv2 b") == {"a": "leaving", "b": "leaving", "c": "active"}
-
-
-@pytest.mark.parametrize("members", [(2,), (1, 2)])
-def test_a_removal_is_refused_only_after_the_groups_were_asked_again(members):
-    """The last round came before the recovery that has left the group without its server on the lost host."""
-    leader = Leader(
-        HostRow("a", "", ADDRESS, servers=(ServerRow(1, 1, 1),)), HostRow("b", "", OTHER, servers=(ServerRow(1, 2, 1),))
-    )
-    report = MembersReport(voters=tuple(GroupMember(node, f"i{node}", f"e{node}") for node in members), leader=2)
-    answers = {ADM_MEMBERS: Done(encode_report(report)), ADM_LOAD: GroupLoad(0, 0, False, ())}
-    leader.observer._call_leader = lambda endpoints, verb, *_: succeed(answers[verb])
-    if 1 in members:
-        with pytest.raises(BadRequest, match="no other host could take group-1-1"):
-            leader.remove("a")
-    else:
-        assert leader.remove("a") == {"a": "leaving", "b": "active"}
 
 
 def test_silence_of_half_of_the_hosts_needs_an_administrator_once_it_has_lasted():

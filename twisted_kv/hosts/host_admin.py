@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
+from contextlib import suppress
 from math import inf
 from random import Random
 from typing import Any, Final
@@ -212,6 +213,15 @@ class HostAdmin:
                 return overview
             on_progress(overview)
             await deferLater(self._clock, POLL_SECONDS)
+
+    async def wait_for_leaders(self, gids: Set[int]) -> None:
+        """Wait until the controllers have seen a leader in each of these groups, but no longer than the timeout."""
+
+        def are_led(overview: Overview) -> bool:
+            return gids <= {each.gid for host in overview.hosts for each in host.servers if each.role == "leader"}
+
+        with suppress(KVError):
+            await self.wait(are_led, lambda _: None, self._seconds)
 
     async def _request_for_hosts(self, action: Any, hosts: Sequence[str]) -> Overview:
         """Send a request for several hosts. A leader too old to report token IDs gets one request per host."""

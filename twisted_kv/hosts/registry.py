@@ -325,10 +325,9 @@ class HostRegistry(Handlers):
         check_groups(request.groups, len(self._machine.history[-1].shards))
         if request.action == "list" and request.groups is not None:
             return as_answer(replace(self.overview(), groups_plan=plan_groups(self._observer.layout(), request.groups)))
-        if request.maintenance_seconds or (request.action == "remove" and self._find_obstacle(request)):
+        if request.maintenance_seconds:
             async with self.deciding:
-                # Since the last round, another host may have stopped, or a group may have been recovered.
-                await self._observer.observe()
+                await self._observer.observe()  # another host may have stopped since the last round
                 refusal = await self._make_change(request)
         else:
             refusal = await self._make_change(request)
@@ -361,7 +360,7 @@ class HostRegistry(Handlers):
             return self._change_settings(request)
         if request.action == "maintain":
             return self._change_maintenance(self._find_host(request.host), request.maintenance_seconds)
-        rows = self._named_hosts(request)
+        rows = {row.id: row for row in map(self._find_host, request.host.split() or [""])}.values()
         is_kept = request.action == "keep"
         for row in rows:
             if is_kept and row.state == "removed":
@@ -373,17 +372,9 @@ class HostRegistry(Handlers):
         named = ", ".join([row.address.name for row in changed])
         if is_kept:
             return HostsChange(header, tuple([replace(row, state="active") for row in changed])), f"keep {named}"
-        if obstacle := self._find_obstacle(request):
+        if obstacle := rules.find_obstacle(self._observer.layout(), {row.id for row in changed}):
             raise BadRequest(f"{named} cannot be removed: {obstacle}; nothing was changed")
         return HostsChange(header, tuple([replace(row, state="leaving") for row in changed])), f"let {named} leave"
-
-    def _named_hosts(self, request: HostsRequest) -> list[HostRow]:
-        return [*{row.id: row for row in map(self._find_host, request.host.split() or [""])}.values()]
-
-    def _find_obstacle(self, request: HostsRequest) -> str:
-        """Return why the active hosts that the request names cannot be removed, or "" if they can."""
-        ids = {row.id for row in self._named_hosts(request) if row.state == "active"}
-        return rules.find_obstacle(self._observer.layout(), ids) if ids else ""
 
     def _change_settings(self, request: HostsRequest) -> tuple[HostsChange | None, str]:
         table, names = self._machine.hosts, ("replicas", "replace_seconds", "balance_seconds", "leader_zone")

@@ -28,6 +28,7 @@ from twisted_kv.errors import (
     StartRefused,
     UnusableDirectory,
 )
+from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.host_recovery import HostRecovery
 from twisted_kv.interfaces import SaveRefused
@@ -109,6 +110,10 @@ def recover_command(
         directory = HostDirectory(Path(expand_home(options.data or "")))
         host = HostRecovery(directory, clients.admin, clients.reactor, options.timeout_seconds, write_error)
         reports = await host.recover(lambda path: recover_group(options, [path], again, yes), newer_servers_lost, again)
+        if recovered := {report["group"] for report in reports if report["recovered"]}:
+            # Until the controllers have seen these groups' new members, they refuse to remove the lost hosts.
+            admin = HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
+            await admin.wait_for_leaders(recovered)
         if options.as_json:
             render.write_json({"groups": reports})
         elif not reports:
