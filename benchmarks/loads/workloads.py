@@ -24,7 +24,7 @@ _MIX: Final = {"get": 60, "put": 20, "get_many": 8, "transaction": 4, "job": 4, 
 
 
 class Workload:
-    """The steps of one Clerk's ``callers`` on ``keys`` random keys. Each public method starts one step."""
+    """The steps of one Clerk on ``keys`` random keys, in a load of ``callers``. Each public method starts one step."""
 
     def __init__(
         self, clerk: Clerk, random: Random, keys: int, value: str, timeout_seconds: float, callers: int

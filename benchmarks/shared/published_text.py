@@ -128,7 +128,7 @@ def _readme(description: Sequence[str], etcd: str, rates: str, killed: Turn, sil
     lines = [("the leader is killed", *medians(killed)), ("its machine stops responding", *medians(silent))]
     cores, version = description[1].partition(" of ")[0], etcd.partition(",")[0].split()[-1]
     return (
-        f"The machine had {cores}. twisted-kv and etcd {version} each had three replicas,\n"
+        f"The machine had {cores}. In the comparisons, twisted-kv and etcd {version} each had three replicas,\n"
         "with TLS and authentication.\n\n"
         f"{rates}\n{Table(('time until puts succeed again, ms', 'twisted-kv', 'etcd'), lines).markdown()}"
     )
