@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from twisted.internet.defer import ensureDeferred, succeed
 from twisted.internet.task import Clock, deferLater
 
+from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.command_clients import CommandClients
-from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, error_line
 from twisted_kv.cli.commands import hosts, status
 from twisted_kv.cluster_status.report import NO_REPORT, MemberStatus, Outage

@@ -32,6 +32,7 @@ from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.host_recovery import HostRecovery
 from twisted_kv.interfaces import SaveRefused
+from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.storage.home_paths import expand_home
 
 NOT_ASKED: Final = "warning: this command has not checked whether the other servers still run"
@@ -113,7 +114,7 @@ def recover_command(
         if recovered := {report["group"] for report in reports if report["recovered"]}:
             # Until the controllers have seen these groups' new members, they refuse to remove the lost hosts.
             admin = HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
-            await admin.wait_for_leaders(recovered)
+            await admin.wait_for_leaders({CONTROLLERS if name == "controller" else name for name in recovered})
         if options.as_json:
             render.write_json({"groups": reports})
         elif not reports:
