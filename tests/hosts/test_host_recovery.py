@@ -62,7 +62,7 @@ def recover(tmp_path, monkeypatch):
                 raise errors[gid]
 
         monkeypatch.setattr(group_changes, "readdress", readdress)
-        host = HostRecovery(directory, clerk, clock, 1, events.append)
+        host = run.host = HostRecovery(directory, clerk, clock, 1, events.append)
         done = ensureDeferred(host.recover(recover_directory, newer_servers_lost, again))
         done.addCallbacks(lambda _: events.append("done"), lambda failure: events.append(f"error: {failure.value}"))
         clock.pump([1] * 5)
@@ -96,6 +96,21 @@ def test_a_local_recovery_is_only_submitted_again(recover):
 def test_a_serving_group_is_not_recovered_even_if_the_controllers_have_lost_its_claim(recover, running):
     events = recover(running, owner="original")
     assert "group-1-3 is recovered" not in events and events[-1] == "done"
+
+
+@pytest.mark.parametrize(
+    ("running", "declined", "expected"),
+    [
+        ([original(LOCAL, gid=0), original(LOCAL), original(LOCAL, gid=2)], [2], {0, 1}),
+        ([recovered(LOCAL)], [], {1}),
+        ([original(node) for node in (1, 2, 3)], [], set()),
+    ],
+    ids=["recovered", "only registered", "healthy"],
+)
+def test_the_groups_that_serve_again_are_recorded(recover, running, declined, expected):
+    """The command waits until the controllers have seen them."""
+    assert recover(running, "original", declined=declined)[-1] == "done"
+    assert recover.host.serving_again == expected
 
 
 def test_a_declined_group_does_not_keep_the_others_offline(recover):

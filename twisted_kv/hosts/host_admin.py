@@ -215,7 +215,10 @@ class HostAdmin:
             await deferLater(self._clock, POLL_SECONDS)
 
     async def wait_for_leaders(self, gids: Set[int]) -> None:
-        """Wait until the controllers have seen a leader in each of these groups, but no longer than the timeout."""
+        """Wait until the controllers have seen a leader in each of these groups.
+
+        It gives up without an error if a request fails, or after the first response that arrives beyond the timeout.
+        """
 
         def are_led(overview: Overview) -> bool:
             return gids <= {each.gid for host in overview.hosts for each in host.servers if each.role == "leader"}

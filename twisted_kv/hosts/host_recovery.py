@@ -44,6 +44,9 @@ class HostRecovery:
     Args:
         seconds: a group counts as lost if no majority has responded for this long.
         report: called with each line for the user.
+
+    Attributes:
+        serving_again: the gids of the groups, including the controllers, that ``recover`` has brought back.
     """
 
     def __init__(
@@ -63,6 +66,7 @@ class HostRecovery:
         self._clock = clock
         self._seconds = seconds
         self._report = report
+        self.serving_again: set[int] = set()
 
     async def recover(
         self, recover_directory: Callable[[Path], Awaitable[Report]], newer_servers_lost: bool, again: bool = False
@@ -94,6 +98,8 @@ class HostRecovery:
                 await self._claim(some, reports, newer_servers_lost)
             elif not unusable:
                 await self._wait_for_controllers(bool(reports))
+                if reports:
+                    self.serving_again.add(CONTROLLERS)
             if unusable:
                 raise CommandRefused(f"{'; '.join(unusable)}: {NO_COPY_HERE}")
         return reports
@@ -173,6 +179,7 @@ class HostRecovery:
                 errors.append(BadRequest(error.text.replace("repeat readdress with", "repeat recover with")))
                 self._report(f"group {server.gid} was rejected: {errors[-1]}")
             else:
+                self.serving_again.add(server.gid)
                 self._report(f"group {server.gid} serves again")
         if errors:
             raise errors[0]

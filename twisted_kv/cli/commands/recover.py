@@ -32,7 +32,6 @@ from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.hosts.host_recovery import HostRecovery
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.storage.home_paths import expand_home
 
 NOT_ASKED: Final = "warning: this command has not checked whether the other servers still run"
@@ -111,10 +110,10 @@ def recover_command(
         directory = HostDirectory(Path(expand_home(options.data or "")))
         host = HostRecovery(directory, clients.admin, clients.reactor, options.timeout_seconds, write_error)
         reports = await host.recover(lambda path: recover_group(options, [path], again, yes), newer_servers_lost, again)
-        if recovered := {report["group"] for report in reports if report["recovered"]}:
+        if host.serving_again:
             # Until the controllers have seen these groups' new members, they refuse to remove the lost hosts.
             admin = HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
-            await admin.wait_for_leaders({CONTROLLERS if name == "controller" else name for name in recovered})
+            await admin.wait_for_leaders(host.serving_again)
         if options.as_json:
             render.write_json({"groups": reports})
         elif not reports:
