@@ -293,11 +293,12 @@ def test_a_loop_keeps_a_job_that_another_function_can_read(
     assert names["attempts"][:2] == expected
 
 
+@pytest.mark.parametrize("closures", ["[(lambda job: lambda: job)(0)]", "[lambda: job for job in range(2)]"])
 def test_a_loop_in_a_module_releases_a_job_although_a_closure_has_a_variable_of_the_same_name(
-    cluster: SimulatedCluster, clerk: Any
+    cluster: SimulatedCluster, clerk: Any, closures: str
 ) -> None:
     names: dict[str, Any] = {"queue": clerk.queue("q", ttl=2), "attempts": []}
-    source = "unrelated = [(lambda job: lambda: job)(0)]" + LOOP.format(use="continue")
+    source = f"unrelated = {closures}" + LOOP.format(use="continue")
     cluster.run(names["queue"].put("job"))
     worker = cluster.start(eval(compile(source, "loop", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names))
     cluster.pass_time(3)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Awaitable, Callable
 from dis import get_instructions, opname
-from inspect import CO_OPTIMIZED, isfunction
+from inspect import isfunction
 from types import CodeType, FrameType
 from typing import Any, Final
 from weakref import ref
@@ -47,29 +47,32 @@ def _loop_variable(code: CodeType, offset: int) -> str | None:
 def _only_holds(frame: FrameType, variable: str, job: ref[Any]) -> bool:
     """Return whether ``variable`` in a waiting frame refers to the job, and no other function can read the variable."""
     code, values = frame.f_code, dict(frame.f_locals)
+    # ``f_locals`` is a proxy in a function, and also in a module while a comprehension with local variables runs.
+    is_global = isinstance(frame.f_locals, dict)
     # If a function's only references are its variable, ``values`` and the argument, only the waiting frame can call it.
     idle = [
         id(values[name].__code__)
         for name in values
-        if isfunction(values[name]) and sys.getrefcount(values[name]) == 3 and not _has_reader(code, code, name, [])
+        if isfunction(values[name])
+        and sys.getrefcount(values[name]) == 3
+        and not _has_reader(code, name, is_global, [])
     ]
-    return values.get(variable) is job() and not _has_reader(code, code, variable, idle)
+    return values.get(variable) is job() and not _has_reader(code, variable, is_global, idle)
 
 
-def _has_reader(code: CodeType, owner: CodeType, name: str, idle: list[int]) -> bool:
-    """Return whether a live function that was defined inside ``code`` may read the variable ``name`` of ``owner``.
+def _has_reader(code: CodeType, name: str, is_global: bool, idle: list[int]) -> bool:
+    """Return whether a live function that was defined inside ``code`` may read the variable ``name``.
 
     A function counts as live if the reference count of its code object shows that it exists. ``idle`` contains the
     ``id`` of the code object of each function to ignore.
     """
-    constants, is_global = code.co_consts, not owner.co_flags & CO_OPTIMIZED
-    is_local = not is_global or name in owner.co_cellvars  # the variable of a comprehension is local, even in a module
+    constants = code.co_consts
     for index in [index for index, each in enumerate(constants) if isinstance(each, CodeType)]:
         functions = sys.getrefcount(constants[index]) - sys.getrefcount(_UNUSED_CODE[0])
-        reads = (is_local and name in constants[index].co_freevars) or (is_global and name in constants[index].co_names)
+        reads = name in (constants[index].co_names if is_global else constants[index].co_freevars)
         if reads and functions > idle.count(id(constants[index])):
             return True
-        if _has_reader(constants[index], owner, name, idle):
+        if _has_reader(constants[index], name, is_global, idle):
             return True
     return False
 
