@@ -13,7 +13,7 @@ from twisted_kv import Clerk, Increment
 from twisted_kv.state_machine.keys.job_partitions import PARTITIONS_MAX
 
 CALLERS_PER_PARTITION: Final = 8
-"""With a fixed number of partitions, more callers would share more requests, which looks like superlinear scaling."""
+"""A fixed, large number of partitions slows down the one-group baseline, which looks like superlinear scaling."""
 WORKLOADS: Final = {
     "put": "a write of a random key",
     "transaction": "a transaction that increments two random keys",

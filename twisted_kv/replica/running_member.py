@@ -50,7 +50,7 @@ CLAIM_SECONDS: Final = 1.0
 DISK_SPARE_BYTES: Final = 16 * MIB
 """The reserved disk space is restored only if this much remains free. Otherwise saves would soon fail again."""
 HANDSHAKE_ATTEMPTS: Final = 3
-"""How often the source of a snapshot is asked for the group's members. A failure discards the whole snapshot."""
+"""The maximum number of requests for the members to a snapshot's source. If all fail, the snapshot is discarded."""
 
 
 class IServer(Protocol):
