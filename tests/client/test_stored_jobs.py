@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections import ChainMap
 from collections.abc import Iterator
 from contextlib import suppress
 from math import inf
@@ -267,7 +268,7 @@ async for job in queue:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place", ["module", "function"])
+@pytest.mark.parametrize("place", ["module", "function", "mapping"])
 @pytest.mark.parametrize(
     ("use", "expected"),
     [
@@ -287,18 +288,24 @@ def test_a_loop_keeps_a_job_that_another_function_can_read(
     if place == "function":
         source = f"async def work():{indent(source, '    ')}\nawait work()"
     cluster.run(names["queue"].put("job"))
-    worker = cluster.start(eval(compile(source, "loop", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names))
+    code = compile(source, "loop", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    worker = cluster.start(eval(code, names, ChainMap(names) if place == "mapping" else None))
     cluster.pass_time(3)
     worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
     assert names["attempts"][:2] == expected
 
 
 @pytest.mark.parametrize("closures", ["[(lambda job: lambda: job)(0)]", "[lambda: job for job in range(2)]"])
+@pytest.mark.parametrize(
+    "loop",
+    [LOOP.format(use="continue"), "[attempts.append(job.attempt) for each in [queue] async for job in each]"],
+    ids=["statement", "comprehension"],
+)
 def test_a_loop_in_a_module_releases_a_job_although_a_closure_has_a_variable_of_the_same_name(
-    cluster: SimulatedCluster, clerk: Any, closures: str
+    cluster: SimulatedCluster, clerk: Any, closures: str, loop: str
 ) -> None:
     names: dict[str, Any] = {"queue": clerk.queue("q", ttl=2), "attempts": []}
-    source = f"unrelated = {closures}" + LOOP.format(use="continue")
+    source = f"unrelated = {closures}\n{loop}"
     cluster.run(names["queue"].put("job"))
     worker = cluster.start(eval(compile(source, "loop", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names))
     cluster.pass_time(3)

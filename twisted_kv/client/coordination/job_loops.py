@@ -16,11 +16,18 @@ from collections.abc import Awaitable, Callable
 from dis import get_instructions, opname
 from inspect import isfunction
 from types import CodeType, FrameType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import ref
 
 _UNUSED_CODE: Final = ((lambda: None).__code__.replace(),)
 """A code object that no function uses, as a baseline for reference counts."""
+
+
+class _Variable(NamedTuple):
+    """A loop variable, and the name of the instruction that stores it, which shows its scope."""
+
+    name: str
+    store: str
 
 
 def job_iterator(queue: Any) -> Any:
@@ -30,8 +37,8 @@ def job_iterator(queue: Any) -> Any:
     return queue if variable is None else _JobLoop(queue, variable)
 
 
-def _loop_variable(code: CodeType, offset: int) -> str | None:
-    """Return the name of the variable of the ``for`` loop that starts at this bytecode offset.
+def _loop_variable(code: CodeType, offset: int) -> _Variable | None:
+    """Return the variable of the ``for`` loop that starts at this bytecode offset.
 
     Return None if no loop starts there, or if the variable is nonlocal.
     """
@@ -40,15 +47,18 @@ def _loop_variable(code: CodeType, offset: int) -> str | None:
     for each in get_instructions(code):
         if each.offset > offset and each.opname.startswith("STORE_"):
             name = each.argval[0] if isinstance(each.argval, tuple) else each.argval
-            return None if name in code.co_freevars else name
+            return None if name in code.co_freevars else _Variable(name, each.opname)
     return None
 
 
-def _only_holds(frame: FrameType, variable: str, job: ref[Any]) -> bool:
+def _only_holds(frame: FrameType, variable: _Variable, job: ref[Any]) -> bool:
     """Return whether ``variable`` in a waiting frame refers to the job, and no other function can read the variable."""
     code, values = frame.f_code, dict(frame.f_locals)
-    # ``f_locals`` is a proxy in a function, and also in a module while a comprehension with local variables runs.
-    is_global = isinstance(frame.f_locals, dict)
+    if values.get(variable.name) is not job():
+        return False
+    if variable.store.startswith("STORE_FAST"):  # a local variable that no closure captures
+        return True
+    is_global = variable.store != "STORE_DEREF"
     # If a function's only references are its variable, ``values`` and the argument, only the waiting frame can call it.
     idle = [
         id(values[name].__code__)
@@ -57,7 +67,7 @@ def _only_holds(frame: FrameType, variable: str, job: ref[Any]) -> bool:
         and sys.getrefcount(values[name]) == 3
         and not _has_reader(code, name, is_global, [])
     ]
-    return values.get(variable) is job() and not _has_reader(code, variable, is_global, idle)
+    return not _has_reader(code, variable.name, is_global, idle)
 
 
 def _has_reader(code: CodeType, name: str, is_global: bool, idle: list[int]) -> bool:
@@ -80,7 +90,7 @@ def _has_reader(code: CodeType, name: str, is_global: bool, idle: list[int]) -> 
 class _JobLoop:
     """The iterator of one ``for`` statement, for the queue of any kind of Clerk."""
 
-    def __init__(self, queue: Any, variable: str) -> None:
+    def __init__(self, queue: Any, variable: _Variable) -> None:
         self._queue = queue
         self._variable = variable
         self._last: ref[Any] | None = None
