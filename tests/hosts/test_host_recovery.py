@@ -113,6 +113,11 @@ def test_the_groups_that_serve_again_are_recorded(recover, running, declined, ex
     assert recover.host.serving_again == expected
 
 
+def test_a_recovered_group_without_an_owner_is_recorded_too(recover):
+    assert recover([original(LOCAL)], owner="")[-1] == "done"
+    assert recover.host.serving_again == {1}
+
+
 def test_a_declined_group_does_not_keep_the_others_offline(recover):
     events = recover([original(LOCAL, gid) for gid in (1, 2, 3)], owner="original", declined=[2])
     assert events[3:] == ["group 1 serves again", "group 3 serves again", "done"]

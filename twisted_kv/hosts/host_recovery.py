@@ -92,14 +92,14 @@ class HostRecovery:
                     except UnusableDirectory as refused:
                         unusable.append(refused.problem)
                         continue
-                if are_controllers and not reports[-1]["recovered"]:  # no group can serve again without them
+                if reports[-1]["recovered"]:
+                    self.serving_again.add(server.gid)
+                elif are_controllers:  # no group can serve again without them
                     return reports
             if not are_controllers:
                 await self._claim(some, reports, newer_servers_lost)
             elif not unusable:
                 await self._wait_for_controllers(bool(reports))
-                if reports:
-                    self.serving_again.add(CONTROLLERS)
             if unusable:
                 raise CommandRefused(f"{'; '.join(unusable)}: {NO_COPY_HERE}")
         return reports
