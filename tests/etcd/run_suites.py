@@ -64,8 +64,8 @@ GRPC_PACKAGES = (
     "etcd3==0.12.0",
     "protobuf<3.21",
     "tenacity==6.3.1",
-    "hypothesis==5.37",
-    "pytest<8",
+    "hypothesis",
+    "pytest",
     "pytest-timeout",
     "mock",
 )
@@ -96,7 +96,7 @@ ETCD3 = Suite(
     # Left out: two tests that stop processes which they find by name, and one that fails with any server.
     (
         "-p",
-        "default_port",
+        "suite_plugin",
         "tests/test_etcd3.py",
         "-k",
         "not serializable and not user_pwd_auth",
@@ -111,12 +111,16 @@ ETCD3_REFUSED = (
     "TestAlarms",
 )
 """They need what docs/other-clients/etcd.md lists as different or refused."""
-DEFAULT_PORT = """
+ETCD3_PLUGIN = """
 import os, etcd3
+from hypothesis import HealthCheck, settings
 host, _, *others = etcd3.client.__defaults__
 etcd3.client.__defaults__ = ("127.0.0.1", int(os.environ["PYTHON_ETCD_HTTP_URL"].rpartition(":")[2]), *others)
+settings.register_profile("etcd3", suppress_health_check=[HealthCheck.function_scoped_fixture])
+settings.load_profile("etcd3")
 """
-"""A plugin of pytest: some tests would use whatever listens on port 2379."""
+"""A pytest plugin. Without it, some tests would use whatever listens on port 2379, and current versions of Hypothesis
+would refuse the tests that share one client between examples."""
 
 
 class EtcdCluster(LocalGroups):
@@ -302,7 +306,7 @@ def install(directory: Path, packages: Sequence[str], *suites: Suite) -> Path:
 async def run_grpc(run: Run, suites: Path) -> bool:
     """Run the suite of python-etcd3, and then etcdctl."""
     python, is_original = install(suites, GRPC_PACKAGES, ETCD3), isinstance(run, OriginalRun)
-    (suites / ETCD3.folder / "default_port.py").write_text(DEFAULT_PORT)
+    (suites / ETCD3.folder / "suite_plugin.py").write_text(ETCD3_PLUGIN)
     command, suite = [str(python), *PYTEST, *ETCD3.arguments], ETCD3._replace(expected=r"^79 passed, ")
     if not is_original:
         command, suite = command + [f"--deselect=tests/test_etcd3.py::{name}" for name in ETCD3_REFUSED], ETCD3
