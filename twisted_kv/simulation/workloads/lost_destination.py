@@ -101,13 +101,16 @@ class LostDestination:
         # Its last request may have been the claim.
         has_claimed = has_claimed or any(cluster.report_of(self.gid, each).is_abandoned for each in identities)
         nemesis.start()
-        if not is_lost or lost or not identities or not chance(self._random, 0.5):
+        can_return = is_lost and not lost and bool(identities)
+        returns_at_once = can_return and chance(self._random, 0.5)
+        if not returns_at_once:
             world.run_for(seconds)
-        elif has_claimed:
+        if can_return and has_claimed:  # few runs get here, so the group returns in all of them, at once or later
             world.reach("abandoned group returned")
             with cluster.returning(members):
                 world.run_for(seconds)
-        else:  # it is indistinguishable from a new group, so it may join and receive the only copy of a shard
+        elif returns_at_once:
+            # It is indistinguishable from a new group, so it may join and receive the only copy of a shard.
             self._is_removed = False
             cluster.bring_back_group(members)
             world.run_for(seconds)
