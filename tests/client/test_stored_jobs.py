@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from math import inf
 from textwrap import indent
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -321,6 +322,42 @@ def test_a_comprehension_in_a_module_keeps_a_job_that_a_function_can_read(cluste
     cluster.pass_time(3)
     worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
     assert names["attempts"] == [1]
+
+
+@pytest.mark.parametrize(("is_captured", "expected"), [(False, [1, 2]), (True, [1])])
+def test_a_generator_expression_releases_a_job_that_it_filters_out(cluster, clerk, is_captured, expected):
+    queue, attempts, later = clerk.queue("q", ttl=2), [], []
+
+    def is_wanted(get_job):
+        attempts.append(get_job().attempt)
+        if is_captured:
+            later.append(get_job)
+
+    async def work():
+        async for job in (job async for job in queue if is_wanted(lambda: job)):  # noqa: B023
+            await job.finish()
+
+    cluster.run(queue.put("job"))
+    worker = cluster.start(work())
+    cluster.pass_time(3)
+    worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+    assert attempts[:2] == expected
+
+
+def test_a_loop_over_an_attribute_keeps_a_job_that_a_function_can_read(cluster, clerk):
+    queue, attempts, later, state = clerk.queue("q", ttl=2), [], [], SimpleNamespace()
+
+    async def work():
+        async for state.job in queue:
+            job, state.job = state.job, None
+            attempts.append(job.attempt)
+            later.append(lambda: job.finish())  # noqa: B023
+
+    cluster.run(queue.put("job"))
+    worker = cluster.start(work())
+    cluster.pass_time(3)
+    worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+    assert attempts == [1]
 
 
 def test_a_loop_leaves_the_result_of_locals_to_the_program(cluster: SimulatedCluster, clerk: Any) -> None:

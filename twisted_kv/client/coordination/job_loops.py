@@ -40,15 +40,25 @@ def job_iterator(queue: Any) -> Any:
 def _loop_variable(code: CodeType, offset: int) -> _Variable | None:
     """Return the variable of the ``for`` loop that starts at this bytecode offset.
 
-    Return None if no loop starts there, or if the variable is nonlocal.
+    Return None if no loop starts there, or if its target is nonlocal or an attribute.
     """
     if opname[code.co_code[offset]] not in ("GET_ITER", "GET_AITER"):
-        return None
+        # A generator expression gets its iterator before its own frame is visible, so the caller appears instead.
+        if (generator := _generator_at(code, offset)) is None:
+            return None
+        code, offset = generator, 0
     for each in get_instructions(code):
         if each.offset > offset and each.opname.startswith("STORE_"):
             name = each.argval[0] if isinstance(each.argval, tuple) else each.argval
-            return None if name in code.co_freevars else _Variable(name, each.opname)
+            return None if name in code.co_freevars or each.opname == "STORE_ATTR" else _Variable(name, each.opname)
     return None
+
+
+def _generator_at(code: CodeType, offset: int) -> CodeType | None:
+    """Return the code of the generator expression that is created at this bytecode offset, if there is one."""
+    position = list(code.co_positions())[offset // 2]
+    constants = [each.argval for each in get_instructions(code) if each.positions == position]
+    return next((each for each in constants if isinstance(each, CodeType) and each.co_name == "<genexpr>"), None)
 
 
 def _only_holds(frame: FrameType, variable: _Variable, job: ref[Any]) -> bool:
