@@ -116,7 +116,7 @@ import os, etcd3
 from hypothesis import HealthCheck, settings
 host, _, *others = etcd3.client.__defaults__
 etcd3.client.__defaults__ = ("127.0.0.1", int(os.environ["PYTHON_ETCD_HTTP_URL"].rpartition(":")[2]), *others)
-settings.register_profile("etcd3", suppress_health_check=[HealthCheck.function_scoped_fixture])
+settings.register_profile("etcd3", derandomize=False, suppress_health_check=[HealthCheck.function_scoped_fixture])
 settings.load_profile("etcd3")
 """
 """A pytest plugin. Without it, some tests would use whatever listens on port 2379, and current versions of Hypothesis
