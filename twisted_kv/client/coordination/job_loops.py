@@ -15,6 +15,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from dis import get_instructions, opname
 from inspect import isfunction
+from itertools import islice
 from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple
 from weakref import ref
@@ -56,7 +57,11 @@ def _loop_variable(code: CodeType, offset: int) -> _Variable | None:
 
 def _generator_at(code: CodeType, offset: int) -> CodeType | None:
     """Return the code of the generator expression that is created at this bytecode offset, if there is one."""
-    position = list(code.co_positions())[offset // 2]
+    if opname[code.co_code[offset]] != "CALL" or code.co_code[offset + 1] != 0:
+        return None
+    position = next(islice(code.co_positions(), offset // 2, None), None)
+    if position is None or position[2] is None:  # without columns, expressions on the same line look the same
+        return None
     constants = [each.argval for each in get_instructions(code) if each.positions == position]
     return next((each for each in constants if isinstance(each, CodeType) and each.co_name == "<genexpr>"), None)
 
