@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import traceback
 from functools import partial
 from pathlib import Path
@@ -89,6 +90,25 @@ def test_a_function_that_always_kills_its_worker(clerk, run_job):
     with pytest.raises(JobFailed, match="4 workers died during the same task"):
         run_job(lambda *_: os._exit(1), word_count.reduce, workers=1)
     assert dict(clerk.items()) == BEFORE
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_a_local_worker_that_closes_itself_is_replaced(clerk, run_job, monkeypatch, tmp_path):
+    monkeypatch.setenv("DASK_DISTRIBUTED__DEPLOY__LOST_WORKER_TIMEOUT", "1s")
+    clerk.put_many(BEFORE)
+    closed = tmp_path / "closed"
+
+    def map(key, text):
+        if not closed.exists():
+            closed.touch()
+            worker = get_worker()
+            worker.loop.add_callback(worker.close, executor_wait=False)  # as after an error in its heartbeat
+            threading.Event().wait(SECONDS)
+        return word_count.map(key, text)
+
+    run_job(map, word_count.reduce, workers=1)
+    assert closed.exists() and dict(clerk.items("out/")) == {"out/one": "1", "out/two": "2"}
 
 
 @pytest.mark.long

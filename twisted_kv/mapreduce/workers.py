@@ -15,6 +15,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from select import select
 from typing import Any, Final
 
 import dask.config
@@ -22,8 +23,10 @@ from dask.system import CPU_COUNT
 from distributed import Client, LocalCluster, Security
 
 from twisted_kv.mapreduce.functions import JobFailed, describe
+from twisted_kv.mapreduce.local_tls import LocalSecurity
 
 LOOPBACK: Final = "127.0.0.1"
+CHECK_SECONDS: Final = 1.0
 SETTINGS: Final = {
     "distributed.scheduler.http.routes": [],
     "distributed.worker.http.routes": [],
@@ -73,7 +76,7 @@ def _local_cluster(workers: int) -> Iterator[tuple[str, Security]]:
             started = json.loads(answer.readline() or '{"error": "their process has ended"}')
             if "error" in started:
                 raise JobFailed(f"the workers could not be started: {started['error']}")
-            yield started["address"], Security(require_encryption=True, **started["security"])
+            yield started["address"], LocalSecurity(require_encryption=True, **started["security"])
         finally:
             child.communicate()
 
@@ -93,7 +96,7 @@ def serve(workers: int, answers: int) -> None:
                 n_workers=workers,
                 threads_per_worker=1,
                 host=LOOPBACK,
-                security=True,
+                security=LocalSecurity.temporary(),
                 dashboard_address=None,
                 # Dask opens a port for HTTP in any case, by default 8787. It has no pages.
                 scheduler_kwargs={"dashboard_address": f"{LOOPBACK}:0"},
@@ -105,4 +108,14 @@ def serve(workers: int, answers: int) -> None:
         with cluster:
             security = {name: getattr(cluster.security, name) for name in CLIENT_SECURITY}
             answer(address=cluster.scheduler_address, security=security)
-            sys.stdin.read()
+            while not select([sys.stdin], [], [], CHECK_SECONDS)[0]:
+                cluster.sync(_replace_lost_workers, cluster)
+
+
+async def _replace_lost_workers(cluster: LocalCluster) -> None:
+    """Start the workers that the cluster has given up. If that fails, the error ends the cluster, and thereby the job.
+
+    Dask restarts a worker that crashes. It does not replace one that closes itself, or whose restart takes longer than
+    ``distributed.deploy.lost-worker-timeout``, so the job would wait forever.
+    """
+    await cluster
