@@ -109,13 +109,22 @@ def serve(workers: int, answers: int) -> None:
             security = {name: getattr(cluster.security, name) for name in CLIENT_SECURITY}
             answer(address=cluster.scheduler_address, security=security)
             while not select([sys.stdin], [], [], CHECK_SECONDS)[0]:
-                cluster.sync(_replace_lost_workers, cluster)
+                try:
+                    cluster.sync(_replace_lost_workers, cluster)
+                except Exception as error:
+                    if not cluster.scheduler.workers:  # closing the cluster ends the job
+                        sys.exit(f"twisted-kv: the lost workers could not be replaced: {describe(error)}")
 
 
 async def _replace_lost_workers(cluster: LocalCluster) -> None:
-    """Start the workers that the cluster has given up. If that fails, the error ends the cluster, and thereby the job.
+    """Start a new worker for each one that the cluster has given up.
 
     Dask restarts a worker that crashes. It does not replace one that closes itself, or whose restart takes longer than
     ``distributed.deploy.lost-worker-timeout``, so the job would wait forever.
     """
+    wanted = cluster.worker_spec
+    for name in wanted.keys() - cluster.workers.keys():
+        # A restart that is still in progress can register under the old name.
+        new_name = max(wanted) + 1
+        wanted[new_name] = wanted.pop(name)
     await cluster
