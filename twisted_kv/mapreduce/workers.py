@@ -112,7 +112,7 @@ def serve(workers: int, answers: int) -> None:
                 try:
                     cluster.sync(_replace_lost_workers, cluster)
                 except Exception as error:
-                    if not cluster.scheduler.workers:  # closing the cluster ends the job
+                    if not cluster.scheduler_info["workers"]:  # closing the cluster ends the job
                         sys.exit(f"twisted-kv: the lost workers could not be replaced: {describe(error)}")
 
 
