@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import dask.config
 from dask.system import CPU_COUNT
-from distributed import Client, LocalCluster, Security
+from distributed import Client, LocalCluster, Security, Status
 
 from twisted_kv.mapreduce.functions import JobFailed, describe
 from twisted_kv.mapreduce.local_tls import LocalSecurity
@@ -112,7 +112,8 @@ def serve(workers: int, answers: int) -> None:
                 try:
                     cluster.sync(_replace_lost_workers, cluster)
                 except Exception as error:
-                    if not cluster.scheduler_info["workers"]:  # closing the cluster ends the job
+                    # The job continues while any worker runs or restarts. Closing the cluster ends it.
+                    if [nanny.status for nanny in list(cluster.workers.values())] == [Status.failed] * workers:
                         sys.exit(f"twisted-kv: the lost workers could not be replaced: {describe(error)}")
 
 
