@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.python.failure import Failure
@@ -80,6 +80,7 @@ def into(lines: list[str]) -> Callable[[str], None]:
 
 @pytest.mark.slow
 @given(st.dictionaries(st.text(min_size=1), st.text() | st.binary(), max_size=30))
+@example({"queue/{0}/running/": ""})
 def test_load_restores_what_dump_has_written(data: dict[str, Any]) -> None:
     """Text stays text, and bytes stay bytes."""
     source, target = Clerk(), Clerk()

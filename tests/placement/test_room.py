@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -70,10 +70,11 @@ def test_no_group_leaves_if_the_others_cannot_hold_its_shards():
     st.lists(st.integers(0, 60), min_size=SHARDS, max_size=SHARDS),
     st.lists(st.integers(20, 300), min_size=2, max_size=4),
 )
+@example([0, 0, 0, 16, 0, 0, 0, 47], [20, 90])
 def test_relief_comes_to_an_end_and_fills_no_other_group(needs, capacities):
     cluster = cluster_with(needs, capacities)
     before = used_mib(cluster)
     cluster.settle()
     assert cluster.taken.total() <= 2 * SHARDS
     for earlier, now, capacity in zip(before, used_mib(cluster), capacities, strict=True):
-        assert now <= max(earlier, RECEIVING_SHARE * capacity)
+        assert now <= earlier or now / capacity <= RECEIVING_SHARE

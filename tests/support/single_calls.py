@@ -1,7 +1,9 @@
 """The router of a fake Clerk, which passes every key to the Clerk's own ``put``, as for servers of an old version."""
 
+from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 
+from twisted_kv.client.batching.pending_calls import ENTRY
 from twisted_kv.errors import Unavailable
 
 
@@ -14,6 +16,9 @@ class SingleCalls:
     def deadline_after(self, timeout):
         return timeout
 
+    def seconds_until(self, deadline):
+        return deadline
+
     async def count_shards(self, deadline):
         return 1
 
@@ -21,6 +26,8 @@ class SingleCalls:
         return None
 
     def begin(self, verb, key, value, default, timeout):
+        if verb == ENTRY:  # a dump reads the revisions of job keys
+            return succeed((key, self._clerk.data[key], 1, 1, 1))
         return self._clerk.put(key, value, timeout=timeout)
 
     def transact(self, when, then, otherwise, timeout):
