@@ -23,8 +23,17 @@ from twisted_kv import BadRequest, NotAuthorized, Unavailable, blocking
 from twisted_kv.mapreduce import JobFailed, run
 from twisted_kv.mapreduce.examples import inverted_index, word_count
 from twisted_kv.mapreduce.output import Output
+from twisted_kv.mapreduce.workers import REPLACEMENTS_PER_WORKER
 
 BEFORE = {"text/a": "one two", "text/b": "two", "out/old": "1"}
+FAILING_START = """
+import os, pathlib
+if (starts := pathlib.Path({starts!r})).exists():
+    (starts / str(os.getpid())).touch()
+    if len(os.listdir(starts)) <= {failures}:
+        raise OSError("cannot start")
+"""
+"""A worker's preload script. Once the directory ``starts`` exists, it records each start there."""
 
 
 @pytest.mark.parametrize(
@@ -92,23 +101,49 @@ def test_a_function_that_always_kills_its_worker(clerk, run_job):
     assert dict(clerk.items()) == BEFORE
 
 
+@pytest.fixture
+def losing_a_worker(monkeypatch, tmp_path):
+    """Make a map function that closes its worker once. The next ``failures`` workers fail to start."""
+
+    def make_map(failures):
+        starts, preload = tmp_path / "starts", tmp_path / "preload.py"
+        preload.write_text(FAILING_START.format(starts=str(starts), failures=failures))
+        monkeypatch.setenv("DASK_DISTRIBUTED__WORKER__PRELOAD", repr([str(preload)]))
+        monkeypatch.setenv("DASK_DISTRIBUTED__DEPLOY__LOST_WORKER_TIMEOUT", "1s")
+
+        def map(key, text):
+            if not starts.exists():
+                starts.mkdir()
+                worker = get_worker()
+                worker.loop.add_callback(worker.close, executor_wait=False)  # as after an error in its heartbeat
+                threading.Event().wait(SECONDS)
+            return word_count.map(key, text)
+
+        return map, starts
+
+    return make_map
+
+
 @pytest.mark.long
 @pytest.mark.process
-def test_a_local_worker_that_closes_itself_is_replaced(clerk, run_job, monkeypatch, tmp_path):
-    monkeypatch.setenv("DASK_DISTRIBUTED__DEPLOY__LOST_WORKER_TIMEOUT", "1s")
+@pytest.mark.parametrize("failures", [0, 2])
+def test_a_local_worker_that_closes_itself_is_replaced(clerk, run_job, losing_a_worker, failures):
     clerk.put_many(BEFORE)
-    closed = tmp_path / "closed"
-
-    def map(key, text):
-        if not closed.exists():
-            closed.touch()
-            worker = get_worker()
-            worker.loop.add_callback(worker.close, executor_wait=False)  # as after an error in its heartbeat
-            threading.Event().wait(SECONDS)
-        return word_count.map(key, text)
-
+    map, starts = losing_a_worker(failures)
     run_job(map, word_count.reduce, workers=1)
-    assert closed.exists() and dict(clerk.items("out/")) == {"out/one": "1", "out/two": "2"}
+    assert len(os.listdir(starts)) > failures and dict(clerk.items("out/")) == {"out/one": "1", "out/two": "2"}
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_a_job_fails_if_no_replacement_worker_starts(clerk, run_job, losing_a_worker, capfd):
+    clerk.put_many(BEFORE)
+    map, starts = losing_a_worker(failures=1000)
+    with pytest.raises(JobFailed):
+        run_job(map, word_count.reduce, workers=1)
+    assert "all workers and their replacements were lost" in (errors := capfd.readouterr().err)
+    assert len(os.listdir(starts)) == REPLACEMENTS_PER_WORKER, errors
+    assert dict(clerk.items()) == BEFORE
 
 
 @pytest.mark.long

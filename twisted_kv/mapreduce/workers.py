@@ -27,6 +27,9 @@ from twisted_kv.mapreduce.local_tls import LocalSecurity
 
 LOOPBACK: Final = "127.0.0.1"
 CHECK_SECONDS: Final = 1.0
+"""The interval between checks for lost workers."""
+REPLACEMENTS_PER_WORKER: Final = 5
+"""Limits the attempts to replace lost workers. Restarts after a crash do not count, because Dask limits those."""
 SETTINGS: Final = {
     "distributed.scheduler.http.routes": [],
     "distributed.worker.http.routes": [],
@@ -108,24 +111,35 @@ def serve(workers: int, answers: int) -> None:
         with cluster:
             security = {name: getattr(cluster.security, name) for name in CLIENT_SECURITY}
             answer(address=cluster.scheduler_address, security=security)
-            while not select([sys.stdin], [], [], CHECK_SECONDS)[0]:
-                try:
-                    cluster.sync(_replace_lost_workers, cluster)
-                except Exception as error:
-                    # The job continues while any worker runs or restarts. Closing the cluster ends it.
-                    if [nanny.status for nanny in list(cluster.workers.values())] == [Status.failed] * workers:
-                        sys.exit(f"twisted-kv: the lost workers could not be replaced: {describe(error)}")
+            _keep_workers(cluster, workers)
 
 
-async def _replace_lost_workers(cluster: LocalCluster) -> None:
-    """Start a new worker for each one that the cluster has given up.
+def _keep_workers(cluster: LocalCluster, workers: int) -> None:
+    """Replace lost workers until standard input ends. Exit if no worker is left and no more can be replaced."""
+    # Replacements get new names, because a restart that is still in progress can register under the old name.
+    names = list(range(workers, workers + workers * REPLACEMENTS_PER_WORKER))
+    cause = "they closed themselves or restarted too slowly"
+    while not select([sys.stdin], [], [], CHECK_SECONDS)[0]:
+        try:
+            cluster.sync(_replace_lost_workers, cluster, names)
+        except Exception as error:
+            cause = describe(error)
+        if not cluster.worker_spec:
+            sys.exit(f"twisted-kv: all workers and their replacements were lost: {cause}")
+
+
+async def _replace_lost_workers(cluster: LocalCluster, names: list[int]) -> None:
+    """Start a new worker for each one that is lost or has failed to start. Each replacement uses one of ``names``.
 
     Dask restarts a worker that crashes. It does not replace one that closes itself, or whose restart takes longer than
     ``distributed.deploy.lost-worker-timeout``, so the job would wait forever.
+
+    A start has no time limit, as for the first workers: Dask's ``death_timeout`` leaves a frozen process running.
     """
-    wanted = cluster.worker_spec
-    for name in wanted.keys() - cluster.workers.keys():
-        # A restart that is still in progress can register under the old name.
-        new_name = max(wanted) + 1
-        wanted[new_name] = wanted.pop(name)
-    await cluster
+    alive = {name for name, nanny in cluster.workers.items() if nanny.status != Status.failed}
+    for name in cluster.worker_spec.keys() - alive:
+        cluster.workers.pop(name, None)
+        spec = cluster.worker_spec.pop(name)
+        if names:
+            cluster.worker_spec[names.pop()] = spec
+    await cluster  # starts a worker for each new entry of ``worker_spec``
