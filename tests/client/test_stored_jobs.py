@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import subprocess
+import sys
 from collections import ChainMap
 from collections.abc import Iterator
 from contextlib import suppress
@@ -342,6 +344,20 @@ def test_a_generator_expression_releases_a_job_that_it_filters_out(cluster, cler
     cluster.pass_time(3)
     worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
     assert attempts[:2] == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["-X", "no_debug_ranges"]], ids=["columns", "no columns"])
+def test_a_call_is_not_mistaken_for_a_generator_expression_on_the_same_line(options):
+    program = """
+from twisted_kv.client.coordination.job_loops import job_iterator
+class Queue:
+    def __iter__(self): return job_iterator(self)
+    def __next__(self): raise StopIteration
+queue = Queue()
+print(queue.__iter__() is queue, iter(queue) is queue, *(job for job in []))
+"""
+    assert subprocess.check_output([sys.executable, *options, "-c", program], text=True) == "True True\n"
 
 
 def test_a_loop_over_an_attribute_keeps_a_job_that_a_function_can_read(cluster, clerk):
