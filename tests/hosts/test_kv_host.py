@@ -39,6 +39,15 @@ def files_in(path):
     return sorted(each.name for each in path.iterdir())
 
 
+def knows_users(hosts, password, file):
+    """Return whether a Redis login succeeds. After a start, the reply is TRYAGAIN until the host's first report."""
+    with redis.Redis(hosts.address(1), username="app", password=password, ssl=True, ssl_ca_certs=str(file)) as client:
+        try:
+            return client.ping()
+        except redis.exceptions.TryAgainError:
+            return False
+
+
 @pytest.mark.long
 def test_one_host_serves_an_application_and_restarts_with_only_its_directory(hosts):
     hosts.start(1, "--redis", f"tcp:6379:interface={hosts.address(1)}")
@@ -59,6 +68,7 @@ def test_one_host_serves_an_application_and_restarts_with_only_its_directory(hos
     hosts.kill(1)
     hosts.restart(1)
     assert hosts.kv("get", "greeting") == "hello"
+    wait_until(lambda: knows_users(hosts, password, file), "the host has received the users from the controllers")
     servers = hosts.server_pids(1)
     for pid in (hosts.processes[1].pid, *servers.values()):
         os.kill(pid, signal.SIGHUP)
