@@ -8,7 +8,9 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 import traceback
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -18,12 +20,13 @@ from distributed import get_worker
 from tests.mapreduce.dask_processes import SECONDS, Call, DaskProcesses, observed
 from tests.mapreduce.sequential_jobs import counted, indexed, python_texts
 from tests.support.process_harness import ProcessHarness, process_test
+from tests.support.real_processes import wait_until
 from tests.support.tls_harness import TlsHarness
 from twisted_kv import BadRequest, NotAuthorized, Unavailable, blocking
 from twisted_kv.mapreduce import JobFailed, run
 from twisted_kv.mapreduce.examples import inverted_index, word_count
 from twisted_kv.mapreduce.output import Output
-from twisted_kv.mapreduce.workers import REPLACEMENTS_PER_WORKER
+from twisted_kv.mapreduce.workers import CHECK_SECONDS, START_ATTEMPTS
 
 BEFORE = {"text/a": "one two", "text/b": "two", "out/old": "1"}
 FAILING_START = """
@@ -112,7 +115,7 @@ def losing_a_worker(monkeypatch, tmp_path):
         monkeypatch.setenv("DASK_DISTRIBUTED__DEPLOY__LOST_WORKER_TIMEOUT", "1s")
 
         def map(key, text):
-            if not starts.exists():
+            with suppress(FileExistsError):
                 starts.mkdir()
                 worker = get_worker()
                 worker.loop.add_callback(worker.close, executor_wait=False)  # as after an error in its heartbeat
@@ -141,9 +144,24 @@ def test_a_job_fails_if_no_replacement_worker_starts(clerk, run_job, losing_a_wo
     map, starts = losing_a_worker(failures=1000)
     with pytest.raises(JobFailed):
         run_job(map, word_count.reduce, workers=1)
-    assert "all workers and their replacements were lost" in (errors := capfd.readouterr().err)
-    assert len(os.listdir(starts)) == REPLACEMENTS_PER_WORKER, errors
+    assert "the lost workers could not be replaced: OSError: cannot start" in capfd.readouterr().err
+    assert len(os.listdir(starts)) == START_ATTEMPTS
     assert dict(clerk.items()) == BEFORE
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_a_job_continues_on_the_other_worker_if_no_replacement_starts(clerk, run_job, losing_a_worker):
+    clerk.put_many(BEFORE)
+    map, starts = losing_a_worker(failures=1000)
+
+    def reduce(word, counts):
+        wait_until(lambda: len(os.listdir(starts)) >= START_ATTEMPTS, "all attempts have failed")
+        time.sleep(3 * CHECK_SECONDS)
+        return word_count.reduce(word, counts)
+
+    run_job(map, reduce, workers=2)
+    assert len(os.listdir(starts)) == START_ATTEMPTS and dict(clerk.items("out/")) == {"out/one": "1", "out/two": "2"}
 
 
 @pytest.mark.long

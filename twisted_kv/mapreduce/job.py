@@ -73,7 +73,8 @@ def run(
 
     Workers started by this call listen on the loopback interface, accept connections only from their driver, and exit
     with it. Dask's settings apply, such as ``distributed.scheduler.allowed-failures``. Dask does not detect a function
-    that blocks forever, and a job waits for as long as the given ``scheduler`` has no workers.
+    that blocks forever, and a job waits for as long as the given ``scheduler`` has no workers. A lost local worker is
+    replaced. If replacements fail to start, the job continues on the other workers, and fails when none is left.
     """
     try:
         check_prefixes(source, into)

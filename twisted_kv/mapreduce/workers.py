@@ -15,6 +15,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import count
 from select import select
 from typing import Any, Final
 
@@ -28,8 +29,8 @@ from twisted_kv.mapreduce.local_tls import LocalSecurity
 LOOPBACK: Final = "127.0.0.1"
 CHECK_SECONDS: Final = 1.0
 """The interval between checks for lost workers."""
-REPLACEMENTS_PER_WORKER: Final = 5
-"""Limits the attempts to replace lost workers. Restarts after a crash do not count, because Dask limits those."""
+START_ATTEMPTS: Final = 5
+"""Lost workers are no longer replaced after this many consecutive attempts have failed."""
 SETTINGS: Final = {
     "distributed.scheduler.http.routes": [],
     "distributed.worker.http.routes": [],
@@ -115,31 +116,41 @@ def serve(workers: int, answers: int) -> None:
 
 
 def _keep_workers(cluster: LocalCluster, workers: int) -> None:
-    """Replace lost workers until standard input ends. Exit if no worker is left and no more can be replaced."""
+    """Replace lost workers until standard input ends. Exit if no worker is left and no replacement starts.
+
+    Successful replacements need no limit, because Dask fails a task that keeps losing its worker.
+    """
     # Replacements get new names, because a restart that is still in progress can register under the old name.
-    names = list(range(workers, workers + workers * REPLACEMENTS_PER_WORKER))
-    cause = "they closed themselves or restarted too slowly"
+    names, failures, cause = count(workers), 0, ""
     while not select([sys.stdin], [], [], CHECK_SECONDS)[0]:
-        try:
-            cluster.sync(_replace_lost_workers, cluster, names)
-        except Exception as error:
-            cause = describe(error)
-        if not cluster.worker_spec:
-            sys.exit(f"twisted-kv: all workers and their replacements were lost: {cause}")
+        if failures < START_ATTEMPTS:
+            try:
+                cluster.sync(_replace_lost_workers, cluster, names)
+                failures = 0
+            except Exception as error:
+                failures, cause = failures + 1, describe(_root_cause(error))
+        elif not _remaining_workers(cluster):
+            sys.exit(f"twisted-kv: the lost workers could not be replaced: {cause}")
 
 
-async def _replace_lost_workers(cluster: LocalCluster, names: list[int]) -> None:
-    """Start a new worker for each one that is lost or has failed to start. Each replacement uses one of ``names``.
+async def _replace_lost_workers(cluster: LocalCluster, names: Iterator[int]) -> None:
+    """Start a new worker for each one that the cluster has given up, or that has failed to start.
 
-    Dask restarts a worker that crashes. It does not replace one that closes itself, or whose restart takes longer than
-    ``distributed.deploy.lost-worker-timeout``, so the job would wait forever.
+    Dask restarts a worker that crashes. It gives up one that closes itself, or that is absent when
+    ``distributed.deploy.lost-worker-timeout`` has passed since a crash, so the job would wait forever.
 
     A start has no time limit, as for the first workers: Dask's ``death_timeout`` leaves a frozen process running.
     """
-    alive = {name for name, nanny in cluster.workers.items() if nanny.status != Status.failed}
-    for name in cluster.worker_spec.keys() - alive:
+    for name in cluster.worker_spec.keys() - _remaining_workers(cluster):
         cluster.workers.pop(name, None)
-        spec = cluster.worker_spec.pop(name)
-        if names:
-            cluster.worker_spec[names.pop()] = spec
+        cluster.worker_spec[next(names)] = cluster.worker_spec.pop(name)
     await cluster  # starts a worker for each new entry of ``worker_spec``
+
+
+def _remaining_workers(cluster: LocalCluster) -> set[int]:
+    """Return the names of the workers that are running or restarting."""
+    return {name for name, nanny in list(cluster.workers.items()) if nanny.status != Status.failed}
+
+
+def _root_cause(error: BaseException) -> BaseException:
+    return error if error.__cause__ is None else _root_cause(error.__cause__)
