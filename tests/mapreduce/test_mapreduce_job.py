@@ -104,6 +104,13 @@ def test_a_function_that_always_kills_its_worker(clerk, run_job):
     assert dict(clerk.items()) == BEFORE
 
 
+def close_worker():
+    """Make the worker of the calling task close itself, as after an error in its heartbeat."""
+    worker = get_worker()
+    worker.loop.add_callback(worker.close, executor_wait=False)
+    threading.Event().wait(SECONDS)
+
+
 @pytest.fixture
 def losing_a_worker(monkeypatch, tmp_path):
     """Make a map function that closes its worker once. The next ``failures`` workers fail to start."""
@@ -117,9 +124,7 @@ def losing_a_worker(monkeypatch, tmp_path):
         def map(key, text):
             with suppress(FileExistsError):
                 starts.mkdir()
-                worker = get_worker()
-                worker.loop.add_callback(worker.close, executor_wait=False)  # as after an error in its heartbeat
-                threading.Event().wait(SECONDS)
+                close_worker()
             return word_count.map(key, text)
 
         return map, starts
@@ -145,23 +150,26 @@ def test_a_job_fails_if_no_replacement_worker_starts(clerk, run_job, losing_a_wo
     with pytest.raises(JobFailed):
         run_job(map, word_count.reduce, workers=1)
     assert "the lost workers could not be replaced: OSError: cannot start" in capfd.readouterr().err
-    assert len(os.listdir(starts)) == START_ATTEMPTS
+    assert len(os.listdir(starts)) - START_ATTEMPTS in (0, 1)  # Dask itself may restart a worker that closed very early
     assert dict(clerk.items()) == BEFORE
 
 
 @pytest.mark.long
 @pytest.mark.process
-def test_a_job_continues_on_the_other_worker_if_no_replacement_starts(clerk, run_job, losing_a_worker):
+def test_a_job_continues_on_the_other_worker_and_can_replace_it_later(clerk, run_job, losing_a_worker, tmp_path):
     clerk.put_many(BEFORE)
-    map, starts = losing_a_worker(failures=1000)
+    map, starts = losing_a_worker(failures=START_ATTEMPTS)
 
     def reduce(word, counts):
         wait_until(lambda: len(os.listdir(starts)) >= START_ATTEMPTS, "all attempts have failed")
-        time.sleep(3 * CHECK_SECONDS)
+        with suppress(FileExistsError):
+            (tmp_path / "closed again").mkdir()
+            time.sleep(3 * CHECK_SECONDS)
+            close_worker()
         return word_count.reduce(word, counts)
 
     run_job(map, reduce, workers=2)
-    assert len(os.listdir(starts)) == START_ATTEMPTS and dict(clerk.items("out/")) == {"out/one": "1", "out/two": "2"}
+    assert len(os.listdir(starts)) > START_ATTEMPTS and dict(clerk.items("out/")) == {"out/one": "1", "out/two": "2"}
 
 
 @pytest.mark.long

@@ -56,8 +56,9 @@ def test_the_cluster_listens_on_loopback_and_needs_its_certificate():
     assert psutil.wait_procs(processes, SECONDS)[1] == []
 
 
-def test_workers_that_cannot_start(monkeypatch):
-    monkeypatch.setenv("DASK_DISTRIBUTED__SCHEDULER__PRELOAD", "['no_such_module']")
+@pytest.mark.parametrize("part", ["SCHEDULER", "WORKER"])
+def test_workers_that_cannot_start(monkeypatch, part):
+    monkeypatch.setenv(f"DASK_DISTRIBUTED__{part}__PRELOAD", "['no_such_module']")
     with pytest.raises(JobFailed, match=r"could not be started: .*no_such_module"), dask_client(None, 1):
         pass
 

@@ -30,7 +30,7 @@ LOOPBACK: Final = "127.0.0.1"
 CHECK_SECONDS: Final = 1.0
 """The interval between checks for lost workers."""
 START_ATTEMPTS: Final = 5
-"""Lost workers are no longer replaced after this many consecutive attempts have failed."""
+"""A lost worker is not replaced after this many consecutive replacements for it have failed to start."""
 SETTINGS: Final = {
     "distributed.scheduler.http.routes": [],
     "distributed.worker.http.routes": [],
@@ -107,7 +107,7 @@ def serve(workers: int, answers: int) -> None:
                 silence_logs=logging.CRITICAL + 1,
             )
         except Exception as error:
-            answer(error=describe(error))
+            answer(error=describe(_root_cause(error)))
             return
         with cluster:
             security = {name: getattr(cluster.security, name) for name in CLIENT_SECURITY}
@@ -116,40 +116,40 @@ def serve(workers: int, answers: int) -> None:
 
 
 def _keep_workers(cluster: LocalCluster, workers: int) -> None:
-    """Replace lost workers until standard input ends. Exit if no worker is left and no replacement starts.
-
-    Successful replacements need no limit, because Dask fails a task that keeps losing its worker.
-    """
+    """Replace lost workers until standard input ends. Exit if no worker is left and no replacement starts."""
     # Replacements get new names, because a restart that is still in progress can register under the old name.
-    names, failures, cause = count(workers), 0, ""
+    names, failed_starts, cause = count(workers), dict[int, int](), ""
     while not select([sys.stdin], [], [], CHECK_SECONDS)[0]:
-        if failures < START_ATTEMPTS:
-            try:
-                cluster.sync(_replace_lost_workers, cluster, names)
-                failures = 0
-            except Exception as error:
-                failures, cause = failures + 1, describe(_root_cause(error))
-        elif not _remaining_workers(cluster):
+        try:
+            cluster.sync(_replace_lost_workers, cluster, names, failed_starts)
+        except Exception as error:
+            cause = describe(_root_cause(error))
+        if not cluster.worker_spec:
             sys.exit(f"twisted-kv: the lost workers could not be replaced: {cause}")
 
 
-async def _replace_lost_workers(cluster: LocalCluster, names: Iterator[int]) -> None:
-    """Start a new worker for each one that the cluster has given up, or that has failed to start.
+async def _replace_lost_workers(cluster: LocalCluster, names: Iterator[int], failed_starts: dict[int, int]) -> None:
+    """Start a new worker for each one that is lost or has failed to start.
 
     Dask restarts a worker that crashes. It gives up one that closes itself, or that is absent when
     ``distributed.deploy.lost-worker-timeout`` has passed since a crash, so the job would wait forever.
 
-    A start has no time limit, as for the first workers: Dask's ``death_timeout`` leaves a frozen process running.
+    Successful replacements need no limit, because Dask fails a task that keeps losing its worker. A start has no time
+    limit, as for the first workers: Dask's ``death_timeout`` leaves a frozen process running.
+
+    Args:
+        failed_starts: for each replacement's name, the number of consecutive failed starts that preceded it.
     """
-    for name in cluster.worker_spec.keys() - _remaining_workers(cluster):
-        cluster.workers.pop(name, None)
-        cluster.worker_spec[next(names)] = cluster.worker_spec.pop(name)
+    for name in list(cluster.worker_spec):
+        status = cluster.workers[name].status if name in cluster.workers else Status.closed
+        if status in (Status.closed, Status.failed):
+            cluster.workers.pop(name, None)
+            spec, earlier = cluster.worker_spec.pop(name), failed_starts.pop(name, 0)
+            failures = earlier + 1 if status == Status.failed else 0
+            if failures < START_ATTEMPTS:
+                new_name = next(names)
+                cluster.worker_spec[new_name], failed_starts[new_name] = spec, failures
     await cluster  # starts a worker for each new entry of ``worker_spec``
-
-
-def _remaining_workers(cluster: LocalCluster) -> set[int]:
-    """Return the names of the workers that are running or restarting."""
-    return {name for name, nanny in list(cluster.workers.items()) if nanny.status != Status.failed}
 
 
 def _root_cause(error: BaseException) -> BaseException:
