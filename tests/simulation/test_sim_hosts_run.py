@@ -26,3 +26,8 @@ def test_hosts_with_both_cores(seed):
 @pytest.mark.parametrize("fault", LASTING_FAULTS)
 def test_a_fault_that_lasts(fault, consensus):
     assert run_hosts(1, HostsPlan("hosts", consensus, faults=(0, 0), lasting=(fault,))).violations == ()
+
+
+@pytest.mark.long
+def test_a_lasting_fault_waits_until_the_links_of_a_healed_partition_are_reported_as_working():
+    assert run_seed(567941794, plan_of("hosts", 567941794)).violations == ()

@@ -410,6 +410,7 @@ class HostsRun:
         listed = Counter([server.gid for host in answering for server in host.servers])
         return (
             all(step.action is Action.NOTE for step in overview.steps)
+            and not overview.broken_links  # a healed link can still move a leader until both hosts have reported again
             and {host.name for host in answering} == {machine.address.name for machine in self._running()}
             and all(server.role != "unneeded" for host in answering for server in host.servers)
             and all(self._has_all_voters(gid, number) for gid, number in listed.items())
