@@ -30,9 +30,9 @@ from twisted_kv.mapreduce.workers import CHECK_SECONDS, START_ATTEMPTS
 
 BEFORE = {"text/a": "one two", "text/b": "two", "out/old": "1"}
 FAILING_START = """
-import os, pathlib
+import os, pathlib, uuid
 if (starts := pathlib.Path({starts!r})).exists():
-    (starts / str(os.getpid())).touch()
+    (starts / uuid.uuid4().hex).touch()
     if len(os.listdir(starts)) <= {failures}:
         raise OSError("cannot start")
 """
@@ -115,10 +115,10 @@ def close_worker():
 def losing_a_worker(monkeypatch, tmp_path):
     """Make a map function that closes its worker once. The next ``failures`` workers fail to start."""
 
-    def make_map(failures):
+    def make_map(failures, part="WORKER"):
         starts, preload = tmp_path / "starts", tmp_path / "preload.py"
         preload.write_text(FAILING_START.format(starts=str(starts), failures=failures))
-        monkeypatch.setenv("DASK_DISTRIBUTED__WORKER__PRELOAD", repr([str(preload)]))
+        monkeypatch.setenv(f"DASK_DISTRIBUTED__{part}__PRELOAD", repr([str(preload)]))
         monkeypatch.setenv("DASK_DISTRIBUTED__DEPLOY__LOST_WORKER_TIMEOUT", "1s")
 
         def map(key, text):
@@ -144,9 +144,10 @@ def test_a_local_worker_that_closes_itself_is_replaced(clerk, run_job, losing_a_
 
 @pytest.mark.long
 @pytest.mark.process
-def test_a_job_fails_if_no_replacement_worker_starts(clerk, run_job, losing_a_worker, capfd):
+@pytest.mark.parametrize("part", ["WORKER", "NANNY"])
+def test_a_job_fails_if_no_replacement_worker_starts(clerk, run_job, losing_a_worker, capfd, part):
     clerk.put_many(BEFORE)
-    map, starts = losing_a_worker(failures=1000)
+    map, starts = losing_a_worker(failures=1000, part=part)
     with pytest.raises(JobFailed):
         run_job(map, word_count.reduce, workers=1)
     assert "the lost workers could not be replaced: OSError: cannot start" in capfd.readouterr().err

@@ -118,17 +118,17 @@ def serve(workers: int, answers: int) -> None:
 def _keep_workers(cluster: LocalCluster, workers: int) -> None:
     """Replace lost workers until standard input ends. Exit if no worker is left and no replacement starts."""
     # Replacements get new names, because a restart that is still in progress can register under the old name.
-    names, failed_starts, cause = count(workers), dict[int, int](), ""
+    names, attempts, cause = count(workers), dict[int, int](), ""
     while not select([sys.stdin], [], [], CHECK_SECONDS)[0]:
         try:
-            cluster.sync(_replace_lost_workers, cluster, names, failed_starts)
+            cluster.sync(_replace_lost_workers, cluster, names, attempts)
         except Exception as error:
             cause = describe(_root_cause(error))
         if not cluster.worker_spec:
             sys.exit(f"twisted-kv: the lost workers could not be replaced: {cause}")
 
 
-async def _replace_lost_workers(cluster: LocalCluster, names: Iterator[int], failed_starts: dict[int, int]) -> None:
+async def _replace_lost_workers(cluster: LocalCluster, names: Iterator[int], attempts: dict[int, int]) -> None:
     """Start a new worker for each one that is lost or has failed to start.
 
     Dask restarts a worker that crashes. It gives up one that closes itself, or that is absent when
@@ -138,17 +138,18 @@ async def _replace_lost_workers(cluster: LocalCluster, names: Iterator[int], fai
     limit, as for the first workers: Dask's ``death_timeout`` leaves a frozen process running.
 
     Args:
-        failed_starts: for each replacement's name, the number of consecutive failed starts that preceded it.
+        attempts: for each replacement that has not started, the number of consecutive attempts, including its own.
     """
     for name in list(cluster.worker_spec):
-        status = cluster.workers[name].status if name in cluster.workers else Status.closed
-        if status in (Status.closed, Status.failed):
+        nanny = cluster.workers.get(name)  # also missing if it could not be created
+        if nanny is not None and nanny.status != Status.failed:
+            attempts.pop(name, None)
+        if nanny is None or nanny.status in (Status.closed, Status.failed):
             cluster.workers.pop(name, None)
-            spec, earlier = cluster.worker_spec.pop(name), failed_starts.pop(name, 0)
-            failures = earlier + 1 if status == Status.failed else 0
-            if failures < START_ATTEMPTS:
+            spec, made = cluster.worker_spec.pop(name), attempts.pop(name, 0)
+            if made < START_ATTEMPTS:
                 new_name = next(names)
-                cluster.worker_spec[new_name], failed_starts[new_name] = spec, failures
+                cluster.worker_spec[new_name], attempts[new_name] = spec, made + 1
     await cluster  # starts a worker for each new entry of ``worker_spec``
 
 
