@@ -166,7 +166,8 @@ class ClusterObserver:
         """Return the pairs of hosts whose link is broken.
 
         Hosts that have only just returned are ignored, since an outage of a whole host says nothing about a single
-        link.
+        link. A new controller leader does not know about earlier outages, so the links of a host that returns within
+        SILENT_SECONDS of an election can count as broken until its next reports. That can cause one needless handover.
         """
         since = self._clock.seconds() - UNREACHED_SECONDS
         present = [host for host in hosts if host.answers and host.row.state != "removed"]

@@ -395,6 +395,8 @@ class HostsRun:
             if self._is_at_rest(overview):
                 return
         steps = "no answer" if overview is None else "; ".join([f"{each.text} {each.error}" for each in overview.steps])
+        if overview is not None and overview.broken_links:
+            steps += f"; broken links: {overview.broken_links}"
         raise RecoveryTimeout(checkers.SETTLES, f"no rest after {REST_SECONDS} s: {steps}")
 
     def _lost_half(self, overview: Overview) -> list[str]:
