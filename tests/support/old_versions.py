@@ -38,6 +38,7 @@ RELEASES = (
     Release("ca0f87fe", data_format=3, level=3, has_hosts=True),
     Release("7cdf58a9", data_format=3, level=3, has_hosts=True),  # version 0.3.0
     Release("faf125e4", data_format=3, level=4, has_hosts=True),  # version 0.4.0
+    Release("27922103", data_format=3, level=5, has_hosts=True),  # version 0.5.0
 )
 FIRST_RELEASE, LEVEL_4, LEVEL_5, FORMAT_3, LEVEL_1, LEVEL_2 = (release.commit for release in RELEASES[:6])
 

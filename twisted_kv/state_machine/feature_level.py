@@ -7,7 +7,7 @@ then. A version refuses to open a directory whose level it does not understand.
 
 New features join the highest level until it is released, and then start the next one. Level 0 is that of commit
 c818954e, and level 1 that of commit 087eefe5; level 2 is that of version 0.2.0. Level 3 is that of commit ca0f87fe and
-of version 0.3.0. Level 4 is that of version 0.4.0. Level 5 is that of version 0.5.0.
+of version 0.3.0. Level 4 is that of version 0.4.0. Level 5 is that of version 0.5.0. Level 6 is in no release yet.
 
 Level 1 has transactions over several shards, or with more than 128 steps. Level 2 has those with scans, more than 1,000
 steps or conditions, or more than 4 MiB in several shards; shared locks for reads; jobs in two requests; small changes
@@ -46,7 +46,7 @@ import msgspec
 from twisted_kv._version import __version__
 from twisted_kv.errors import StartRefused
 
-FEATURE_LEVEL: Final = 5
+FEATURE_LEVEL: Final = 6
 """The highest level that this version understands."""
 RESTORES_LEVEL: Final = 1
 """The controllers store from which clusters backups were restored."""
