@@ -94,6 +94,8 @@ RATES_LEVEL: Final = 5
 """A user can be edited, and the user table stores rate limits."""
 QUOTAS_LEVEL: Final = 5
 """The user table stores quotas, and a group enforces them and evicts keys."""
+SAFE_DEFAULTS_LEVEL: Final = 6
+"""Rules that keep a full or shared store usable."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"
