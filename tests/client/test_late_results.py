@@ -79,15 +79,12 @@ def test_a_result_that_is_too_late_changes_nothing(cluster: SimulatedCluster, re
         if meanwhile != "taken":
             cluster.run(other.give_back())
     before = states(cluster, queue)
-    if result in ("finish", "transaction"):
-        with pytest.raises(LeaseLost):
-            cluster.run(RESULTS[result](worker, job))
-    else:
+    with pytest.raises(LeaseLost):
         cluster.run(RESULTS[result](worker, job))
     assert states(cluster, queue) == before and not cluster.run(worker.exists(job.id))
 
 
-@pytest.mark.parametrize("result", ["finish", "transaction"])
+@pytest.mark.parametrize("result", RESULTS)
 def test_a_job_that_was_given_back_cannot_be_finished(cluster: SimulatedCluster, result: str) -> None:
     queue, worker, job = expired_job(cluster)
     cluster.run(job.give_back())

@@ -400,7 +400,8 @@ def test_a_job_is_given_back_with_another_value(cluster: SimulatedCluster, clerk
         with pytest.raises(BadRequest):
             await job.give_back(value=17)
         await job.give_back(delay=delay, value="second")
-        await job.give_back(value="too late")
+        with pytest.raises(LeaseLost):
+            await job.give_back(value="too late")
         again = await queue.next()
         assert (again.id, again.value, again.attempt) == ("own", "second", 2)
         await again.give_back(value="third")

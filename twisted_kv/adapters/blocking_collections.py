@@ -111,12 +111,13 @@ class Job(OfClient, Generic[V, W]):
         self, *, delay: Seconds = 0.0, error: BaseException | str | None = None, value: W | None = None
     ) -> None:
         reason = job_queue.reason_to_give_back(error)
-        self._do(lambda: self.wrapped.give_back(delay=delay, error=reason, value=value))
+        call = self._ask if delay or value is not None else self._do  # a closed Clerk has already requeued the job
+        call(lambda: self.wrapped.give_back(delay=delay, error=reason, value=value))
 
     @copied_from(job_queue.Job.fail)
     def fail(self, error: BaseException | str, *, value: W | None = None) -> None:
         reason = describe_error(error)
-        self._do(lambda: self.wrapped.fail(reason, value=value))
+        self._ask(lambda: self.wrapped.fail(reason, value=value))
 
     def call(self, step: Callable[[], Deferred[T]]) -> T:
         """Call ``step`` in the background thread, and return its result. For the Dramatiq broker."""

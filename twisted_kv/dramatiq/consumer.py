@@ -211,7 +211,10 @@ class JobConsumer(dramatiq.Consumer):
             stored = StoredMessage.decode(job.value)
         except dramatiq.DecodeError as error:
             log.error("The job %r of the queue %r is no message of Dramatiq.", job.id, self._name)
-            job.fail(error)
+            try:
+                job.fail(error)
+            except KVError as unstored:
+                log.warning("The job %r may be delivered again: %s", job.id, unstored)
             self._free_place()
             return None
         if stored.message.queue_name != self._name:  # the worker finds the consumer of a message by this name

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import dramatiq
-from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred, succeed
+from twisted.internet.defer import ensureDeferred, maybeDeferred, succeed
 
 from twisted_kv.blocking import BadRequest, Clerk, Entry, GroupFull, Job, KVError, ValueTooLarge
 from twisted_kv.client.calls.new_jobs import checked_delay
@@ -285,18 +285,26 @@ class JobDelivery(dramatiq.MessageProxy):
         if failure is not None:
             message = without_options(self._pristine().message, "retries", "traceback")
             value = StoredMessage(message, self.is_committed).encode(self.claim.value_bytes_max)
+        elif retry is not None:
+            value = retry.job.value
 
-        def execute() -> Deferred[bool]:
+        async def execute() -> bool:
             claim = job.wrapped.claim
             if failure is not None:
-                steps = claim.steps_to_fail(failure, value)
-            elif retry is not None:
-                steps = claim.steps_to_requeue(checked_delay(retry.job.delay), retry.job.value)
-            else:
-                steps = claim.steps_to_finish()
-            return ensureDeferred(claim.execute([*steps, *sends]))
+                return await claim.fail(claim.describe_failure(failure), value, sends)
+            if retry is not None:
+                return await claim.execute([*claim.steps_to_requeue(checked_delay(retry.job.delay), value), *sends])
+            return await claim.execute([*claim.steps_to_finish(), *sends])
 
-        return job.call(execute)
+        try:
+            return job.call(lambda: ensureDeferred(execute()))
+        except GroupFull:
+            if retry is None:
+                raise
+        # Without its traceback, the message grows only by the retry counter, which a full store allows.
+        stored = StoredMessage.decode(value)
+        value = stored._replace(message=without_options(stored.message, "traceback")).encode(self.claim.value_bytes_max)
+        return job.call(lambda: ensureDeferred(execute()))
 
     def _pristine(self) -> StoredMessage:
         """Decode the message again, since the task and the middleware may have changed its arguments and options."""

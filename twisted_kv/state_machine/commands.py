@@ -236,13 +236,14 @@ class SetFull(msgspec.Struct, frozen=True, array_like=True, tag="z"):
     Attributes:
         gid, limit_bytes: the group and its servers' memory limit, for the error message. A limit of 0 means that the
             group is no longer full.
-        has_reserve: whether locks and queues may still grow, using memory that is reserved for them.
+        has_reserve: whether locks and queues may still grow, using memory that is reserved for them. None means
+            that they may not, but that workers may still take jobs. That needs SAFE_DEFAULTS_LEVEL.
         reserve_end_bytes: the estimated data size at which the leader stops locks and queues from growing too.
     """
 
     gid: int = 0
     limit_bytes: int = 0
-    has_reserve: bool = True
+    has_reserve: bool | None = True
     reserve_end_bytes: int = 0
 
 

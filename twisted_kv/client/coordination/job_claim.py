@@ -22,6 +22,7 @@ from twisted_kv.client.coordination.stored_jobs import (
     steps_to_fail,
 )
 from twisted_kv.entry import Entry
+from twisted_kv.errors import GroupFull
 from twisted_kv.state_machine.keys.jobs import TakenJob, job_keys
 from twisted_kv.state_machine.transactions import Condition
 
@@ -84,13 +85,6 @@ class JobClaim:
             steps += [Delete(self._worker), Put(self._worker, "", ttl=delay), Put(delayed, "", ttl=delay)]
         return steps
 
-    def steps_to_fail(self, error: JobError, value: str | bytes) -> list[Put | Delete]:
-        """Return the steps that mark the job as failed."""
-        router = self._clerk._router
-        traceback = error.traceback if router.value_bytes_max >= FAILED_JOB_BYTES_MAX else None
-        facts = FailedJob(self.attempt, error.text, router.unix_time(), router.process_name() or None, traceback)
-        return steps_to_fail(self.prefix, self.name, value, facts, self._failed_ttl)
-
     def steps_to_return(self) -> list[Put | Delete]:
         """Return the steps that undo this attempt, so that it does not count."""
         return [Put(self._running, str(self.attempt - 1))]
@@ -108,15 +102,36 @@ class JobClaim:
             Condition(self.value_key, self._fact, "<", self._value_revision_max + 1),
         ]
         # Try the states in the order in which a job passes through them, so that it cannot slip between two requests.
+        # Rewriting the counter shows a full store that the steps belong to an existing job.
         states: Sequence[tuple[Sequence[Any], Steps]] = (
             ([self._has_worker_key()], ()),
-            ([*unchanged, Is(self._running, value=count)], ()),
+            ([*unchanged, Is(self._running, value=count)], (Put(self._running, count),)),
             ([*unchanged, Is(self._waiting, value=count)], (Delete(self._waiting), Put(self._running, count))),
         )
         for when, first in states:
             if await self._clerk.transact(when, [*first, *steps], timeout=router.seconds_until(deadline)):
                 return True
         return False
+
+    def describe_failure(self, error: JobError) -> FailedJob:
+        """Return the details to store if this attempt fails with the given error."""
+        router = self._clerk._router
+        traceback = error.traceback if router.value_bytes_max >= FAILED_JOB_BYTES_MAX else None
+        return FailedJob(self.attempt, error.text, router.unix_time(), router.process_name() or None, traceback)
+
+    async def fail(self, facts: FailedJob, value: str | bytes, more: Steps = ()) -> bool:
+        """Mark the job as failed, and execute ``more`` steps, like ``execute``. A full store gets fewer details."""
+        router = self._clerk._router
+        deadline = router.deadline_after(None)
+
+        async def store(details: FailedJob) -> bool:
+            steps = steps_to_fail(self.prefix, self.name, value, details, self._failed_ttl)
+            return await self.execute([*steps, *more], router.seconds_until(deadline))
+
+        try:
+            return await store(facts)
+        except GroupFull:
+            return await store(facts.shortened())
 
     async def replace_value(self, value: str | bytes) -> bool:
         """Replace the job's value and keep the job. Return False, and change nothing, if the lease has expired."""

@@ -8,7 +8,7 @@ not grow with the number of idle workers. partition_worker takes the jobs of a q
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -18,6 +18,7 @@ from weakref import ref
 from msgspec.structs import replace
 from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred, fail, succeed
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.pending_calls import TAKE_SECONDS_MAX
 from twisted_kv.client.calls.key_calls import KeyCalls
@@ -28,7 +29,7 @@ from twisted_kv.client.calls.queue_layouts import REFRESH_SECONDS, KnownQueue, c
 from twisted_kv.client.calls.transactions import Enqueue, Get, Is, queue_prefix
 from twisted_kv.client.calls.value_codecs import PLAIN, PlainCodec, V, W
 from twisted_kv.client.coordination.idle_workers import IdleWorker
-from twisted_kv.client.coordination.job_claim import LOST, JobClaim, Steps
+from twisted_kv.client.coordination.job_claim import LOST, JobClaim
 from twisted_kv.client.coordination.job_loops import job_iterator
 from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, REPEAT_SECONDS, Lock, first_of
 from twisted_kv.client.coordination.older_queue import OlderQueue
@@ -40,7 +41,6 @@ from twisted_kv.client.coordination.stored_jobs import (
     JobState,
     StoredJob,
     describe_error,
-    steps_to_fail,
 )
 from twisted_kv.client.coordination.stored_queue import StoredQueue
 from twisted_kv.client.coordination.watch_requests import WatchRequests
@@ -50,6 +50,7 @@ from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import (
     BadRequest,
     Closed,
+    GroupFull,
     KVError,
     LeaseLost,
     LockHeld,
@@ -136,41 +137,54 @@ class Job(Generic[V, W]):
         """Move the job to the back of the queue after ``delay`` seconds.
 
         The current attempt counts toward the limit. If it was the last one, the job is marked as failed with ``error``,
-        which is an exception or a string and defaults to the exception being handled. If the store rejects the request
-        or does not respond, the job is requeued without a delay.
+        which is an exception or a string and defaults to the exception being handled. ``value`` replaces the job's
+        value.
 
-        ``value`` replaces the job's value. This call fails if the job is to be retried and the store rejects the new
-        value or does not respond.
+        If the delay, the value or the failure cannot be stored, this call fails like ``fail``. Without a delay or a
+        value, a job that this worker no longer owns is not an error.
         """
         try:
             delay, stored = checked_delay(delay), self._encode(value)
         except KVError as refusal:
             return fail(refusal)
-        value_bytes_max = self._queue._router.value_bytes_max
-        if stored is not None and (refused := validate_write(PUT, self.claim.value_key, stored, value_bytes_max)):
-            return fail(by_name(refused.error, refused.text))
-        self._is_settled = True
-        if self._stored is not None and self.attempt >= self._queue._attempts_max:
-            return self.fail(reason_to_give_back(error), value=value)
-        steps = self.claim.steps_to_requeue(delay, stored)
-        if stored is not None and self.claim.is_held:
-            return ensureDeferred(self._end_with(steps, timeout=None))
-        return self._give_back_with(steps, timeout=RELEASE_SECONDS if stored is None else None)
+        given = self._give_back(delay, reason_to_give_back(error) if self._is_last_attempt else None, stored, None)
+        return given if delay or stored is not None else given.addErrback(_ignore_lost_job)
 
     def fail(self, error: BaseException | str | JobError, *, value: W | None = None) -> Deferred[None]:
         """Mark the job as failed with the given exception or message, even if it has attempts left.
 
-        ``value`` replaces the job's value. If the store does not respond, the job is requeued instead.
+        ``value`` replaces the job's value. This call fails with LeaseLost if the job was redelivered, canceled, cleared
+        or given back. After any other error, the job is requeued unless the request has taken effect.
         """
         try:
-            stored = self._stored if value is None else self._encode(value)
-        except WrongType as refusal:
+            stored = self._encode(value)
+        except KVError as refusal:
             return fail(refusal)
-        self._is_settled = True
-        return self._give_back_with(self.claim.steps_to_fail(describe_error(error), stored), timeout=None)
+        return self._give_back(0.0, describe_error(error), stored, None)
+
+    @property
+    def _is_last_attempt(self) -> bool:
+        """Whether giving the job back now marks it as failed."""
+        return self._stored is not None and self.attempt >= self._queue._attempts_max and not self.claim.is_released
+
+    def _give_back(self, delay: float, failure: JobError | None, value: Any, timeout: float | None) -> Deferred[None]:
+        """Requeue the job, or mark it as failed if ``failure`` is given. ``value`` is encoded, or None to keep it."""
+        self._is_settled, claim = True, self.claim
+        if failure is not None:
+            stored = self._stored if value is None else value
+            return ensureDeferred(self._end_with(partial(claim.fail, claim.describe_failure(failure), stored)))
+        if steps := claim.steps_to_requeue(delay, value):
+            return ensureDeferred(self._end_with(partial(claim.execute, steps, timeout)))
+        claim.is_released = True
+        return self.lease.revoke()
 
     def _encode(self, value: W | None) -> Any:
-        return None if value is None else self._queue._codec.encode(value)
+        if value is None:
+            return None
+        stored = self._queue._codec.encode(value)
+        if refused := validate_write(PUT, self.claim.value_key, stored, self.claim.value_bytes_max):
+            raise by_name(refused.error, refused.text)
+        return stored
 
     def key_of(self, kind: str) -> str:
         """Return this job's key of the given kind, such as "value"."""
@@ -187,10 +201,18 @@ class Job(Generic[V, W]):
             return succeed(None)
         if kind is None:
             return self.finish()
-        if issubclass(kind, Exception) and not issubclass(kind, CancelledError):
-            return self.give_back(delay=min(2.0 ** min(self.attempt - 1, 30), DELAY_SECONDS_MAX), error=error)
-        # The worker was cancelled or interrupted. The attempt counts, because the job may have hung.
-        return self.give_back(error=error)
+        # If the worker was cancelled or interrupted, the attempt counts too, because the job may have hung.
+        has_failed = issubclass(kind, Exception) and not issubclass(kind, CancelledError)
+        delay = min(2.0 ** min(self.attempt - 1, 30), DELAY_SECONDS_MAX) if has_failed else 0.0
+        failure = reason_to_give_back(error) if self._is_last_attempt else None
+        timeout = min(RELEASE_SECONDS, self._queue._clerk.timeout)
+        return self._give_back(delay, failure, None, timeout).addErrback(self._log_unstored)
+
+    def _log_unstored(self, failure: Failure) -> None:
+        """Log an error that must not replace the exception of the block."""
+        failure.trap(KVError)
+        text = "The job {id!r} of the queue {queue!r} may run again at once, because its error was not stored: {reason}"
+        log.warn(text, event="job_error_not_stored", id=self.id, queue=self._queue._name, reason=str(failure.value))
 
     def job_fence(self) -> JobFence:
         """Return the JobFence with which ``Tx.finish`` checks that this worker owns the job, and removes the job."""
@@ -201,39 +223,38 @@ class Job(Generic[V, W]):
         self.claim.release_removed()
 
     def return_unused(self) -> Deferred[None]:
-        """Give back a job that the program has not started, so that this attempt does not count."""
-        return self._queue._router.finish_before_close(
-            partial(self._give_back_with, self.claim.steps_to_return(), timeout=None)
-        )
+        """Give back a job that the program has not started. The attempt does not count, if the store responds."""
 
-    def _give_back_with(self, steps: Steps, timeout: float | None) -> Deferred[None]:
-        """Execute steps if this worker still owns the job, and then end the lease.
+        async def undo_attempt() -> None:
+            with suppress(KVError):  # the job is requeued in any case, and no caller waits for more
+                await self._end_with(partial(self.claim.execute, self.claim.steps_to_return()))
 
-        Errors from the steps are ignored. Ending the lease then requeues the job immediately.
+        return self._queue._router.finish_before_close(lambda: ensureDeferred(undo_attempt()))
+
+    async def _end_with(self, store: Callable[[], Awaitable[bool]]) -> None:
+        """Store the result of this attempt, and then end the lease. All requests share the Clerk's timeout.
+
+        Args:
+            store: makes the request, and returns whether this worker still owned the job.
+        Raises:
+            LeaseLost: this worker no longer owns the job, or has already reported a result.
         """
-
-        async def give_back() -> None:
-            with suppress(KVError):
-                await self._end_with(steps, timeout)
-
-        if steps and not self.claim.is_released:
-            return ensureDeferred(give_back())
-        self.claim.is_released = True
-        return self.lease.revoke()
-
-    async def _end_with(self, steps: Steps, timeout: float | None) -> None:
-        """Like ``_give_back_with``, but raise any error from the steps. All requests share the Clerk's timeout."""
-        clerk, router = self._queue._clerk, self._queue._router
+        router = self._queue._router
         deadline = router.deadline_after(None)
-        self.claim.is_released = True
+        was_released, self.claim.is_released = self.claim.is_released, True
         try:
-            await self.claim.execute(steps, timeout and min(timeout, clerk.timeout))
+            is_stored = not was_released and await store()
         except KVError:
+            self.claim.is_released = False  # the caller may try again
             await self.lease.end(router.seconds_until(deadline))
             raise
         finally:
-            self.lease.end()
-        await self.lease.end(router.seconds_until(deadline))
+            if not was_released:
+                self.lease.end()
+        if not was_released:
+            await self.lease.end(router.seconds_until(deadline))
+        if not is_stored:
+            raise LeaseLost(LOST)
 
     async def __aenter__(self) -> Self:
         return self
@@ -476,7 +497,14 @@ class JobQueue(Generic[V, W]):
 
     async def _wait_as_idle(self, queue: KnownQueue, ends_at: float) -> Job | None:
         idle_lock = self._make_idle_lock(ends_at)
-        await idle_lock.acquire()
+        try:
+            await idle_lock.acquire()
+        except GroupFull:  # there is no room for the lock, so poll
+            while isinstance(found := await self._take(self._prefix), NoJob):
+                if not (seconds := self._seconds_until(ends_at)):
+                    return None
+                await self._router.pause(min(GUARD_AFTER_SECONDS, seconds))
+            return found
         # Do not await the release, because canceling that wait would waste one of the job's attempts.
         return await ensureDeferred(self._wait_for_job(queue, idle_lock, ends_at)).addBoth(_release, idle_lock)
 
@@ -550,14 +578,15 @@ class JobQueue(Generic[V, W]):
             return taken
         value = taken.data if taken.text is None else taken.text
         job = Job(self, JobClaim(self._clerk, prefix, taken, lease, self._failed_ttl), value)
-        if value is None:  # this queue's keys are being deleted or restored
-            await job.give_back(delay=DELAY_SECONDS_MAX)
-        elif job.attempt > self._attempts_max:
-            error = "the worker has not finished the job: it died, was cut off, or dropped the job"
-            facts = FailedJob(job.attempt - 1, error, self._router.unix_time())
-            await job._end_with(steps_to_fail(prefix, taken.name, value, facts, self._failed_ttl), timeout=None)
-        else:
-            return await self._decode_taken(job)
+        with suppress(LeaseLost):  # another worker has the job
+            if value is None:  # this queue's keys are being deleted or restored
+                await job.give_back(delay=DELAY_SECONDS_MAX)
+            elif job.attempt > self._attempts_max:
+                error = "the worker has not finished the job: it died, was cut off, or dropped the job"
+                facts = FailedJob(job.attempt - 1, error, self._router.unix_time())
+                await job._end_with(partial(job.claim.fail, facts, value))
+            else:
+                return await self._decode_taken(job)
         return None
 
     async def _decode_taken(self, job: Job) -> Job | None:
@@ -648,6 +677,10 @@ class JobQueue(Generic[V, W]):
 def take_nearby(queue: JobQueue) -> Deferred[Job | None]:
     """Like ``queue.next(wait=0)``, but try only some partitions, so that a group that is down causes no long delay."""
     return ensureDeferred(queue._next(0, confirms=False))
+
+
+def _ignore_lost_job(failure: Failure) -> None:
+    failure.trap(LeaseLost)
 
 
 def _release(result: Any, idle_lock: Lock) -> Any:

@@ -14,9 +14,10 @@ from twisted.internet.defer import ensureDeferred
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.new_jobs import ID_SECONDS, id_key
 from twisted_kv.client.calls.prefix_deletion import delete_ranges
-from twisted_kv.client.calls.transactions import Delete, Is, Put
+from twisted_kv.client.calls.transactions import Delete, Put
 from twisted_kv.entry import Entry
 from twisted_kv.errors import by_name
+from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.job_names import (
     COUNTED_KINDS,
     ID_CHARACTERS_MAX,
@@ -28,7 +29,7 @@ from twisted_kv.state_machine.keys.job_names import (
     time_part,
 )
 from twisted_kv.state_machine.keys.jobs import job_keys, range_of_kind
-from twisted_kv.state_machine.operations import DELETE, check_key, to_number
+from twisted_kv.state_machine.operations import DELETE, PUT, check_key, to_number
 from twisted_kv.state_machine.transactions import READ_STEP, TRANSACT, Condition, Step, Transaction
 
 JobState = Literal["waiting", "running", "delayed", "failed"]
@@ -36,6 +37,8 @@ ERROR_CHARACTERS_MAX: Final = 1000
 TRACEBACK_CHARACTERS_MAX: Final = 4000
 FAILED_JOB_BYTES_MAX: Final = 32_000
 """The error and traceback fit in a value of this size, even if JSON escapes every character."""
+SHORT_ERROR_BYTES_MAX: Final = 100
+"""A full store without a reserve keeps only this much of an error."""
 PAGE_JOBS: Final = 200
 CLOCK_ERROR_SECONDS: Final = 3600.0
 """The maximum assumed clock skew between clients."""
@@ -92,6 +95,12 @@ class FailedJob(msgspec.Struct, frozen=True, omit_defaults=True):
     failed_at: float | None = None
     worker: str | None = None
     traceback: str | None = None
+
+    def shortened(self) -> FailedJob:
+        """Return the details that fit into the space that the job has used while it was running."""
+        error = self.error.encode()[:SHORT_ERROR_BYTES_MAX].decode(errors="ignore")
+        text = re.sub(r"[\0-\x1f]", " ", error)  # JSON would escape these
+        return FailedJob(self.attempts, text if error == self.error else text + "…", self.failed_at)
 
 
 class JobError(NamedTuple):
@@ -215,9 +224,12 @@ class StoredJobs:
         stored = await self._clerk.entry(failed_value, timeout=self._timeout)
         if stored is None:
             return False
-        steps = (Delete(failed), Delete(failed_value), Put(value, stored.value), Put(waiting, "0"))
-        unchanged = Is(failed_value, revision=stored.revision)
-        return bool(await self._clerk.transact([unchanged], steps, timeout=self._timeout))
+        text, data = (stored.value, None) if isinstance(stored.value, str) else (None, stored.value)
+        # The value only moves. Without the mark, a full store would count the new key, but not the deleted one.
+        moved = from_reserve(Step(PUT, value, text, data))
+        steps = (Step(DELETE, failed), Step(DELETE, failed_value), moved, Step(PUT, waiting, "0"))
+        retry = Transaction((Condition(failed_value, "revision", "=", stored.revision),), steps)
+        return (await self._clerk._router.execute(self._prefix, retry, self._timeout)).succeeded
 
     async def clear(self) -> int:
         """Remove all jobs and IDs, but not the keys of idle workers. Return the number of jobs removed."""

@@ -28,7 +28,7 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetFull
-from twisted_kv.state_machine.feature_level import MEMORY_LEVEL
+from twisted_kv.state_machine.feature_level import MEMORY_LEVEL, SAFE_DEFAULTS_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.memory_need import memory_need
 from twisted_kv.state_machine.shards.migration import Pulling
@@ -68,7 +68,7 @@ class MemoryWatch:
         self._replica = replica
         self._machine = machine
         self._checks = Periodic(parts.clock, CHECK_SECONDS, self._check)
-        self._unchecked_bytes = 0
+        self._unchecked_bytes = self._index_peak_bytes = 0
         self._capacity_when_near: Capacity | None = None
         self._is_watching = self._is_logging = False
         self._logged_full_at = -LOG_SECONDS
@@ -224,7 +224,7 @@ class MemoryWatch:
 
         The extra memory for locks and queues (the reserve) is measured from the size at which the data stopped growing.
         That size may be far above the capacity, because the limit may have been lowered, and because writes were still
-        on their way into the log.
+        on their way into the log. Workers may take jobs until a second reserve is used up, so that they can make room.
         """
         capacity, present = self._memory.group, self._machine.full
         if planned_bytes >= capacity.data_bytes:
@@ -234,10 +234,18 @@ class MemoryWatch:
         else:
             return SetFull()
         if present is None:
+            self._index_peak_bytes = 0
             return SetFull(self._parts.gid, limit)
         # The first worker builds a queue's index. If that used up the reserve, no worker could drain the queue.
-        stored_bytes = planned_bytes - self._machine.index_need()
+        stored_bytes = planned_bytes - (index_bytes := self._machine.index_need())
         end = present.reserve_end_bytes or stored_bytes + reserve
+        # A failed job leaves the index, which frees about as much memory as its short error needs.
+        self._index_peak_bytes = max(self._index_peak_bytes, index_bytes)
+        if (
+            end < stored_bytes <= end + reserve + self._index_peak_bytes - index_bytes
+            and self._machine.level >= SAFE_DEFAULTS_LEVEL
+        ):
+            return SetFull(self._parts.gid, limit, None, end)
         return SetFull(self._parts.gid, limit, stored_bytes <= end, end)
 
     def _submit(self, state: SetFull, planned_bytes: int) -> None:

@@ -125,6 +125,18 @@ def room_needed(key: str, value: Any, has_reserve: bool) -> int:
     return 0 if value is None or is_spared else 256 + len(key.encode()) + len(_to_bytes(value))
 
 
+def job_of_key(key: str) -> str:
+    """Return the queue's prefix and the name of the job to which a key belongs, or "".
+
+    >>> job_of_key("queue/{a}/failed/id/1"), job_of_key("queue/{a}/value/1"), job_of_key("queue/{a}/id/1")
+    ('queue/{a}/1', 'queue/{a}/1', '')
+    """
+    queue, _, rest = key.partition("}/")
+    kind, *names = rest.split("/")
+    segments = dict.fromkeys(("value", "waiting", "running", "worker", "delayed", "failed-value"), 1) | {"failed": 2}
+    return f"{queue}}}/{names[-1]}" if queue.startswith("queue/{") and segments.get(kind) == len(names) else ""
+
+
 def execute(old: Any, verb: str, value: Any, value_bytes_max: int) -> tuple[Any, Done | ErrorOutcome]:
     """Return the value after an operation, and its outcome."""
     match verb:

@@ -15,7 +15,7 @@ import msgspec
 
 from twisted_kv.entry import Entry
 from twisted_kv.redis_values.stored_keys import from_stored
-from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute, room_needed
+from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute, job_of_key, room_needed
 from twisted_kv.simulation.checkers.model_history import ModelHistory
 from twisted_kv.simulation.checkers.model_quotas import NO_QUOTAS, ExhaustedQuotas
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
@@ -109,7 +109,7 @@ class ModelKeys:
         self.leases: dict[int, ModelLease] = {}
         self.locks: dict[Any, ModelLock] = {}
         self.shares_locks = True
-        self.keeps_groups = False
+        self.keeps_groups = self.lets_jobs_grow = False
         self.revision = 1
         self.changed: set[str] = set()
         self.history = ModelHistory()
@@ -279,9 +279,15 @@ class ModelKeys:
             else:
                 outcome = Done(self._change(verb, key, value, value_bytes_max))
             named = [*TRANSACTIONS.decode(value).parts()] if verb == "t" else [Step(verb, key)]
-            if full and verb not in "lj" and self.growth(before, named, full.has_reserve and verb == "t") > 0:
+            if (
+                full
+                and verb not in "lj"
+                and self.growth(before, named, bool(full.has_reserve) and verb == "t", verb == "t") > 0
+            ):
                 raise _OperationRefused(FULL.error)
-            if verb not in "lj" and quotas.grows(named, lambda own, has: self.growth(before, own, has and verb == "t")):
+            if verb not in "lj" and quotas.grows(
+                named, lambda own, has: self.growth(before, own, has and verb == "t", verb == "t")
+            ):
                 raise _OperationRefused(FULL.error)
         except _OperationRefused as refused:
             self.present = before
@@ -304,15 +310,31 @@ class ModelKeys:
         self.changed = {*bulk.values}
         return Done(existed)
 
-    def growth(self, before: dict[str, ModelKey], parts: Iterable[Condition | Step], has_reserve: bool) -> int:
-        """Return by how many bytes the keys in these steps have grown during the current command."""
+    def growth(
+        self,
+        before: dict[str, ModelKey],
+        parts: Iterable[Condition | Step],
+        has_reserve: bool,
+        is_transaction: bool = True,
+    ) -> int:
+        """Return by how many bytes the keys in these steps have grown during the current command.
+
+        In a transaction, some growth of each existing job is free, unless it stores a long error.
+        """
         steps = [part for part in parts if isinstance(part, Step)]
         marked = {step.key for step in steps if has_reserve and step.verb == "p" and step.lacks_values}
-        return sum(
-            room_needed(key, self.present.get(key, _ABSENT).value, has_reserve)
-            - room_needed(key, before.get(key, _ABSENT).value, has_reserve)
-            for key in {step.key for step in steps} - marked
-        )
+        by_job: Counter[str] = Counter()
+        existing, has_long_error = set(), False
+        for key in {step.key for step in steps} - marked:
+            old, new = before.get(key, _ABSENT), self.present.get(key, _ABSENT)
+            job, old_room = job_of_key(key), room_needed(key, old.value, has_reserve)
+            by_job[job] += room_needed(key, new.value, has_reserve) - old_room
+            if job and old_room and new is not old and self.lets_jobs_grow and is_transaction:
+                existing.add(job)
+            if job and "}/failed/" in key and new is not old and not has_reserve:
+                has_long_error |= room_needed("", new.value, False) > 256 + 300
+        free = [min(max(0, by_job[job]), 1024 + 2 * len(job.encode())) for job in existing]
+        return by_job.total() - (0 if has_long_error else sum(free))
 
     def is_locked(self, verb: str, key: str, value: Any) -> bool:
         """Return whether an operation must wait for a lock."""
@@ -431,7 +453,7 @@ class ModelKeys:
     ) -> TakenJob | NoJob | FinishedJob:
         if isinstance(change, FinishJob):
             return self._finish_job(queue, change, caller)
-        if full and not full.has_reserve:
+        if full and full.has_reserve is False:
             raise _OperationRefused(FULL.error)
         mark = Step("p", f"{queue}turn.older", "", ttl_ms=60_000)
         is_unmarked = f"{queue}partitions" in self.present and mark.key not in self.present

@@ -14,6 +14,7 @@ from twisted_kv.state_machine.quotas import Quota
 from twisted_kv.state_machine.transactions import Condition, Step
 
 _OVERHEAD_BYTES: Final = 250
+_REDIS_KEY: Final = re.compile(r"\{?redis:")
 _LOCK_OR_JOB: Final = re.compile(r"(lock|semaphore|election|once|queue)/\{")
 
 
@@ -65,7 +66,7 @@ NO_QUOTAS: Final = ExhaustedQuotas()
 
 def wrong_eviction(key: str, lease: int, is_locked: bool, left: Container[str], quotas: Sequence[Quota]) -> str:
     """Return why a key must not have been evicted, or "". ``left`` has the keys that remain in its shard."""
-    quota, collection = quota_of(key, quotas), key.partition("\uffff")[0]
+    quota, collection = quota_of(key, quotas), key.partition("\uffff")[0] if _REDIS_KEY.match(key) else key
     if quota is None or not quota.evict:
         return f"it is outside every cache: its quota is {quota}"
     if lease or _LOCK_OR_JOB.match(key):

@@ -46,7 +46,9 @@ def execute_together(
     def growth(parts: Iterable[Any], has_reserve: bool) -> int:
         return sum([keys.growth(present, parts, has_reserve) for keys, present in before.items()])
 
-    if (full and growth([*transaction.parts()], full.has_reserve) > 0) or quotas.grows(transaction.parts(), growth):
+    if (full and growth([*transaction.parts()], bool(full.has_reserve)) > 0) or quotas.grows(
+        transaction.parts(), growth
+    ):
         outcome = FULL if isinstance(outcome, Done) else outcome
     for keys, present in before.items():
         if is_kept and isinstance(outcome, Done):

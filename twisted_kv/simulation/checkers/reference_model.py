@@ -265,6 +265,7 @@ class ReferenceModel:
         for shard in shards:
             self._shard(shard).keys.shares_locks = machine.level >= 2
             self._shard(shard).keys.keeps_groups = machine.level >= 3
+            self._shard(shard).keys.lets_jobs_grow = machine.level >= 6
 
     def _check_decision(self, step: Decide, outcome: Outcome, machine: Any, name: str) -> None:
         if step.id[0] in self._forgotten:

@@ -273,7 +273,7 @@ class CrossShardTransactions:
     ) -> ErrorOutcome | None:
         if (limits := self.group_state.limits) is None:
             return None
-        return limits.refuse_changes(transaction, effect.changed, lambda key: tables[key].record(key))
+        return limits.refuse_changes(transaction, effect.changed, lambda key: tables[key].record(key), self._level)
 
     def _decide(self, step: Decide) -> Work[Outcome]:
         coordinator = self._served(step.id[0])

@@ -116,7 +116,7 @@ class GroupMachine:
             Install: self._moves.install,
             AdvanceClock: self._advance_clock,
             KeepHistory: self._keep_history,
-            EvictKeys: lambda command: evict_keys(command, self.shard_table, self.quotas),
+            EvictKeys: lambda command: evict_keys(command, self.shard_table, self.quotas, self.level),
             CommitSteps: self.cross_shard.take_steps,
             Read: self._client_requests.read,
             ReadRange: self._client_requests.read_range,

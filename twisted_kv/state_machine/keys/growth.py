@@ -2,7 +2,7 @@
 
 A write is rejected if it increases the total size of the keys that it names. While the group or quota still has
 *reserve* memory, locks and the bookkeeping keys of queues are not counted, so that programs can still coordinate and
-finish their jobs.
+finish their jobs. Even without a reserve, the keys of an existing job may grow enough to fail or delay it.
 
 All members must make the same decision, so these rules belong to a feature level. Only the leader estimates real memory
 use (replica/tasks/memory_watch and quota_watch).
@@ -20,6 +20,7 @@ import msgspec
 
 from twisted_kv.errors import FULL_TEXT, QUOTA_TEXT
 from twisted_kv.state_machine.commands import ErrorOutcome, SetFull
+from twisted_kv.state_machine.feature_level import SAFE_DEFAULTS_LEVEL
 from twisted_kv.state_machine.keys.records import value_size
 from twisted_kv.state_machine.operations import PUT, size_of
 from twisted_kv.state_machine.quota_index import QuotaIndex
@@ -31,6 +32,14 @@ NEW_KEY_BYTES: Final = 256
 """The overhead that is counted for each key, in addition to its name and value."""
 _COORDINATION_KEY: Final = re.compile(r"(lock|semaphore|election|once)/\{|queue/\{[^{}]+\}/(?!value/)")
 """These keys are recognized by name, so that the locks and workers of older clients keep working too."""
+_JOB_KEY: Final = re.compile(
+    r"(queue/\{[^{}]+\}/)(?:value|waiting|running|worker|delayed|failed-value|(failed)/[^/]*)/([^/]+)"
+)
+JOB_GROWTH_BYTES: Final = 1024
+"""A transaction may add this much to a job's keys, besides two more copies of its name. That is enough for the two keys
+of a delay and a retry counter in the value, or for a short error."""
+_SHORT_ERROR_BYTES_MAX: Final = 300
+"""A longer error gets no such allowance, because failed jobs keep their memory."""
 
 
 def from_reserve(step: Step) -> Step:
@@ -94,23 +103,35 @@ class GrowthLimits:
         """Reject a new lease if a full group has used up its reserve. Leases do not count against quotas."""
         return None if self._full is None or self._full.has_reserve else self._full_refusal
 
+    def refuse_take(self) -> ErrorOutcome | None:
+        """Reject taking a job if the jobs that were taken earlier have used up a second reserve."""
+        return self._full_refusal if self._full is not None and self._full.has_reserve is False else None
+
     def refuse_changes(
-        self, transaction: Transaction, changed: Mapping[str, Value | None], record_of: Callable[[str], Value | None]
+        self,
+        transaction: Transaction,
+        changed: Mapping[str, Value | None],
+        record_of: Callable[[str], Value | None],
+        level: int,
     ) -> ErrorOutcome | None:
         """Reject a transaction that adds data to a full group or an exhausted quota. Range deletions offset nothing.
 
         Args:
             changed: key → its new record; None: it is deleted.
             record_of: returns the current record of a key.
+            level: the group's feature level.
         """
         steps = [step for step in transaction.parts() if isinstance(step, Step) and step.key in changed]
 
-        def grown_key(own: Sequence[Step], has_reserve: bool) -> str | None:
+        def grown_key(own: Sequence[Step], has_reserve: bool | None) -> str | None:
             """Return the key that grows most, if the keys of these steps grow in total."""
             exempt = {step.key for step in own if _uses_reserve(step)} if has_reserve else ()
             keys = [step.key for step in own if step.key not in exempt]
             growth = {key: _size(key, changed[key]) - _size(key, record_of(key)) for key in keys}
-            return max(growth, key=growth.__getitem__) if sum(growth.values()) > 0 else None
+            total = sum(growth.values())
+            if total > 0 and level >= SAFE_DEFAULTS_LEVEL:
+                total -= _allowed_job_growth(growth, changed, record_of)
+            return max(growth, key=growth.__getitem__) if total > 0 else None
 
         by_quota: dict[int, list[Step]] = {}
         for step in steps if self._exhausted else ():
@@ -138,6 +159,23 @@ def _refusal(text: str) -> ErrorOutcome:
 
 def _uses_reserve(step: Step) -> bool:
     return (step.verb == PUT and step.lacks_values) or _COORDINATION_KEY.match(step.key) is not None
+
+
+def _allowed_job_growth(
+    growth: Mapping[str, int], changed: Mapping[str, Value | None], record_of: Callable[[str], Value | None]
+) -> int:
+    """Given the growth of some keys, return the part that is allowed because it belongs to existing jobs."""
+    jobs: dict[str, list[str]] = {}
+    for key in growth:
+        if found := _JOB_KEY.fullmatch(key):
+            jobs.setdefault(found[1] + found[3], []).append(key)
+            if found[2] and (error := changed[key]) is not None and value_size(error) > _SHORT_ERROR_BYTES_MAX:
+                return 0
+    return sum(
+        min(max(0, sum([growth[key] for key in keys])), JOB_GROWTH_BYTES + 2 * size_of(job))
+        for job, keys in jobs.items()
+        if any(record_of(key) is not None for key in keys)
+    )
 
 
 def _size(key: str, record: Value | None) -> int:

@@ -302,7 +302,7 @@ class Shard:
         transaction = TRANSACTIONS.decode(operation.value)
         effect = yield from execute_transaction(transaction, self.keys, value_bytes_max, caller, level)
         changed, ends, outcome = effect
-        if limits is not None and (refusal := limits.refuse_changes(transaction, changed, self.keys.record)):
+        if limits is not None and (refusal := limits.refuse_changes(transaction, changed, self.keys.record, level)):
             return refusal
         if type(outcome) is Done and not self.sessions.has_room_for(operation.session, len(outcome.value)):
             return TOO_MANY_RESULTS
@@ -328,7 +328,7 @@ class Shard:
             if not keys.expiries.keys_of(change.lease):
                 change_lease(keys.leases, LeaseChange("revoke", change.lease), caller)
             return outcome
-        if limits is not None and (refusal := limits.refuse_lease()):
+        if limits is not None and (refusal := limits.refuse_take()):
             return refusal
         changed, ends, outcome = yield from take_job(keys, operation.key, change)
         if type(outcome) is Done and not self.sessions.has_room_for(operation.session, len(outcome.value)):
