@@ -54,7 +54,7 @@ VERBS = {
     if isinstance(value, str) and name.isupper() and value == name.lower()
 }
 PLAIN = {*group_functions(None), *controller_functions(None), "status", "loads", "activity"}  # type: ignore[arg-type]
-PLAIN.add("old_passwords")
+PLAIN |= {"old_passwords", "time"}
 TABLE = Users(2, (User("bob", reads=("a/",)), User("root", admin=True)))
 OPERATION = Operation("p", "k", "v", 1, 1, 1)
 
@@ -90,12 +90,12 @@ def test_every_verb_has_allowed_roles() -> None:
 WRITING = " ".join(OPERATION_NAMES.values())
 EXPECTED = {
     CallerRole.USER: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
-    f" ctl_query get entry transact items watch query {WRITING}",
+    f" ctl_query get entry transact items watch query time {WRITING}",
     CallerRole.ADMIN: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
     " ctl_query ctl_enroll ctl_change ctl_users ctl_audit"
     " adm_pause adm_cut adm_rows adm_revisions adm_digests adm_events adm_members adm_hosts adm_load who"
     " get entry transact"
-    f" query items watch join leave move readdress old_passwords status loads activity {WRITING}",
+    f" query time items watch join leave move readdress old_passwords status loads activity {WRITING}",
     CallerRole.GROUP: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
     " ctl_query ctl_next ctl_claim ctl_end_epoch shard_pull shard_drop shard_lock shard_finish shard_ask shard_usage"
     " who who_waits status loads activity",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import stat
 import tracemalloc
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -209,19 +209,21 @@ def test_a_job_that_has_changed_its_state_is_left_as_it_is(tmp_path: Path) -> No
 def test_the_check_finds_missing_and_different_keys_but_allows_expired_and_other_ones(tmp_path: Path) -> None:
     with small_cluster() as old:
         old.run(old.clerk().put_many({f"k{number}": "é" for number in range(20)}))
-        old.run(old.clerk().put("brief", "x", ttl=5))
+        old.run(old.clerk().put("brief", "x", ttl=15))
         archive = take_backup(old, tmp_path / "b")
     with small_cluster(2) as new:
         clerk = restore_into(new, archive, NOW)
         new.run(clerk.put("other", "x"))
-        assert new.run(check_restore(clerk, archive, KeySelection(), NOW, 5, print)) == CheckCounts(keys=21, same=21)
-        new.pass_time(10)
-        assert new.run(check_restore(clerk, archive, KeySelection(), NOW, 5, print)).examples == ["brief"], (
-            "it cannot have expired"
-        )
+
+        def check(age):
+            return new.run(check_restore(clerk, archive, KeySelection(), lambda: age, 5, print))
+
+        assert check(0) == CheckCounts(keys=21, same=21)
+        new.pass_time(20)
+        assert check(0).examples == ["brief"], "it cannot have expired"
         new.run(clerk.put("k1", "é".encode()))
         new.run(clerk.delete("k2"))
-        found = new.run(check_restore(clerk, archive, KeySelection(), NOW + timedelta(seconds=10), 5, print))
+        found = check(20)
         assert sorted(found.examples) == ["k1", "k2"]
         assert found == CheckCounts(21, same=18, expired=1, missing=1, different=1, examples=found.examples)
 

@@ -86,10 +86,10 @@ def test_load_restores_what_dump_has_written(data: dict[str, Any]) -> None:
     source, target = Clerk(), Clerk()
     source.data = data
     lines: list[str] = []
-    assert result(dump(source, source.configuration, into(lines), SECONDS, no_progress)) == (len(data), 0)
+    assert result(dump(source, source.configuration, into(lines), SECONDS, no_progress)) == (len(data), 0, 0)
     fields = [json.loads(line) for line in lines]
     assert len(lines) == len(data) and lines == [json.dumps(each, ensure_ascii=False) + "\n" for each in fields]
-    assert result(load(target, lines, SECONDS, no_progress)) == (len(data), 0)
+    assert result(load(target, lines, SECONDS, no_progress)) == (len(data), 0, 0)
     assert target.data == data
 
 
@@ -99,8 +99,8 @@ def test_a_dump_leaves_out_keys_with_a_lease_and_has_the_times_to_live() -> None
     source.data = {"lock/deploy/1": "", "limit/ann": "9", "due": "x", "setting": b"\xff"}
     source.ends = {"lock/deploy/1": (None, 17), "limit/ann": (4200, 0), "due": (-3, 0)}
     lines: list[str] = []
-    assert result(dump(source, source.configuration, into(lines), SECONDS, no_progress)) == (3, 1)
-    assert result(load(target, lines, SECONDS, no_progress)) == (3, 0)
+    assert result(dump(source, source.configuration, into(lines), SECONDS, no_progress)) == (3, 1, 0)
+    assert result(load(target, lines, SECONDS, no_progress)) == (3, 0, 0)
     assert target.data == {"limit/ann": "9", "due": "x", "setting": b"\xff"}
     assert target.ends == {"limit/ann": (4200, 0), "due": (1, 0)}
 
@@ -109,7 +109,7 @@ def test_load_leaves_out_keys_with_a_lease_of_another_store() -> None:
     clerk = Clerk()
     leader = {"key": "bGVhZGVy", "create_revision": 3, "mod_revision": 3, "version": 1, "value": "YQ==", "lease": 7}
     lines = [json.dumps(leader), json.dumps(leader | {"key": "YQ==", "lease": 0})]
-    assert result(load(clerk, lines, SECONDS, no_progress)) == (1, 1)
+    assert result(load(clerk, lines, SECONDS, no_progress)) == (1, 1, 0)
     assert clerk.data == {"a": "a"}
 
 
@@ -117,7 +117,7 @@ def test_a_scan_goes_on_until_the_last_key() -> None:
     clerk = Clerk()
     clerk.data = {f"{{tag}}{number}": "v" for number in range(5)}
     lines: list[str] = []
-    assert result(dump(clerk, clerk.configuration, into(lines), SECONDS, no_progress)) == (5, 0)
+    assert result(dump(clerk, clerk.configuration, into(lines), SECONDS, no_progress)) == (5, 0, 0)
     assert [json.loads(line)["key"] for line in lines] == sorted(clerk.data)
 
 
@@ -127,7 +127,7 @@ def test_a_shard_that_never_had_an_owner_is_skipped() -> None:
     clerk.owned[2] = False
     progress: list[float] = []
     dumping = dump(clerk, clerk.configuration, lambda line: None, SECONDS, lambda _, share: progress.append(share))
-    assert result(dumping) == (0, 0)
+    assert result(dumping) == (0, 0, 0)
     assert clerk.scans == SHARDS - 1
     assert progress == [0, 0.25, 0.75, 1]
 
@@ -136,7 +136,7 @@ def test_the_last_value_of_a_repeated_key_wins(small_rounds: None) -> None:
     clerk = Clerk()
     lines = [json.dumps({"key": "k", "value": str(number)}) for number in range(3 * ROUND_KEYS)]
     progress: list[int] = []
-    assert result(load(clerk, lines, SECONDS, progress.append)) == (3 * ROUND_KEYS, 0)
+    assert result(load(clerk, lines, SECONDS, progress.append)) == (3 * ROUND_KEYS, 0, 0)
     assert clerk.data == {"k": str(3 * ROUND_KEYS - 1)}
     assert progress == [ROUND_KEYS, 2 * ROUND_KEYS, 3 * ROUND_KEYS]
 
@@ -147,7 +147,7 @@ def test_the_bytes_in_flight_are_limited() -> None:
     value = "v" * (key_pages.ROUND_BYTES // 4)
     lines = [json.dumps({"key": str(number), "value": value}) for number in range(10)]
     progress: list[int] = []
-    assert result(load(clerk, lines, SECONDS, progress.append)) == (10, 0)
+    assert result(load(clerk, lines, SECONDS, progress.append)) == (10, 0, 0)
     assert progress == [4, 8, 10]
     assert len(clerk.data) == 10
 
@@ -251,7 +251,7 @@ def test_errors_in_an_export_have_the_number_of_the_entry() -> None:
 
 
 def test_empty_lines_are_not_counted() -> None:
-    assert result(load(Clerk(), ["\n", '{"key": "a", "value": ""}\n', "\n"], SECONDS, no_progress)) == (1, 0)
+    assert result(load(Clerk(), ["\n", '{"key": "a", "value": ""}\n', "\n"], SECONDS, no_progress)) == (1, 0, 0)
 
 
 def test_an_invalid_first_line_means_that_nothing_was_loaded() -> None:

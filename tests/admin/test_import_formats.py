@@ -93,7 +93,7 @@ def test_entries_that_belong_to_a_client_are_recognised(entry: dict[str, Any]) -
     without = {name: value for name, value in entry.items() if name not in ("lease", "Session")}
     for fields, has_lease in (entry, True), (without, False):
         [found] = EntryReader(read_lines(io.BytesIO(json.dumps(fields).encode())))
-        assert found == (1, "a", "b", None, has_lease)
+        assert found[:5] == (1, "a", "b", None, has_lease)
 
 
 @pytest.mark.parametrize("export", [json.loads(ETCD)["kvs"], json.loads(CONSUL)], ids=["etcd", "consul"])

@@ -273,7 +273,7 @@ def test_locks_are_free_and_times_to_live_go_on_after_a_restore(tmp_path: Path) 
         archive = take_backup(old, tmp_path / "b")
         lines: list[str] = []
         dumping = dump(clerk, old.run(clerk.configuration()), lines.append, 5.0, lambda *_: None)
-        assert old.run(dumping) == (2, 2)
+        assert old.run(dumping) == (2, 2, 0)
     assert {stored.key: stored.ttl is None for stored in map(parse_line, "".join(lines).splitlines())} == {
         "setting": True,
         "limit/ann": False,

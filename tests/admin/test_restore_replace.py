@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 from twisted.internet.defer import ensureDeferred
 
-from tests.admin.test_complete_backups import NOW, small_cluster
+from tests.admin.test_complete_backups import small_cluster
 from tests.admin.test_restore import no_preparation, take_backup
 from tests.support.real_processes import RealServers, run_kv
 from twisted_kv.admin.restore import restore
@@ -74,7 +74,7 @@ class Mistake:
         return ensureDeferred(restore(*arguments, selection=KeySelection(SHOP), **options))
 
     def check(self, finds_added=False):
-        arguments = self.clerk, self.archive, KeySelection(SHOP), NOW, 5, print, finds_added
+        arguments = self.clerk, self.archive, KeySelection(SHOP), lambda: 0, 5, print, finds_added
         return self.cluster.run(check_restore(*arguments))
 
     def assert_is_undone(self):
@@ -125,7 +125,7 @@ def test_it_can_be_repeated_after_an_interruption_at_any_moment(mistake: Mistake
 
 def test_overwrite_restores_times_to_live_and_the_check_compares_them(mistake: Mistake) -> None:
     def wrong():
-        found = check_restore(mistake.clerk, mistake.archive, KeySelection(["shop/"]), NOW, 5, print)
+        found = check_restore(mistake.clerk, mistake.archive, KeySelection(["shop/"]), lambda: 0, 5, print)
         return mistake.cluster.run(found)
 
     assert (wrong().different, wrong().missing) == (len(["a", "c", "d", "long", "brief"]), 1)
@@ -200,7 +200,7 @@ def test_a_backup_by_hand_is_taken_during_a_restore_and_says_so(mistake: Mistake
     for archive in (mistake.archive, saved):
         ended = CliRunner().invoke(cli, ["verify-backup", str(archive.directory)])
         assert ended.exit_code == 0 and ("taken during a restore" in ended.output) == (archive is saved)
-    keys = [key for _, page in KeySelection().read_pages(saved) for key in page.values]
+    keys = [key for _, page in KeySelection().read_pages(saved, lambda: 0) for key in page.values]
     assert "web" in keys and not any(key.startswith(MARK_PREFIX) for key in keys)
 
 

@@ -55,7 +55,7 @@ def test_load_prints_the_number_of_keys(
     file = tmp_path / "keys.jsonl"
     file.write_text('{"key": "a", "value": "b"}\n\n{"key": "c", "value": "d"}\n')
     assert command_line.run("load", str(file)) == (0, b"2 keys loaded\n", "")
-    assert json.loads(command_line.run("load", str(file), "--json")[1]) == {"loaded": 2, "leased": 0}
+    assert json.loads(command_line.run("load", str(file), "--json")[1]) == {"loaded": 2, "leased": 0, "expired": 0}
     monkeypatch.setenv("HOME", str(tmp_path))
     assert command_line.run("load", "~/keys.jsonl") == (0, b"2 keys loaded\n", "")
 

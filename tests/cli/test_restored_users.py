@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from twisted.internet.defer import succeed
 
 from tests.admin.test_complete_backups import VERIFIER, small_cluster
 from tests.admin.test_restore import take_backup
@@ -36,9 +37,10 @@ def test_a_restore_waits_for_the_servers_after_its_last_write(
         monkeypatch.setattr(backups, "_admin_of", lambda _: admin)
         monkeypatch.setattr(backups, "call_interruptibly", lambda function, *arguments: function(*arguments))
         network = new._open_cluster.hub.at(new._world.host("administrator"))
+        network.ask = lambda *_, timeout: succeed(0.0)
         clients: Any = SimpleNamespace(clerk=clerk, admin=admin, reactor=new.clock, network=network)
         options: Any = SimpleNamespace(timeout_seconds=5, as_json=False)
-        command = backups._Restore(archive, "overwrite", {}, (), (), archive.read_users(), None, True, options)
+        command = backups._Restore(archive, "overwrite", {}, (), (), archive.read_users(), None, True, None, options)
         assert new.run(command.write(clients)) == 0
     assert seen == [(["shop"], {})]
     assert ("may not know the restored users" in capfd.readouterr().err) != is_confirmed

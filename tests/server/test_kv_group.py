@@ -61,7 +61,7 @@ def test_the_parts_of_a_group_server(tmp_path: Path, monkeypatch: pytest.MonkeyP
     settings = Settings("group", tmp_path / "d", "tcp:0", gid=7, node=2, peers={2: "tcp:b:1"}, controllers=("tcp:c:1",))
     clock = Clock()
     group.group_server(settings, clock, failures.append).start()
-    others = "get entry items watch transact status loads activity"
+    others = "get entry items watch transact status loads activity time"
     assert parts.plain.keys() == {*OPERATION_NAMES.values(), *others.split()}
     assert parts.plain["status"]() == {
         "node": 2,

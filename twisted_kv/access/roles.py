@@ -120,6 +120,7 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
         )
     },
     **dict.fromkeys(("get", "entry", "transact", "items", "watch", *OPERATION_NAMES.values(), "query"), _CLIENTS),
+    "time": _CLIENTS,
     **dict.fromkeys(("join", "leave", "move", "readdress", "old_passwords"), _ADMINS),
     # A server's console collects these from all other servers.
     **dict.fromkeys(("status", "loads"), _ADMINS | SERVERS),

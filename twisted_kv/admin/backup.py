@@ -89,6 +89,8 @@ class Backup:
         on_progress: called with the number of keys read from the servers.
         is_scheduled: whether this is a scheduled backup. It then fails if the store has an unfinished restore, because
             it would otherwise be chosen as the newest backup.
+        cluster_time: returns the Unix time from which a restore counts the backup's age, or None if it is unknown. By
+            default, it counts from the manifest's ``begun``.
 
     Attributes:
         has_old_servers: whether a group runs a version that restores only backups of format 1.
@@ -105,6 +107,7 @@ class Backup:
         seconds: float,
         on_progress: Progress,
         is_scheduled: bool = False,
+        cluster_time: Callable[[], float | None] | None = None,
     ) -> None:
         self._network = network
         self._clock = clock
@@ -115,6 +118,8 @@ class Backup:
         self._seconds = seconds
         self._on_progress = on_progress
         self._is_scheduled = is_scheduled
+        self._cluster_time = cluster_time
+        self._taken_at: float | None = None
         self._cluster = self.unfinished_restore = ""
         self._finished: dict[int, ShardEntry] = {}
         self._has_ttl = self._has_unordered_jobs = False
@@ -154,6 +159,8 @@ class Backup:
             plain["quotas"] = [
                 {**msgspec.structs.asdict(each), "prefixes": [*each.prefixes]} for each in self._users.quotas
             ]
+        if self._cluster_time:
+            plain["ttl_from"] = self._taken_at
         if self._has_unordered_jobs:
             plain["unordered_jobs"] = True
         if self.unfinished_restore:
@@ -205,6 +212,7 @@ class Backup:
         """
         snapshotter = GroupSnapshots(self._network, self._clock, self._random, self._cluster, self._seconds)
         cuts = await snapshotter.take(groups_with_data(configuration, include_sources=again))
+        self._taken_at = self._cluster_time() if self._cluster_time else None
         snapshots: list[_GroupSnapshot] = []
         self._keys_read = self._shards_read = 0
 

@@ -6,7 +6,7 @@ out, as in a dump.
 Each file is written under a temporary name, synced and renamed. The manifest is written last, so a backup is complete
 exactly if it has a manifest, even after a power failure. The manifest contains the SHA-256 of each file and of itself.
 
-To load the keys of an incomplete backup without any checks: ``gzip -dc DIR/*.gz | twisted-kv load -``.
+To load the keys of an incomplete backup without any checks: ``gzip -dc DIR/*.gz | twisted-kv load --age AGE -``.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -87,10 +88,10 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         begun, ended: UTC, ISO 8601. Every write acknowledged before ``begun`` is in the backup.
         cluster: id of the cluster.
         configuration: the ``num``, ``shards`` and ``groups`` of the newest configuration when the backup began. It can
-            also have four unrelated entries, which are stored here because earlier versions reject a manifest with
+            also have five unrelated entries, which are stored here because earlier versions reject a manifest with
             additional fields. ``users`` is the SHA-256 of the users file. ``unordered_jobs`` is set if the servers
             could not report the order of waiting jobs. ``unfinished_restore`` is set if a restore was in progress.
-            ``quotas`` lists the quotas.
+            ``quotas`` lists the quotas. ``ttl_from`` is the cluster's time at the snapshots.
         content: hash of all shards together.
         digest: SHA-256 of all other fields.
         leased: the total of ``ShardEntry.leased`` over all shards.
@@ -115,6 +116,12 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def has_order_of_jobs(self) -> bool:
         """Whether the backup preserves the order of waiting jobs. Backups from versions before 0.3 do not."""
         return not (self.program.startswith(("0.1.", "0.2.")) or "unordered_jobs" in self.configuration)
+
+    @property
+    def ttl_from(self) -> float | None:
+        """The Unix time from which the keys' TTLs count, or None if the clocks disagreed."""
+        found: float | None = self.configuration.get("ttl_from", datetime.fromisoformat(self.begun).timestamp())
+        return found
 
     def with_digest(self) -> Manifest:
         """Return the manifest with its digest."""

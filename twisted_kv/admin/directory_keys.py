@@ -11,6 +11,7 @@ from typing import Final
 
 from twisted_kv.admin.backup_sources import is_complete
 from twisted_kv.admin.key_pages import JobOrder, KeyPage
+from twisted_kv.admin.recover import last_written, set_last_written
 from twisted_kv.admin.redis_collections import Report, refuse
 from twisted_kv.cluster_status.number_ranges import format_ranges
 from twisted_kv.errors import CommandRefused, StartRefused
@@ -31,8 +32,10 @@ def read_keys(path: str, report: Report = refuse, prefix: str = "") -> Iterator[
     Raises:
         CommandRefused: the directory is in use, damaged, or not that of a member of a group.
     """
+    written_at = last_written(path)
     try:
         machine = _load(path)
+        set_last_written(path, written_at)  # timers count from it, also in the next dump
     except StartRefused as refused:
         raise CommandRefused(str(refused)) from None
     whole = sorted(

@@ -4,19 +4,22 @@ Keys with a lease are omitted. The client that owns such a key stores it again, 
 copy. If a key occurs twice in a file, the last value wins.
 
 A dump reads one shard after another. Each page is linearizable, but the dump as a whole is not a snapshot. A Redis
-collection is dumped and loaded as one value, and a queue keeps the order of its jobs.
+collection is dumped and loaded as one value, and a queue keeps the order of its jobs. Each TTL is dumped with
+the time at which it was read, and ``load`` subtracts the time that has passed since.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import closing
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
+from msgspec import UNSET, UnsetType
 from twisted.internet.defer import Deferred
 
 from twisted_kv.admin import key_pages
+from twisted_kv.admin.cluster_time import ClusterTime
 from twisted_kv.admin.import_formats import BadEntry, EntryReader, KeyEntry, StoredKey
 from twisted_kv.admin.key_pages import JobOrder, KeyPage, Progress, encode_page, scan_pages, write_page
 from twisted_kv.admin.redis_collections import (
@@ -46,10 +49,11 @@ _PLURAL: Final = {"line": "lines", "entry": "entries"}
 
 
 class KeyCounts(NamedTuple):
-    """How many keys were copied, and how many were left out because they have a lease."""
+    """How many keys were copied, and how many were left out because they have a lease or have expired."""
 
     copied: int
     leased: int
+    expired: int = 0
 
 
 def leased_text(count: int) -> str:
@@ -65,6 +69,7 @@ async def load(
     report: Report = refuse,
     note: Callable[[str], None] = lambda _: None,
     has_escapes: bool | None = None,
+    age: float | Callable[[], Awaitable[ClusterTime]] = 0.0,
 ) -> KeyCounts:
     """Write the entries of a file to the cluster.
 
@@ -75,18 +80,21 @@ async def load(
         report: called for each damaged collection, and if the file says that it is incomplete.
         note: called with a message about each kind of ambiguous line.
         has_escapes: whether backslashes in a table start escapes, or None if the user has not specified it.
+        age: the seconds to subtract from every TTL, or a function that reads the cluster's time. It is called once, for
+            the first entry that says when it was dumped.
 
     Returns:
         the numbers of entries that were stored and left out. A key that occurs twice counts twice.
 
     Raises:
-        CommandRefused: an entry is invalid, or its key is empty. The entries before it are stored.
+        CommandRefused: an entry is invalid, its key is empty, or its age is unknown. Earlier entries are stored.
         KVError: a key is invalid, in which case the entries before it are stored. It is also raised if writes failed,
             in which case the message says which entries may be missing.
     """
     entries, joiner = EntryReader(lines, has_escapes), CollectionJoiner()
     reading = iter(entries)
-    done = leased = 0
+    done = leased = expired = 0
+    now: ClusterTime | None = None
     while True:
         batch: dict[str, KeyEntry] = {}
         collections: dict[str, Collection[KeyEntry]] = {}
@@ -98,14 +106,25 @@ async def load(
                 if check_key(key) is not None:
                     refusal = _invalid_key(entry, entries.noun, done + count)
                     break
+                if entry.ttl is not None and not callable(age):
+                    entry = entry._replace(ttl=entry.ttl - age)
+                elif entry.ttl is not None and entry.ttl_from is not UNSET and callable(age):
+                    now = now or await age()
+                    try:
+                        entry = entry._replace(ttl=entry.ttl - now.seconds_since(entry.ttl_from))
+                    except CommandRefused as error:
+                        raise BadEntry(entry.number, str(error)) from None
                 if entry.has_lease:
                     leased += 1
-                elif "redis:" not in key:  # faster
+                elif "redis:" not in key and not _is_expired(entry):  # faster
                     batch[key] = entry
                     count += 1
                     size += len(key) + len(entry.value)
                 else:
                     for first, pages in joiner.add(entry):
+                        if _is_expired(first):
+                            expired += 1 + len(pages)
+                            continue
                         batch[first.key], collections[first.key] = first, pages
                         count += 1 + len(pages)
                         size += sum(map(_size, (first, *pages)))
@@ -135,7 +154,11 @@ async def load(
         raise refusal
     for problem in entries.problems:
         report(problem)
-    return KeyCounts(done, leased)
+    return KeyCounts(done, leased, expired)
+
+
+def _is_expired(entry: KeyEntry) -> bool:
+    return entry.ttl is not None and entry.ttl < 0.0005
 
 
 def _size(entry: KeyEntry) -> int:
@@ -202,6 +225,7 @@ async def dump(
     on_progress: Progress,
     report: Report = refuse,
     prefix: str = "",
+    cluster_time: Callable[[], float | UnsetType | None] = lambda: UNSET,
 ) -> KeyCounts:
     """Export every key that starts with ``prefix``, as one JSON line per key.
 
@@ -210,13 +234,14 @@ async def dump(
         write: called with batches of lines, each ending with a newline.
         timeout: the timeout of each page, in seconds.
         report: called for each collection that is left out.
+        cluster_time: returns the Unix time, or None if it is unknown. It is written with each TTL.
     """
     copied = leased = 0
     for shard, holder in enumerate(configuration.holders):
         # A shard that never had an owner is empty, and no group could answer for it.
         if holder is not None:
             async for page in _dumped_pages(clerk, shard, prefix, timeout, report):
-                write(encode_page(page).decode())
+                write(encode_page(page, cluster_time()).decode())
                 copied, leased = copied + len(page.values), leased + len(page.leased)
                 on_progress(copied, shard / len(configuration.holders))
     on_progress(copied, 1.0)

@@ -17,6 +17,7 @@ from itertools import chain
 from typing import Any, BinaryIO, Final, NamedTuple
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from twisted_kv.admin.csv_table import CsvTable
 from twisted_kv.constants import KIB, MIB
@@ -28,6 +29,7 @@ from twisted_kv.storage.text_files import CUT_SHORT, first_invalid_byte, not_utf
 LINE_BYTES_MAX: Final = 128 * MIB
 """Limit for a line, and for JSON that is read as a whole. A value of 16 MiB can take six times as much in JSON."""
 
+_UNIX_TIME_MAX: Final = 10**11
 _ETCD: Final = frozenset(("create_revision", "mod_revision"))
 _CONSUL: Final = frozenset(("key", "flags", "value"))
 _CONSUL_HTTP: Final = frozenset(("Key", "Flags", "Value"))
@@ -48,12 +50,14 @@ class StoredKey(NamedTuple):
     Attributes:
         ttl: the number of seconds until the key expires, or None if it never does.
         has_lease: whether the key was attached to a lease, as the key of a lock's holder is.
+        ttl_from: the Unix time from which ``ttl`` counts: None if it is unknown, and UNSET if the file has none.
     """
 
     key: str
     value: Value
     ttl: float | None = None
     has_lease: bool = False
+    ttl_from: float | UnsetType | None = UNSET
 
 
 class KeyEntry(NamedTuple):
@@ -64,6 +68,7 @@ class KeyEntry(NamedTuple):
     value: Value
     ttl: float | None = None
     has_lease: bool = False
+    ttl_from: float | UnsetType | None = UNSET
 
 
 class _PlainLine(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -171,7 +176,7 @@ class EntryReader:
 
 def _plain_entry(number: int, key: str, value: str) -> KeyEntry:
     has_lease = "{" in key and _KEY_OF_LOCK.fullmatch(key) is not None
-    return tuple.__new__(KeyEntry, (number, key, value, None, has_lease))  # faster
+    return tuple.__new__(KeyEntry, (number, key, value, None, has_lease, UNSET))  # faster
 
 
 def _unmarked(line: str) -> str:
@@ -242,7 +247,7 @@ def parse_line(line: str | bytes) -> StoredKey:
         ValueError: the line is invalid; the message says why.
 
     >>> parse_line('{"key": "a", "value_base64": "YQ==", "ttl": 2.5}')
-    StoredKey(key='a', value=b'a', ttl=2.5, has_lease=False)
+    StoredKey(key='a', value=b'a', ttl=2.5, has_lease=False, ttl_from=UNSET)
     """
     return _parse_own_entry(_parse_json(line if isinstance(line, str) else line.decode("utf-8", "surrogateescape")))
 
@@ -288,12 +293,14 @@ def _parse_own_entry(fields: Any) -> StoredKey:
     for name in ("key", "value", "value_base64"):
         if name in fields and not isinstance(fields[name], str):
             raise ValueError(_not_text_error(name, fields[name]))
-    ttl = _parse_ttl(fields.get("ttl"))
-    given = fields.keys() - {"key", "ttl"}
+    ttl, start = _parse_ttl(fields.get("ttl")), fields.get("ttl_from", UNSET)
+    if start not in (UNSET, None) and not (type(start) in (int, float) and 0 <= start < _UNIX_TIME_MAX):
+        raise ValueError(f'"ttl_from" is {json.dumps(start)[:40]}, not a Unix time in seconds')
+    given = fields.keys() - {"key", "ttl", "ttl_from"}
     if given == {"value"}:
-        return StoredKey(fields["key"], fields["value"], ttl, _KEY_OF_LOCK.fullmatch(fields["key"]) is not None)
+        return StoredKey(fields["key"], fields["value"], ttl, bool(_KEY_OF_LOCK.fullmatch(fields["key"])), start)
     if given == {"value_base64"}:
-        return StoredKey(fields["key"], _decode_base64(fields, "value_base64"), ttl)
+        return StoredKey(fields["key"], _decode_base64(fields, "value_base64"), ttl, False, start)
     if not given & {"value", "value_base64"}:
         raise ValueError('no "value" and no "value_base64"')
     if given == {"value", "value_base64"}:

@@ -16,6 +16,7 @@ from itertools import takewhile
 from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from twisted_kv.admin.import_formats import KeyEntry, StoredKey
 from twisted_kv.client.calls.bulk import BulkWriter
@@ -45,11 +46,13 @@ class KeyPage(NamedTuple):
     Attributes:
         ttls: the seconds until each expiring key expires. It may include keys that are not in the page.
         leased: the leased keys that were omitted, with their values.
+        expired: the keys that were omitted because they have expired since they were saved, with their values.
     """
 
     values: dict[str, Value]
     ttls: Mapping[str, float] = {}
     leased: Mapping[str, Value] = {}
+    expired: Mapping[str, Value] = {}
 
     @classmethod
     def of(cls, keys: Iterable[StoredKey | KeyEntry]) -> KeyPage:
@@ -76,6 +79,14 @@ class KeyPage(NamedTuple):
         values, leased = ({key: each[key] for key in each if is_wanted(key)} for each in (self.values, self.leased))
         return KeyPage(values, self.ttls, leased)
 
+    def without_expired(self, age: Callable[[], float]) -> KeyPage:
+        """Set aside the keys whose TTL is no longer than their age. ``age`` is called only if a key has a TTL."""
+        if not (expiring := self.ttls.keys() & self.values.keys()):
+            return self
+        seconds, values = age(), dict(self.values)
+        expired = {key: values.pop(key) for key in expiring if self.ttls[key] <= seconds}
+        return KeyPage(values, self.ttls, self.leased, expired)
+
     def mentions(self, text: str) -> bool:
         """Return False only if no key contains ``text``. This quick check lets most pages skip the special cases."""
         return text in "".join(self.values)
@@ -101,14 +112,16 @@ class _Line(msgspec.Struct, gc=False, forbid_unknown_fields=True):
 _decode_lines: Final = msgspec.json.Decoder(_Line).decode_lines
 
 
-def encode_page(page: KeyPage) -> bytes:
-    r"""Return the JSON lines of a page.
+def encode_page(page: KeyPage, ttl_from: float | UnsetType | None = UNSET) -> bytes:
+    r"""Return the JSON lines of a page. In a dump, ``ttl_from`` is the Unix time of the TTLs, or None if unknown.
 
     >>> print(encode_page(KeyPage({"a": "é\n", "b": b"\xff"}, {"b": 2.5})).decode(), end="")
     {"key": "a", "value": "é\n"}
     {"key": "b", "value_base64": "/w==", "ttl": 2.5}
     """
-    ends = {key: b', "ttl": %r' % page.ttls[key] for key in page.values if key in page.ttls} if page.ttls else {}
+    start = b"" if ttl_from is UNSET else b', "ttl_from": %b' % _encode(ttl_from and round(ttl_from, 3))
+    expiring = page.ttls.keys() & page.values.keys()
+    ends = {key: b', "ttl": %r%b' % (page.ttls[key], start) for key in expiring}
     return b"".join(
         [
             b'{"key": %b, "value_base64": "%b"%b}\n' % (_encode(key), b64encode(value), ends.get(key, b""))

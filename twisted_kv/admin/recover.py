@@ -32,7 +32,7 @@ class LostGroup:
     """
 
     def __init__(self, paths: Sequence[str], resources: ExitStack, again: bool = False) -> None:
-        written_at = {path: _written_at(path) for path in paths}
+        written_at = {path: last_written(path) for path in paths}
         self._directories: dict[str, ReplicaDirectory] = {}
         self._is_changed = False
         for path in paths:
@@ -45,13 +45,8 @@ class LostGroup:
         self._written_at = written_at
 
     def _keep_age(self, path: str, written_at: float) -> None:
-        """Restore the files' modification times, which opening them has changed, unless the recovery was performed.
-
-        Otherwise, the next attempt would report the files as just written.
-        """
-        for kind in () if self._is_changed else (LOG, DATA):
-            with suppress(OSError):
-                os.utime(os.path.join(path, kind.file), (written_at, written_at))
+        if not self._is_changed:
+            set_last_written(path, written_at)
 
     @property
     def name(self) -> int | str:
@@ -105,7 +100,14 @@ class LostGroup:
                     directory.log.bind({EXCLUDED_FACT: self._recovery.identity})
 
 
-def _written_at(path: str) -> float:
+def set_last_written(path: str, written_at: float) -> None:
+    """Restore the files' modification times, which opening them has changed. They would otherwise look new."""
+    for kind in (LOG, DATA):
+        with suppress(OSError):
+            os.utime(os.path.join(path, kind.file), (written_at, written_at))
+
+
+def last_written(path: str) -> float:
     """Return when the files were last changed, in seconds since 1970."""
     files = [os.path.join(path, f"{kind.file}{ending}") for kind in (LOG, DATA) for ending in ("", "-wal")]
     return max([os.path.getmtime(file) for file in files if os.path.exists(file)], default=0.0)

@@ -4,6 +4,9 @@ Before the first write, the restore checks the digest of every file and the size
 with the cluster's keys. It then writes only what differs, so running the same command again resumes an interrupted
 restore. Keys are deleted only in ``replace`` mode, except for the old pages of a replaced Redis collection.
 
+Timers keep running while a backup is stored: its age is subtracted from each TTL, and a key that has expired is treated
+as absent from the backup. Job delays and job IDs are keys with a TTL too.
+
 The cluster keeps its ID, configurations and sessions. Its revisions are raised above any that clients may have received
 from another cluster, because clients use revisions as lock tokens.
 """
@@ -14,8 +17,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime, timedelta
-from functools import partial
+from datetime import UTC, datetime, timedelta
+from functools import cache, partial
 from math import inf
 from operator import call
 from typing import Any, Final, Literal, NamedTuple
@@ -26,9 +29,10 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.admin import key_pages
 from twisted_kv.admin.backup_directory import Archive, DamagedBackup, Manifest
+from twisted_kv.admin.cluster_time import Age
 from twisted_kv.admin.key_pages import KeyPage, write_page
 from twisted_kv.admin.redis_collections import Report, check_collections, refuse
-from twisted_kv.admin.restore_comparison import JOB_KEY, KeySelection, ScannedKeys
+from twisted_kv.admin.restore_comparison import JOB_KEY, Ages, KeySelection, ScannedKeys
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk, query_group, record_restored_cluster, reserve_revisions
 from twisted_kv.client.coordination.stored_queue import StoredQueue
@@ -79,6 +83,7 @@ class RestoreCounts:
             ``deleted``, because no backup has them, and each Redis listener has one even in a new cluster.
         of_queues: how many of the ``deleted`` and ``others`` keys belong to queues.
         leased: the lock keys in a format 1 backup. They were left out, and are not counted in ``keys``.
+        expired: the keys that were left out because they have expired since the backup. They count in ``keys``.
     """
 
     keys: int = 0
@@ -90,6 +95,12 @@ class RestoreCounts:
     others: int = 0
     of_queues: int = 0
     leased: int = 0
+    expired: int = 0
+
+    @property
+    def needed(self) -> int:
+        """The number of keys to write."""
+        return self.keys - self.same - self.kept - self.expired
 
 
 async def restore(
@@ -104,14 +115,15 @@ async def restore(
     report: Report = refuse,
     selection: KeySelection | None = None,
     confirm: Callable[[RestoreCounts], None] = lambda _: None,
+    age: Age = lambda: 0.0,
 ) -> RestoreCounts:
     """Write the keys of a backup. Nothing else should write to them meanwhile.
 
     Args:
         configuration: the cluster's newest configuration.
         mode: how to treat existing keys. "empty" refuses a cluster that has other keys or values. "merge" writes only
-            missing keys. "overwrite" also replaces keys that differ, and resets each TTL to the time that was left in
-            the backup. "replace" also deletes the keys that are not in the backup, and restores the order of jobs.
+            missing keys. "overwrite" also replaces keys that differ, and resets each TTL. "replace"
+            also deletes the keys that are not in the backup, and restores the order of jobs.
         timeout: the timeout of each call, in seconds.
         on_progress: called with the number of keys processed.
         before_writes: called immediately before the first write.
@@ -120,6 +132,7 @@ async def restore(
         report: called for each Redis collection that has missing pages afterwards.
         selection: the keys to restore. Other keys count as absent, both in the backup and in the cluster.
         confirm: called with the counts, except ``written``, after all checks. It can raise to cancel the restore.
+        age: returns the backup's age. It is called only if a selected key has a TTL.
     Raises:
         CommandRefused: the text says why; nothing was written.
         KVError: the first write that failed; the text says how many keys are written.
@@ -128,9 +141,9 @@ async def restore(
         raise CommandRefused("no group has joined this cluster: join one first; nothing was written")
     selection = selection or KeySelection()
     there = await selection.scan(clerk, configuration, timeout)
-    pages = partial(selection.read_pages, archive)
+    pages = partial(selection.read_pages, archive, cache(age))  # both passes must leave out the same keys
     overwrites = mode in ("overwrite", "replace")
-    is_same = partial(there.is_same, passed_seconds=None if overwrites else inf)
+    ages: Ages = None if overwrites else lambda: (0, inf)
     # Jobs are taken in the order in which these keys were created, so all of them are created again.
     offers = keys_that_offer_jobs(there.hashes) if mode == "replace" else []
     for key in offers:
@@ -138,7 +151,7 @@ async def restore(
     collections = _Collections(there.hashes, keeps_values=mode == "merge")
     jobs = ChangedJobs(() if mode == "replace" else there.hashes)
     done: RestoreCounts = run_read(
-        lambda: _count_keys(pages(), there, is_same, collections, jobs, configuration.value_bytes_max)
+        lambda: _count_keys(pages(), there, ages, collections, jobs, configuration.value_bytes_max)
     )
     if mode == "empty" and (done.others or done.kept):
         raise CommandRefused(
@@ -148,13 +161,14 @@ async def restore(
         )
     if overwrites:
         done.kept, done.replaced = 0, done.kept
-    done.kept += collections.count_skipped_pages() + jobs.count_skipped()
+    done.kept += collections.count_new_pages(collections.kept) + jobs.count_skipped()
+    done.expired += collections.count_new_pages(collections.expired)
     added = there.added_keys() if mode == "replace" else []
     done.deleted, done.others = len(added), done.others - len(added)
     confirm(done)
     await before_writes()
     log = partial(_log_restore, clerk, archive.manifest, selection.prefixes, timeout)
-    await log("started", done.keys - done.same - done.kept, done.deleted)
+    await log("started", done.needed, done.deleted)
     try:
         for keys in filter(None, (offers, added)):  # no worker may find a job without its value
             await clerk.delete_many(keys, timeout=timeout)
@@ -164,11 +178,10 @@ async def restore(
     def is_needed(key: str, page: KeyPage) -> bool:
         if key not in there.hashes:
             return not (collections.is_skipped(key) or jobs.is_skipped(key))
-        return overwrites and not is_same(key, page)
+        return overwrites and not (there.is_same(key, page, ages) or collections.is_skipped(key))
 
-    writer = _KeyWriter(
-        clerk, partial(pages, is_verified=True), is_needed if there.hashes else None, done, timeout, on_progress
-    )
+    needs = is_needed if there.hashes or collections.expired else None
+    writer = _KeyWriter(clerk, partial(pages, is_verified=True), needs, done, timeout, on_progress, age)
     await writer.run(run_read)
     unused_pages = await check_collections(clerk, collections.former_pages(), timeout, report)
     for name in jobs.partitioned_queues:  # the backup and the cluster may have had different partition counts
@@ -202,13 +215,17 @@ class _Collections:
     Args:
         there: the hash of each of the cluster's values, by key.
         keeps_values: whether a key with another value is kept.
+
+    Attributes:
+        kept, expired: the collections that are not written, because the cluster's version is kept, and because they
+            have expired. The pages of an expired one could otherwise overwrite pages of a newer one.
     """
 
     def __init__(self, there: dict[str, int], keeps_values: bool) -> None:
         self._there = there
         self._keeps_values = keeps_values
         self._written: list[str] = []
-        self._kept: set[str] = set()
+        self.kept, self.expired = set[str](), set[str]()
         self._new_pages: Counter[str] = Counter()
         # Each collection's pages that only the cluster has, by key.
         self._other_pages: dict[str, set[str]] = {}
@@ -223,17 +240,17 @@ class _Collections:
             self._other_pages.get(owner, set()).discard(key)
         elif key in self._other_pages or has_pages(key, value):
             if self._keeps_values and key in self._there and self._there[key] != hash_item(key, value):
-                self._kept.add(key)
+                self.kept.add(key)
             else:
                 self._written.append(key)
 
     def is_skipped(self, key: str) -> bool:
-        """Return whether this key is a page of a collection for which the cluster's version is kept."""
-        return owner_of_page(key) in self._kept
+        """Return whether this key is a page of a collection that is not written."""
+        return (owner := owner_of_page(key)) in self.kept or owner in self.expired
 
-    def count_skipped_pages(self) -> int:
-        """Return the number of pages of skipped collections that are in the backup but not in the cluster."""
-        return sum(self._new_pages[key] for key in self._kept)
+    def count_new_pages(self, keys: Iterable[str]) -> int:
+        """Return the number of pages of these collections that are in the backup but not in the cluster."""
+        return sum(self._new_pages[key] for key in keys)
 
     def former_pages(self) -> dict[str, Collection[str] | None]:
         """Return, for each restored collection, the pages that only the cluster has, for ``check_collections``."""
@@ -243,7 +260,7 @@ class _Collections:
 def _count_keys(
     pages: Iterable[tuple[str, KeyPage]],
     there: ScannedKeys,
-    is_same: Callable[[str, KeyPage], bool],
+    ages: Ages,
     collections: _Collections,
     jobs: ChangedJobs,
     value_bytes_max: int,
@@ -253,8 +270,10 @@ def _count_keys(
     for file, page in pages:
         values = page.values
         found.leased += len(page.leased)
-        found.keys += len(values)
-        there.note(page)
+        found.keys += len(values) + len(page.expired)
+        found.expired += len(page.expired)
+        there.note(page, ages)
+        collections.expired.update(key for key, value in page.expired.items() if has_pages(key, value))
         for key in values if page.mentions("redis:") else ():
             collections.note(key, values[key])
         for key in values if there.hashes and page.mentions("queue/{") else ():
@@ -266,7 +285,7 @@ def _count_keys(
                     "accepts; nothing was written. Restore into a cluster with a higher --value-bytes-max"
                 )
         for key in values.keys() & there.hashes.keys():
-            if is_same(key, page):
+            if there.is_same(key, page, ages):
                 found.same += 1
             else:
                 found.kept += 1
@@ -294,7 +313,9 @@ class _KeyWriter:
         done: RestoreCounts,
         timeout: float,
         on_progress: Callable[[int], None],
+        age: Age,
     ) -> None:
+        self._age = age
         self._clerk = clerk
         self._pages = pages
         self._is_needed = is_needed
@@ -332,7 +353,7 @@ class _KeyWriter:
         ttls: dict[str, float] = {}
         size = 0
         for page in pages:
-            self._processed += len(page.values) + len(page.leased)
+            self._processed += len(page.values) + len(page.leased) + len(page.expired)
             needed = page
             if self._is_needed is not None:
                 needed = KeyPage({key: value for key, value in page.values.items() if self._is_needed(key, page)})
@@ -344,14 +365,17 @@ class _KeyWriter:
         return KeyPage(values, ttls)
 
     async def _put(self, batch: KeyPage) -> None:
-        failed = await write_page(self._clerk, batch, self._timeout)
+        expiring = batch.ttls.keys() & batch.values.keys()
+        age = self._age() if expiring else 0
+        ttls = {key: max(batch.ttls[key] - age, 0.001) for key in expiring}
+        failed = await write_page(self._clerk, KeyPage(batch.values, ttls), self._timeout)
         self._counts.written += len(batch.values) - len(failed)
         if failed:
             error = min(failed.values(), key=lambda error: error.definite)
             raise type(error)(f"{self._describe_rest(error.definite)} ({error.text})")
 
     def _describe_rest(self, is_definite: bool = True) -> str:
-        missing = self._counts.keys - self._counts.same - self._counts.kept - self._counts.written
+        missing = self._counts.needed - self._counts.written
         rest = f"{missing} are not" if is_definite else f"up to {missing} are not"
         return f"{self._counts.written} keys are written, {rest}: run the same command again to continue"
 
@@ -365,7 +389,8 @@ def following_revision(manifest: Manifest, now: datetime) -> int:
     The original cluster, and any other cluster restored from this backup, may have kept increasing its revisions. No
     cluster changes a shard once per microsecond, so adding the backup's age in microseconds is enough.
     """
-    since = max(timedelta(0), now - datetime.fromisoformat(manifest.begun))
+    taken = [datetime.fromisoformat(manifest.begun), datetime.fromtimestamp(manifest.ttl_from or now.timestamp(), UTC)]
+    since = max(timedelta(0), now - min(taken))
     return manifest.revision and manifest.revision + since // timedelta(microseconds=1)
 
 

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from datetime import datetime
 from itertools import product
-from math import inf
 from typing import Final
 
 from twisted_kv.admin.backup_directory import Archive
+from twisted_kv.admin.cluster_time import SKEW_SECONDS_MAX, Age
 from twisted_kv.admin.key_pages import KeyPage, scan_pages
 from twisted_kv.admin.restore_marks import MARK_PREFIX, is_mark
 from twisted_kv.client.calls.bulk import read_many
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import REDIS_LISTENERS, REDIS_PREFIXES, REDIS_REGISTER
 from twisted_kv.entry import Entry
+from twisted_kv.redis_values.paged_values import has_pages, owner_of_page
 from twisted_kv.state_machine import users
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
@@ -29,6 +30,12 @@ JOB_KEY: Final = re.compile(
 )
 _OF_LISTENERS: Final = (REDIS_REGISTER, REDIS_LISTENERS)
 """The Redis listeners keep their own metadata in these keys."""
+
+Ages = Callable[[], tuple[float, float]] | None
+"""Returns the range of seconds by which a TTL in the cluster is expected to be shorter than in the backup.
+
+With None, a key that has a TTL never counts as the same.
+"""
 
 
 class KeySelection:
@@ -58,11 +65,11 @@ class KeySelection:
         """Whether all keys are selected."""
         return self.prefixes == ("",)
 
-    def read_pages(self, archive: Archive, is_verified: bool = False) -> Iterator[tuple[str, KeyPage]]:
-        """Yield a backup's selected keys, each page with its file name."""
+    def read_pages(self, archive: Archive, age: Age, is_verified: bool = False) -> Iterator[tuple[str, KeyPage]]:
+        """Yield a backup's selected keys, each page with its file name. Expired keys are set aside."""
         for facts in archive.manifest.shards:
             for page in archive.read_pages(facts, is_verified):
-                page = self._select(page, self.in_backup)
+                page = self._select(page, self.in_backup).without_expired(age)
                 self.has_jobs |= bool(keys_that_offer_jobs(page.values))
                 yield facts.file, page
 
@@ -105,28 +112,34 @@ class ScannedKeys:
         self._ttls |= page.ttls
         self._leased.update(page.leased)
 
-    def note(self, page: KeyPage) -> None:
-        """Record that these keys are in the backup, by removing them from ``others``."""
-        self.others.difference_update(page.values)
+    def note(self, page: KeyPage, ages: Ages) -> None:
+        """Record that these keys are in the backup, by removing them from ``others``.
+
+        An expired key is not in the backup, unless the cluster has the same key and is about to delete it.
+        """
+        self.others.difference_update(page.values, [key for key in page.expired if self.is_same(key, page, ages)])
 
     def added_keys(self) -> list[str]:
         """Return the keys that only the cluster has, sorted, and without the Redis listeners' own metadata."""
         return sorted([key for key in self.others if not key.startswith(_OF_LISTENERS)])
 
-    def is_same(self, key: str, page: KeyPage, passed_seconds: float | None) -> bool:
-        """Return whether the cluster has a key of a backup page, with the same value and TTL.
-
-        Args:
-            passed_seconds: how many seconds may have passed since the backup, and so how much shorter the TTL in the
-                cluster may be. With None, a key that has a TTL never counts as the same.
-        """
-        if key in self._leased or self.hashes.get(key) != hash_item(key, page.values[key]):
+    def is_same(self, key: str, page: KeyPage, ages: Ages) -> bool:
+        """Return whether the cluster has a key of a backup page, with the same value and expiry time."""
+        value = page.values[key] if key in page.values else page.expired[key]
+        if key in self._leased or self.hashes.get(key) != hash_item(key, value):
             return False
         ttl, left = page.ttls.get(key), self._ttls.get(key)
         if ttl is None or left is None:
             return ttl == left
-        # The time in the backup can be too long by what the leader had not logged yet (replica/tasks/expiry_clock).
-        return passed_seconds is not None and ttl - passed_seconds - min(60, ttl / 8) - 2 <= left <= ttl + 0.001
+        if ages is None:
+            return False
+        youngest, oldest = ages()
+        return ttl - oldest - _error_of(ttl) <= left <= min(ttl + 0.001, ttl - youngest + _error_of(ttl))
+
+
+def _error_of(ttl: float) -> float:
+    """Return how far off a TTL can be. It includes time that the leader has not logged (replica/tasks/expiry_clock)."""
+    return min(60, ttl / 8) + SKEW_SECONDS_MAX
 
 
 @dataclass
@@ -134,7 +147,7 @@ class CheckCounts:
     """The number of a backup's keys in each state in the cluster.
 
     Attributes:
-        expired: keys that are absent, and whose TTL has passed since the backup.
+        expired: keys whose TTL has passed since the backup, and the pages of such Redis collections.
         different: keys that differ in their value, their TTL, or their position among the waiting jobs.
         added: keys of the cluster that ``--replace`` would delete, if they are looked for.
         examples: some of the ``missing``, ``different`` or ``added`` keys.
@@ -153,34 +166,48 @@ async def check_restore(
     clerk: Clerk,
     archive: Archive,
     selection: KeySelection,
-    now: datetime,
+    age: Age,
     timeout: float,
     on_progress: Callable[[int], None],
     finds_added: bool = False,
 ) -> CheckCounts:
-    """Compare some keys of a backup with the cluster. Raises DamagedBackup."""
+    """Compare some keys of a backup with the cluster. Raises CommandRefused."""
     counts, began = CheckCounts(), clerk.router.clock.seconds()
     there = await selection.scan(clerk, await clerk.configuration(timeout=timeout), timeout)
-    # A clock that was ahead makes the age negative.
-    age_seconds = abs((now - datetime.fromisoformat(archive.manifest.begun)).total_seconds())
-    passed = age_seconds + clerk.router.clock.seconds() - began
+    scanned = clerk.router.clock.seconds()
+
+    def ages() -> tuple[float, float]:
+        origin = clerk.router.clock.seconds() - age()
+        return began - origin, scanned - origin
+
+    def is_expired(key: str, page: KeyPage) -> bool:
+        return key not in there.hashes and key in page.ttls and page.ttls[key] - _error_of(page.ttls[key]) <= age()
+
+    expired_collections, missing_pages = set[str](), Counter[str]()
     newest_jobs: dict[str, tuple[int, str]] = {}
-    for _, page in selection.read_pages(archive):
-        there.note(page)
+    for _, page in selection.read_pages(archive, age):
+        there.note(page, ages)
         keys = [key for key in page.values if not key.startswith(_OF_LISTENERS)]
-        unequal = [key for key in keys if not there.is_same(key, page, passed)]
+        unequal = [key for key in keys if not there.is_same(key, page, ages)]
         if archive.manifest.has_order_of_jobs:
             unequal = sorted({*unequal, *await _find_early_jobs(clerk, keys, newest_jobs, timeout)})
-        wrong = [key for key in unequal if key in there.hashes or page.ttls.get(key, inf) > passed]
-        counts.keys += len(keys)
+        expired = {key: page.values[key] for key in unequal if is_expired(key, page)} | dict(page.expired)
+        expired_collections.update(key for key, value in expired.items() if has_pages(key, value))
+        pages = {key: owner for key in unequal if key not in there.hashes and (owner := owner_of_page(key))}
+        missing_pages.update(owner for key, owner in pages.items() if key not in expired)
+        wrong = [key for key in unequal if key not in expired and key not in pages]
+        counts.keys += len(keys) + len(page.expired)
         counts.same += len(keys) - len(unequal)
-        counts.expired += len(unequal) - len(wrong)
+        counts.expired += len(expired)
         counts.different += sum(key in there.hashes for key in wrong)
         counts.missing += sum(key not in there.hashes for key in wrong)
         counts.examples = (counts.examples + wrong)[:EXAMPLES_MAX]
         on_progress(counts.keys)
+    damaged = sorted(missing_pages.keys() - expired_collections)
+    counts.missing += sum(missing_pages[key] for key in damaged)
+    counts.expired += sum(missing_pages[key] for key in expired_collections)
     added = there.added_keys() if finds_added else []
-    counts.added, counts.examples = len(added), (counts.examples + added)[:EXAMPLES_MAX]
+    counts.added, counts.examples = len(added), (counts.examples + damaged + added)[:EXAMPLES_MAX]
     return counts
 
 

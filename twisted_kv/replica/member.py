@@ -133,6 +133,7 @@ class Member:
             context,
             lambda: None if self._running is None else self._running.checkpoints,
             Snapshots(parts.gid, data, disk, clock, BACKUP_SECONDS_MAX, stats=parts.stats),
+            lambda: succeed(None) if self._running is None else self._running.update_clock(),
         )
         self._requests = MemberRequests(context, parts, self.record, self.handshakes, lambda: self.replica)
         service_handlers, self.make_tasks = make_service(context)

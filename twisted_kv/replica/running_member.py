@@ -247,6 +247,11 @@ class RunningMember:
             written = ensureDeferred(self.checkpoints.write_up_to(self.replica.applied))
             written.addErrback(lambda failure: failure.trap(SaveRefused, Overloaded, CancelledError))
 
+    async def update_clock(self) -> None:
+        """Bring the group's clock up to date, if this member leads."""
+        if self._expiry_clock is not None:
+            await self._expiry_clock.catch_up()
+
     def on_released(self) -> None:
         self._server.long_polls.check()
         if self._expiry_clock is not None and self._expiry_clock.is_running:

@@ -76,6 +76,7 @@ def group_server(
             "status": lag.add_to(partial(group_status, member)),
             "loads": partial(group_loads, member, time.time),
             "activity": partial(group_activity, member, time.time),
+            "time": time.time,
         }
         return ServerParts(
             (member,),

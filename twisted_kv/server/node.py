@@ -127,6 +127,7 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
                 "status": status,
                 "loads": partial(group_loads, group, time.time),
                 "activity": partial(group_activity, group, time.time),
+                "time": time.time,
             }
             return {**admins.names(caller), **clerks.names(caller), **own}
 

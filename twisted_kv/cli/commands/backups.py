@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from random import Random
@@ -24,12 +25,14 @@ from twisted_kv.admin.backup import Backup, read_users
 from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, Manifest, open_archive
 from twisted_kv.admin.backup_folders import find_backups, is_scheduled
 from twisted_kv.admin.backup_targets import MANIFEST, parse_target
+from twisted_kv.admin.cluster_time import Age, ClusterTime, read_cluster_time, time_text
 from twisted_kv.admin.directory_keys import read_keys
 from twisted_kv.admin.import_export import leased_text
 from twisted_kv.admin.import_formats import read_lines
 from twisted_kv.admin.key_pages import encode_page
 from twisted_kv.admin.passwords import wait_for_servers
 from twisted_kv.admin.quota_changes import restore_quotas
+from twisted_kv.admin.recover import last_written
 from twisted_kv.admin.redis_copy import RedisCopy
 from twisted_kv.admin.restore import (
     RestoreCounts,
@@ -56,6 +59,7 @@ from twisted_kv.cli.command_runner import (
     interruptible_file,
     write_error,
 )
+from twisted_kv.cli.commands.coordination import Duration
 from twisted_kv.cli.commands.data import DATA
 from twisted_kv.cli.options import ConnectionOptions, FileParameter, PathParameter, pass_connection_options
 from twisted_kv.client.calls.transactions import queue_prefix
@@ -106,6 +110,25 @@ def _explaining_interrupt(advice: str) -> Iterator[None]:
         raise
 
 
+_age_option: Final = click.option(
+    "--age",
+    type=Duration(allows_zero=True),
+    help="The time since the data was saved, such as 3h, to subtract from each time to live. By default, the "
+    "cluster's clocks determine it. 0 restarts all timers.",
+)
+
+
+async def _read_time(clients: CommandClients, timeout: float) -> ClusterTime:
+    groups = (await clients.clerk.configuration(timeout=timeout)).groups
+    endpoints = [endpoint for each in groups.values() for endpoint in each]
+    return await read_cluster_time(clients.network, clients.reactor, endpoints, time.time)
+
+
+def _warn_of_clocks(now: ClusterTime) -> None:
+    if now.now() is None:
+        write_error(f"warning: {now.describe()}, so expiring keys can be restored or loaded only with --age")
+
+
 @DATA.command("load")
 @click.argument("file", type=FileParameter("rb"))
 @click.option(
@@ -114,14 +137,17 @@ def _explaining_interrupt(advice: str) -> Iterator[None]:
     help="Whether CSV or TSV input has backslash escapes, as written by mysql, psql's \\copy and jq's @tsv. By "
     "default, none are decoded, and rows that seem to have them cause a warning.",
 )
+@_age_option
 @pass_connection_options
-def load_command(options: ConnectionOptions, file: BinaryIO, escapes: bool | None) -> int:
+def load_command(options: ConnectionOptions, file: BinaryIO, escapes: bool | None, age: float | None) -> int:
     """Load keys from a JSON Lines, CSV or TSV file.
 
     Each line is {"key": ..., "value": ...}. Use "value_base64" for bytes, and "ttl" for the seconds until expiry. CSV
     and TSV files need a header with the same names; formatted tables are rejected. etcd and Consul exports also work.
     Leased keys, such as locks, are skipped. Use - as FILE for standard input. If the file is detectably incomplete,
     loads the keys it has and exits with 1.
+
+    In a dump, "ttl" counts from the Unix time "ttl_from". Keys that have expired since then are skipped.
 
     CSV column names can be in any order and case. Unknown columns are rejected, except the unnamed row numbers from
     pandas and R. The header determines the delimiter: comma, semicolon, tab or |. If the header has spaces around its
@@ -140,17 +166,21 @@ def load_command(options: ConnectionOptions, file: BinaryIO, escapes: bool | Non
     async def work(clients: CommandClients) -> int:
         with _explaining_interrupt("load all again"), render.progress_bar("loading keys", None) as update:
             lines, on_progress = read_lines(interruptible_file(file)), lambda done: update(done, _share_read(file))
+            timeout = options.timeout_seconds
+            known = partial(_read_time, clients, timeout) if age is None else age
             found = await import_export.load(
-                clients.clerk, lines, options.timeout_seconds, on_progress, problems.report, write_error, escapes
+                clients.clerk, lines, timeout, on_progress, problems.report, write_error, escapes, known
             )
         if not any(found) and not problems:
             write_error("the input has no keys; if it comes from another program, that one may have failed")
         if options.as_json:
-            render.write_json({"loaded": found.copied, "leased": found.leased})
+            render.write_json({"loaded": found.copied, "leased": found.leased, "expired": found.expired})
         else:
             render.write_line(f"{found.copied} keys loaded")
             if found.leased:
                 render.write_line(import_export.leased_text(found.leased))
+            if found.expired:
+                render.write_line(f"{found.expired} keys were left out, because they have expired since the dump")
         return problems.status
 
     return run_with_clients(options, work)
@@ -191,16 +221,19 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None, p
 
     async def read_directory(_: Any) -> int:
         with exiting_when_interrupted(), _open_output(file, problems) as opened:
-            leased = 0
+            leased, has_ttl, stopped_at = 0, False, last_written(str(directory))
             for page in read_keys(str(directory), problems.report, prefix):
-                opened.write(encode_page(page).decode())
-                leased += len(page.leased)
+                opened.write(encode_page(page, stopped_at).decode())
+                leased, has_ttl = leased + len(page.leased), has_ttl or bool(page.ttls)
+        if has_ttl:
+            write_error(f"timers count from {time_text(stopped_at)}, when the files were last written; see load --age")
         if leased:
             write_error(import_export.leased_text(leased))
         return problems.status
 
     async def work(clients: CommandClients) -> int:
         configuration = await clients.clerk.configuration(timeout=options.timeout_seconds)
+        _warn_of_clocks(now := await _read_time(clients, options.timeout_seconds))
         with (
             _open_output(file, problems) as opened,
             render.progress_bar("dumping keys", None) as on_progress,
@@ -213,6 +246,7 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None, p
                 on_progress,
                 problems.report,
                 prefix,
+                now.now,
             )
         if found.leased:
             write_error(import_export.leased_text(found.leased))
@@ -262,11 +296,6 @@ def _open_output(file: str, problems: _Problems) -> Iterator[IO[str]]:
             raise CommandRefused(f"{file} was not replaced, because the dump is incomplete: name a new file")
 
 
-def _utc_time() -> str:
-    """Return the time in UTC, to the second."""
-    return datetime.now(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
-
-
 @DATA.command("backup")
 @click.argument("target", metavar="DIR", type=_TargetParameter(file_okay=False))
 @pass_connection_options
@@ -285,6 +314,7 @@ def backup_command(options: ConnectionOptions, target: str) -> int:
     place = parse_target(target)
 
     async def work(clients: CommandClients) -> int:
+        _warn_of_clocks(now := await _read_time(clients, options.timeout_seconds))
         with place.writing(call_interruptibly) as directory, render.progress_bar("saving keys", None) as on_progress:
             archive = ArchiveWriter(directory)
             taking = Backup(
@@ -296,8 +326,9 @@ def backup_command(options: ConnectionOptions, target: str) -> int:
                 options.timeout_seconds,
                 on_progress,
                 is_scheduled(place),
+                now.now,
             )
-            manifest = await taking.take(_utc_time)
+            manifest = await taking.take(lambda: time_text(now.now() or time.time()))
         write_manifest(manifest, options.as_json)
         if taking.unfinished_restore:
             write_error(f"{_PARTLY_RESTORED}; {taking.unfinished_restore}")
@@ -390,6 +421,7 @@ def verify_backup_command(options: ConnectionOptions, target: str) -> int:
 @click.option("--quotas", is_flag=True, help="Likewise for quotas, after the keys. Their caches then start to evict.")
 @click.option("--check", is_flag=True, help="Write nothing; exit with 1 unless the cluster has the backup's data.")
 @click.option("--yes", is_flag=True, help="Do not prompt before --replace.")
+@_age_option
 @pass_connection_options
 def restore_command(
     options: ConnectionOptions,
@@ -400,6 +432,7 @@ def restore_command(
     quotas: bool,
     check: bool,
     yes: bool,
+    age: float | None,
     **modes: bool,
 ) -> int:
     """Restore the backup in DIR into the running cluster.
@@ -407,6 +440,8 @@ def restore_command(
     DIR can also be an object storage URL. If it contains scheduled backups, the latest is used. The cluster's groups
     and shard count may differ from the backup's. If the cluster contains other keys, pass --merge, --overwrite or
     --replace. Only --replace deletes keys, and it prompts first; with --check, it only reports them.
+
+    Times to live and job delays count from the backup, so keys that have expired since are not restored.
 
     All files are verified before the first write. If interrupted, run the same command again. Revisions, and therefore
     lock tokens, continue above those of the original cluster. Its running clients keep working if the addresses are the
@@ -431,7 +466,7 @@ def restore_command(
             write_error("this backup has no users: its cluster had none, or a version before 0.3 has taken it")
         mode: RestoreMode = chosen[0] if chosen else "empty"
         saved_quotas = archive.read_quotas() if quotas else None
-        request = _Restore(archive, mode, names, prefixes, queues, saved_users, saved_quotas, yes, options)
+        request = _Restore(archive, mode, names, prefixes, queues, saved_users, saved_quotas, yes, age, options)
         return run_with_clients(options, request.check if check else request.write)
 
 
@@ -443,6 +478,7 @@ class _Restore:
         names: the name used in messages for each prefix, including queue prefixes.
         prefixes, queues: the values of ``--prefix`` and ``--queue``.
         users, quotas: the users and the quotas to restore, or None if they were not requested.
+        age: the value of ``--age``.
     """
 
     archive: Archive
@@ -453,6 +489,7 @@ class _Restore:
     users: list[User] | None
     quotas: list[Quota] | None
     is_confirmed: bool
+    age: float | None
     options: ConnectionOptions
     _problems: _Problems = field(default_factory=_Problems)
 
@@ -469,16 +506,18 @@ class _Restore:
         clerk, reactor, manifest, timeout = clients.clerk, clients.reactor, self._manifest, self._timeout
         admin, is_all = _admin_of(clients), self._selection.is_all
         configuration = await wait_for_a_group(clerk, reactor, timeout)
+        now = await _read_time(clients, timeout)
         with _explaining_interrupt("run the same command again to continue"), ExitStack() as stack:
             bars: list[Callable[[int], None]] = []  # created after the prompt, which a bar would hide
 
             async def begin() -> None:
-                await self._begin(clients, configuration)
+                await self._begin(clients, configuration, now)
                 bars.append(stack.enter_context(render.progress_bar("restoring keys", self._total)))
 
             steps = (lambda count: bars[0](count), begin, call_interruptibly, self._problems.report)
+            age = self._age(clients, now)
             done = await restore(
-                clerk, configuration, self.archive, self.mode, timeout, *steps, self._selection, self._confirm
+                clerk, configuration, self.archive, self.mode, timeout, *steps, self._selection, self._confirm, age
             )
             replaces = self.mode in ("overwrite", "replace")
             users = None
@@ -500,6 +539,12 @@ class _Restore:
             self._write_summary(done, users, quotas)
         return self._problems.status
 
+    def _age(self, clients: CommandClients, now: ClusterTime) -> Age:
+        if self.age is None:
+            return partial(now.seconds_since, self._manifest.ttl_from)
+        origin = clients.reactor.seconds() - self.age
+        return lambda: clients.reactor.seconds() - origin
+
     def _confirm(self, plan: RestoreCounts) -> None:
         self._report_unused_prefixes()
         if self._manifest.format == 1:
@@ -511,19 +556,19 @@ class _Restore:
         write_error(
             f"to make {f'the keys{self._scope}' if self._scope else 'ALL keys'} equal to {self._origin}, this deletes "
             f"{plan.deleted} keys ({plan.of_queues} of queues), replaces {plan.replaced}, and writes "
-            f"{plan.keys - plan.same - plan.replaced} more"
+            f"{plan.needed - plan.replaced} more{f'; {plan.expired} have expired since' if plan.expired else ''}"
         )
         if not (self.is_confirmed or ask_for("replace", "to go on")):
             raise CommandRefused("nothing was changed; --yes skips this prompt")
 
-    async def _begin(self, clients: CommandClients, configuration: Configuration) -> None:
+    async def _begin(self, clients: CommandClients, configuration: Configuration, now: ClusterTime) -> None:
         clerk, manifest, timeout = clients.clerk, self._manifest, self._timeout
         if not exists(self.archive.directory / MANIFEST):
             raise CommandRefused(f"{self.archive.directory} was deleted meanwhile; nothing was written")
         # Raising the revisions discards every watch's history, which would disturb other applications. A partial
         # restore into the original cluster therefore skips it.
         is_repair = not self._selection.is_all and manifest.cluster == clerk.cluster
-        if not is_repair and (revision := following_revision(manifest, datetime.now(UTC))):
+        if not is_repair and (revision := following_revision(manifest, now.latest())):
             await announce_revision(clients.admin, revision, timeout)
             await raise_revisions(clerk, clients.reactor, clients.network, revision, timeout, write_error)
         try:
@@ -549,6 +594,8 @@ class _Restore:
                     f"{done.of_queues} of them are later jobs and ids of queues, and a job is not added while its id "
                     "is known: to delete them, use --replace, or queue clear before the restore"
                 )
+        if done.expired:
+            render.write_line(f"{done.expired} keys were left out, because they have expired since the backup")
         if done.leased:
             render.write_line(leased_text(done.leased))
         if users is not None:
@@ -579,8 +626,8 @@ class _Restore:
         """Compare the backup with the cluster."""
         clerk, timeout, finds_added = clients.clerk, self._timeout, self.mode == "replace"
         with render.progress_bar("comparing keys", self._total) as on_progress:
-            now = datetime.now(UTC)
-            found = await check_restore(clerk, self.archive, self._selection, now, timeout, on_progress, finds_added)
+            age = self._age(clients, await _read_time(clients, timeout))
+            found = await check_restore(clerk, self.archive, self._selection, age, timeout, on_progress, finds_added)
         self._report_unused_prefixes()
         wrong_users = []
         if self.users:

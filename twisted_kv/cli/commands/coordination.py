@@ -108,14 +108,17 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # of a later click t
 
     name = "duration"
 
+    def __init__(self, allows_zero: bool = False) -> None:
+        self._allows_zero = allows_zero
+
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         text = str(value).strip().lower()
         number, unit = (text[:-1], _UNITS[text[-1]]) if text[-1:] in _UNITS else (text, 1)
         try:
             seconds = float(number) * unit
         except ValueError:
-            seconds = 0.0
-        if not 0 < seconds < SECONDS_MAX:
+            seconds = -1.0
+        if not (0 < seconds < SECONDS_MAX or (self._allows_zero and seconds == 0)):
             self.fail(f"{value!r} is not a time such as 30m, 12h or 7d", param, ctx)
         return seconds
 

@@ -6,10 +6,10 @@ and a checkpoint is written if the newest one is older.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.errors import Overloaded, StartRefused
@@ -52,14 +52,20 @@ class BackupHandlers(Handlers):
         checkpoints: returns the member's checkpoints, or None until the group has formed.
         snapshots: the snapshots for backups. They are separate from those for peers, so that a backup never closes a
             snapshot that a peer is reading.
+        update_clock: logs the time that has passed, by which the snapshot's times to live would otherwise be too long.
     """
 
     def __init__(
-        self, context: HandlerContext, checkpoints: Callable[[], Checkpoints | None], snapshots: Snapshots
+        self,
+        context: HandlerContext,
+        checkpoints: Callable[[], Checkpoints | None],
+        snapshots: Snapshots,
+        update_clock: Callable[[], Awaitable[None]] = lambda: succeed(None),
     ) -> None:
         super().__init__(context)
         self._checkpoints = checkpoints
         self._snapshots = snapshots
+        self._update_clock = update_clock
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -92,6 +98,7 @@ class BackupHandlers(Handlers):
         if replica is None or checkpoints is None:
             return Busy(self._node, NOT_READY_SECONDS)
         try:
+            await self._update_clock()
             await replica.read(_NO_KEYS)
             await checkpoints.write_up_to(replica.applied)
             opened = await self._snapshots.open()

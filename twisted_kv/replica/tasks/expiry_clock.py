@@ -14,6 +14,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.consensus.types import NotLeader
@@ -59,8 +60,7 @@ class ExpiryClock(Periodic):
 
         This is also called when a long-running command releases its shards, because the clock skips reserved shards.
         """
-        if self._machine.clock != self._time:
-            self._time, self._reached = self._machine.clock, self._clock.seconds()
+        self._follow_machine()
         if not self._replica.is_leader:
             self._interval = LOGGED_MS_MIN
             return
@@ -72,6 +72,17 @@ class ExpiryClock(Periodic):
         is_due = now >= min(deadline, self._time + interval)
         if is_due or (now >= self._time + self._interval and self._machine.next_deadline() is not None):
             self._log(now)
+
+    def catch_up(self) -> Deferred[None]:
+        """Log the time that has passed, so that the times to live in a backup are current. Fires even if that fails."""
+        self._follow_machine()
+        if self._is_logging or self._now() < self._time + LOGGED_MS_MIN or self._machine.next_deadline() is None:
+            return succeed(None)
+        return self._log(self._now())
+
+    def _follow_machine(self) -> None:
+        if self._machine.clock != self._time:
+            self._time, self._reached = self._machine.clock, self._clock.seconds()
 
     def _now(self) -> int:
         return self._time + int(1000 * (self._clock.seconds() - self._reached))
@@ -92,12 +103,12 @@ class ExpiryClock(Periodic):
             self._next_shard[is_held] = piece[-1] + 1
         return piece, bool(next(pieces, None))
 
-    def _log(self, now: int) -> None:
+    def _log(self, now: int) -> Deferred[None]:
         machine, reached = self._machine, self._reached + (now - self._time) / 1000
         piece, has_more = self._next_piece(now)
         # The command must not wait for a hold, or the TTLs of puts that overtook it would start too early.
         if machine.held and not piece:
-            return
+            return succeed(None)
         must_hold = machine.level >= PIECES_LEVEL and len(piece) == 1 and is_long(machine.count_due(piece[0], now))
         command = AdvanceClock(self._time, now, tuple(piece) if has_more or must_hold or machine.held else ())
         try:
@@ -105,10 +116,10 @@ class ExpiryClock(Periodic):
                 GROUP_COMMANDS.encode(command), hold=Hold(frozenset(piece)) if must_hold else None
             )
         except NotLeader:
-            return
+            return succeed(None)
         self._is_logging = True
         self._interval = min(2 * self._interval, LOGGED_MS_MAX)
-        logged.addCallbacks(self._advanced, self._failed, callbackArgs=(now, reached, has_more))
+        return logged.addCallbacks(self._advanced, self._failed, callbackArgs=(now, reached, has_more))
 
     def _advanced(self, _: object, now: int, reached: float, has_more: bool) -> None:
         self._is_logging = False
