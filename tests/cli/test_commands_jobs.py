@@ -78,7 +78,7 @@ def test_a_job_with_a_module_beside_it_shows_its_progress(kv_store: RealStore) -
     Path("jobs/job.py").write_text("from beside import map, reduce")
     with Clerk(timeout=120) as clerk:
         clerk.put_many({"text/1": "", "text/2": "", "out/old": ""})
-        with Terminal([*COMMAND, "jobs/job.py"]) as terminal:
+        with Terminal([*COMMAND, "jobs/job.py", "--replace"]) as terminal:
             for text in (b"measure", b"map", b"reduce", b"write", b"1 keys written, 1 deleted"):
                 terminal.wait_for(text)
             assert terminal.process.wait() == 0

@@ -39,11 +39,18 @@ if (starts := pathlib.Path({starts!r})).exists():
 """A worker's preload script. Once the directory ``starts`` exists, it records each start there."""
 
 
+@pytest.fixture
+def run_job(run_job):
+    """No job has written the old key in BEFORE."""
+    return partial(run_job, replace=True)
+
+
 @pytest.mark.parametrize(
     ("arguments", "cause"),
     [
         ({"source": "txet/"}, "no key .* begins with 'txet/'"),
         ({"into": "text/count/"}, "overlap"),
+        ({"replace": False}, "'out/' has 1 key that no job is known to have written, such as 'out/old'"),
         ({"workers": 0}, "from 1 on"),
         ({"workers": 1, "scheduler": "tcp://127.0.0.1:1"}, "not both"),
     ],
@@ -236,7 +243,7 @@ async def test_results_are_exact_while_workers_die_and_shards_move(tmp_path, mon
 
             monkeypatch.setattr(Output, "_send", send)
             with observed(job.map, on_map) as map, observed(job.reduce, on_reduce, ending="ing") as reduce:
-                run(controllers, map, reduce, source="text/", into="out/", workers=2, timeout=SECONDS)
+                run(controllers, map, reduce, source="text/", into="out/", workers=2, timeout=SECONDS, replace=True)
             assert dict(clerk.items("out/")) == sequential(texts)
             assert next(maps) > len(texts) and next(reduces) > 20 and admin.query().num == 4
 

@@ -18,12 +18,16 @@ NEW = {"out/kept": "new"} | {f"out/{n}": "new" for n in range(300)}
 STATE = "mapreduce/out/{state}"
 
 
-def opened(clerk, into="out/"):
-    return open_output(clerk, into, 128, ttl=SECONDS)
+def opened(clerk, into="out/", **options):
+    return open_output(clerk, into, 128, ttl=SECONDS, **options)
 
 
-def replace(clerk, results, on_progress=max, into="out/"):
-    with opened(clerk, into) as output:
+def contents(clerk, prefix=""):
+    return {key: value for key, value in clerk.items(prefix) if "{written}" not in key}
+
+
+def replace(clerk, results, on_progress=max, into="out/", **options):
+    with opened(clerk, into, **options) as output:
         output.add(results.items())
         return output.replace(on_progress)
 
@@ -54,8 +58,8 @@ def test_prefixes_that_are_refused(source, into, cause):
 def test_the_prefix_is_replaced_and_nothing_else(clerk):
     clerk.put_many(OLD | {"out": "other", "out0": "other"})
     results = NEW | {"out/": "", "out/\0": b"", "out/1e3": "007"}
-    assert replace(clerk, results) == (len(results), 1)
-    assert dict(clerk.items()) == results | {"out": "other", "out0": "other", STATE: "complete"}
+    assert replace(clerk, results, replaces_all=True) == (len(results), 1)
+    assert contents(clerk) == results | {"out": "other", "out0": "other", STATE: "complete"}
 
 
 @pytest.mark.slow
@@ -67,10 +71,10 @@ def test_more_results_in_one_shard_than_a_transaction_takes(clerk):
 
 def test_an_error_before_the_writes_leaves_nothing(clerk):
     clerk.put_many(OLD)
-    with suppress(KeyboardInterrupt), opened(clerk) as output:
+    with suppress(KeyboardInterrupt), opened(clerk, replaces_all=True) as output:
         output.add(NEW.items())
         raise KeyboardInterrupt
-    assert dict(clerk.items()) == OLD
+    assert contents(clerk) == OLD
 
 
 @pytest.mark.slow
@@ -106,7 +110,7 @@ def test_a_driver_that_has_lost_its_lock_writes_nothing(clerk):
         replace(clerk, NEW)
         with pytest.raises(LeaseLost):
             stalled.replace(max)
-    assert dict(clerk.items()) == NEW | {STATE: "complete"}
+    assert contents(clerk) == NEW | {STATE: "complete"}
 
 
 @pytest.mark.slow
@@ -162,10 +166,10 @@ def interrupting(times):
 
 
 def test_ctrl_c_during_the_writes_lets_them_finish(clerk, capsys):
-    clerk.put_many(OLD)
+    replace(clerk, OLD)
     with pytest.raises(KeyboardInterrupt):
         replace(clerk, NEW, interrupting(1))
-    assert dict(clerk.items()) == NEW | {STATE: "complete"}
+    assert contents(clerk) == NEW | {STATE: "complete"}
     assert "interrupt again" in capsys.readouterr().err
 
 
@@ -175,13 +179,14 @@ def test_ctrl_c_right_after_the_state_was_written_lets_the_writes_finish(clerk, 
 
     def wait_and_interrupt(*arguments):
         count = wait(*arguments)
-        interrupt(0, 0)
+        if arguments[1].steps[0].key == STATE:
+            interrupt(0, 0)
         return count
 
     monkeypatch.setattr(Output, "_wait", wait_and_interrupt)
     with pytest.raises(KeyboardInterrupt):
         replace(clerk, NEW)
-    assert dict(clerk.items()) == NEW | {STATE: "complete"}
+    assert contents(clerk) == NEW | {STATE: "complete"}
 
 
 @pytest.mark.slow
@@ -189,6 +194,23 @@ def test_incomplete_results_are_marked_until_the_next_job(clerk):
     with pytest.raises(KeyboardInterrupt):
         replace(clerk, NEW, interrupting(2))
     assert 0 < clerk.count("out/") < len(NEW)
-    assert dict(clerk.items("mapreduce/")) == {STATE: "writing"}
+    assert contents(clerk, "mapreduce/") == {STATE: "writing"}
     replace(clerk, OLD)
-    assert dict(clerk.items()) == OLD | {STATE: "complete"}
+    assert contents(clerk) == OLD | {STATE: "complete"}
+
+
+@pytest.mark.slow
+def test_a_job_replaces_only_the_results_of_jobs(clerk):
+    replace(clerk, NEW, value_bytes_max=100)
+    replace(clerk, OLD)
+    assert clerk.count("mapreduce/out/{written}/") == 1
+    clerk.put("out/7", "an order")  # the job before the last one had this key
+    with pytest.raises(BadRequest, match=r"1 key that no job .* 'out/7'; nothing was changed"), opened(clerk):
+        pytest.fail("the job has started")
+    clerk.delete_many(["out/7", "out/stale"])
+    with opened(clerk) as output:
+        output.add(NEW.items())
+        clerk.put("out/7", "an order")
+        with pytest.raises(BadRequest, match="'out/7'"):
+            output.replace(max)
+    assert contents(clerk, "out/") == {"out/7": "an order", "out/kept": "old"}

@@ -43,6 +43,7 @@ def run(
     timeout: float = CALL_TIMEOUT_SECONDS,
     progress: bool = True,
     allow_empty: bool = False,
+    replace: bool = False,
 ) -> Replaced:
     """Run a job over the keys under the prefix ``source``, and replace the keys under ``into`` with its results.
 
@@ -57,10 +58,11 @@ def run(
         workers: the number of local workers to start. Defaults to one per core.
         progress: whether to show progress bars when standard error is a terminal.
         allow_empty: whether a job with no results may succeed, which deletes all keys under ``into``.
+        replace: whether the job may delete or overwrite keys under ``into`` that are not results of earlier jobs.
 
     Raises:
         JobFailed: a function failed, Dask could not run it, or there are no results.
-        BadRequest: an argument is invalid, or no key starts with ``source``.
+        BadRequest: an argument is invalid, no key starts with ``source``, or ``into`` has other keys than results.
         Unavailable: another job is writing to this prefix, or the store is not responding.
         OutcomeUnknown: the keys under ``into`` may be partly replaced. All other errors leave them unchanged.
 
@@ -89,7 +91,9 @@ def run(
                     f"no key that this client may read begins with {source!r}: correct the source, or the "
                     "rights of the user"
                 )
-            with open_output(clerk, into, shards, store.outage_seconds) as output:
+            with open_output(
+                clerk, into, shards, store.outage_seconds, replace, configuration.value_bytes_max
+            ) as output:
                 with _dask_errors(), dask_client(scheduler, workers) as client:
                     output.add(_compute(client, store, source, shards, functions, bars))
                 if not output.count() and not allow_empty:

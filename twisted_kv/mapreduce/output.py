@@ -3,6 +3,9 @@
 Only the driver writes, and only when it has all results. The lock has a key in each shard, and each batch of writes is
 a transaction on the condition that this key is still the driver's. So a batch can be repeated, and has no effect after
 its job has ended or has lost the lock.
+
+A job replaces only the results of earlier jobs, unless it is told to replace everything. Before its first write, it
+stores a hash of each result's key under ``{written}``, and after its last one it deletes the hashes of earlier jobs.
 """
 
 from __future__ import annotations
@@ -14,11 +17,13 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import closing, contextmanager
-from itertools import count
+from hashlib import blake2b
+from itertools import batched, count, islice
 from typing import Final, NamedTuple
 
 from twisted_kv.blocking import Clerk, Lease
 from twisted_kv.client.calls.transactions import Delete, Is, Put, Transacted
+from twisted_kv.cluster_status.number_ranges import counted
 from twisted_kv.constants import KIB
 from twisted_kv.errors import BadRequest, GroupFull, KVError, LeaseLost, NotAuthorized, OutcomeUnknown, Unavailable
 from twisted_kv.state_machine.configuration import shard_of
@@ -30,6 +35,8 @@ BATCH_BYTES_MAX: Final = 256 * KIB
 """The size limit of a batch of writes. A single larger value gets its own batch."""
 BATCHES_IN_FLIGHT_MAX: Final = 16
 REPEAT_SECONDS: Final = 0.1
+HASH_BYTES: Final = 8
+EXAMPLES_MAX: Final = 3
 
 
 class Replaced(NamedTuple):
@@ -65,24 +72,40 @@ def check_prefixes(source: str, into: str) -> None:
 
 
 @contextmanager
-def open_output(clerk: Clerk, into: str, shards: int, ttl: float) -> Iterator[Output]:
+def open_output(
+    clerk: Clerk, into: str, shards: int, ttl: float, replaces_all: bool = False, value_bytes_max: int = BATCH_BYTES_MAX
+) -> Iterator[Output]:
     """Hold the lock on a prefix. It expires ``ttl`` seconds after this process dies.
 
     Raises:
         Unavailable: another job writes into this prefix, or into one that overlaps it.
         NotAuthorized: the user lacks a permission.
+        BadRequest: the prefix has keys that no job has written, and ``replaces_all`` is False.
     """
     # SQLite keeps an unnamed database in an already deleted file, so nothing can be left behind.
     with clerk.lease(ttl) as lease, closing(sqlite3.connect("")) as results:
-        output = Output(clerk, into, shards, lease, results)
+        output = Output(clerk, into, shards, lease, results, replaces_all, value_bytes_max)
         output.lock()
+        if not replaces_all:  # fail before the work is done
+            output.check_ownership(clerk.keys(into, timeout=ttl))
         yield output
 
 
 class Output:
     """The keys with the prefix ``into``, and the results that will replace them."""
 
-    def __init__(self, clerk: Clerk, into: str, shards: int, lease: Lease, results: sqlite3.Connection) -> None:
+    def __init__(
+        self,
+        clerk: Clerk,
+        into: str,
+        shards: int,
+        lease: Lease,
+        results: sqlite3.Connection,
+        replaces_all: bool,
+        value_bytes_max: int,
+    ) -> None:
+        self._replaces_all = replaces_all
+        self._hashes_per_value = max(1, min(value_bytes_max, BATCH_BYTES_MAX) // HASH_BYTES)
         self._clerk = clerk
         self._into = into
         self._shards = shards
@@ -91,6 +114,7 @@ class Output:
         # A brace would decide the shard of all these keys.
         self._prefix = JOBS_PREFIX + into.replace("{", "%7B")
         self._locks = _key_in_each_shard(self._prefix, shards)
+        self._written = self._prefix + "{written}/"
         self._results = results
         # A key without a value is to be deleted.
         results.execute("CREATE TABLE results (shard INTEGER, key TEXT, value BLOB, PRIMARY KEY (shard, key))")
@@ -116,6 +140,22 @@ class Output:
             if tag.startswith("lock") and prefix != self._prefix and _overlap(prefix, self._prefix):
                 raise _busy(prefix)
 
+    def check_ownership(self, keys: Iterable[str]) -> None:
+        """Raise BadRequest if any of these keys is not the result of a job."""
+        hashes = {
+            value[start : start + HASH_BYTES]
+            for _, value in self._clerk.items(self._written, timeout=self._lease.ttl)
+            for start in range(0, len(value), HASH_BYTES)
+        }
+        foreign = (key for key in keys if _hash(key) not in hashes)
+        if examples := [*islice(foreign, EXAMPLES_MAX)]:
+            number = len(examples) + sum(1 for _ in foreign)
+            raise BadRequest(
+                f"{self._into!r} has {counted(number, 'key')} that no job is known to have written, such as "
+                f"{', '.join(map(repr, examples))}; nothing was changed. Choose another prefix, or use --replace "
+                "(replace=True) to delete or overwrite all its keys"
+            )
+
     def add(self, results: Iterable[tuple[str, Value]]) -> None:
         """Add keys and values to the results."""
         self._insert("INSERT", results)
@@ -128,11 +168,17 @@ class Output:
         Args:
             on_progress: called with the number of keys done, and the total.
         Raises:
+            BadRequest: another program has meanwhile added keys under ``into``.
             LeaseLost: the lock was lost before the first write.
             OutcomeUnknown: some keys may be replaced and others not.
         """
         written = self.count()
-        former = self._clerk.keys(self._into, timeout=self._lease.ttl)
+        former = [*self._clerk.keys(self._into, timeout=self._lease.ttl)]
+        if not self._replaces_all:
+            self.check_ownership(former)
+        shard = shard_of(self._written, self._shards)
+        outdated = [*self._clerk.keys(self._written, timeout=self._lease.ttl)]
+        self._write(ShardWrites(shard, [put]) for put in self._hashes())
         self._insert("INSERT OR IGNORE", ((key, None) for key in former))
         total = self.count()
         done, has_begun = 0, False
@@ -147,6 +193,7 @@ class Output:
             self._write([self._state("writing")])
             has_begun = True
             self._write(self._batches(skipped=done), on_written)
+            self._write(ShardWrites(shard, [Delete(key)]) for key in outdated)
             self._write([self._state("complete")])
 
         try:
@@ -169,6 +216,12 @@ class Output:
     def count(self) -> int:
         """Return the number of keys that were added."""
         return int(self._results.execute("SELECT count(*) FROM results").fetchone()[0])
+
+    def _hashes(self) -> Iterator[Put]:
+        """Yield the writes that record the keys of the results."""
+        hashes = (_hash(key) for (key,) in self._results.execute("SELECT key FROM results"))
+        for number, some in enumerate(batched(hashes, self._hashes_per_value, strict=False)):
+            yield Put(f"{self._written}{self._job}/{number}", b"".join(some))
 
     def _state(self, state: str) -> ShardWrites:
         key = self._prefix + "{state}"
@@ -220,6 +273,10 @@ class Output:
             f"the job has lost its lock: the store or this program did not answer for {self._lease.ttl:g} s, "
             f"or the keys {self._prefix + '{lock…}'!r} were deleted"
         )
+
+
+def _hash(key: str) -> bytes:
+    return blake2b(key.encode(), digest_size=HASH_BYTES).digest()
 
 
 def _overlap(prefix: str, other: str) -> bool:

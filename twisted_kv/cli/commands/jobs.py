@@ -28,10 +28,11 @@ EXAMPLES_DIRECTORY: Final = Path(__file__).parents[2] / "mapreduce" / "examples"
 @JOBS.command("mapreduce")
 @click.argument("job", type=PathParameter(dir_okay=False))
 @click.option("--source", required=True, metavar="PREFIX", help="Read the keys with this prefix.")
-@click.option("--into", required=True, metavar="PREFIX", help="Replace all keys under this prefix with the results.")
+@click.option("--into", required=True, metavar="PREFIX", help="Store the results here, in place of earlier ones.")
 @click.option("--scheduler", metavar="ADDRESS", help="Use this Dask cluster instead of local workers.")
 @click.option("--workers", type=IntegerRange(1), metavar="N", help="Number of local workers (default: one per core).")
-@click.option("--allow-empty", is_flag=True, help="Allow an empty result, which deletes all keys under --into.")
+@click.option("--allow-empty", is_flag=True, help="Allow an empty result, which deletes the earlier results.")
+@click.option("--replace", is_flag=True, help="Also delete or overwrite keys under --into that no job has written.")
 @pass_connection_options
 def mapreduce_command(
     options: ConnectionOptions,
@@ -41,6 +42,7 @@ def mapreduce_command(
     scheduler: str | None,
     workers: int | None,
     allow_empty: bool,
+    replace: bool,
 ) -> int:
     """Run a MapReduce job on Dask.
 
@@ -79,6 +81,7 @@ def mapreduce_command(
             scheduler=scheduler,
             workers=workers,
             allow_empty=allow_empty,
+            replace=replace,
             credentials=options.credentials,
             timeout=options.timeout_seconds,
         )
