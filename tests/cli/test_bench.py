@@ -89,7 +89,7 @@ def test_the_keys_are_deleted_after_an_interruption(at: float) -> None:
     clock, lines = Clock(), []
     clerk = Clerk(clock)
     if not at:
-        clerk.data = {f"{PREFIX}{number}": "v" for number in range(KEYS)}  # then a put is not immediate
+        clerk.put = lambda key, value: clerk.data.update({key: value}) or clerk._later()
     ended: list[Any] = []
     running = ensureDeferred(bench([clerk], Workload(5, 9, 0.5, 7), clock.seconds, Random(1), lines.append))
     running.addBoth(ended.append)
@@ -190,3 +190,13 @@ def test_an_invalid_mix_is_refused(mix: str) -> None:
 
 def test_there_are_enough_keys() -> None:
     assert KEYS >= 1000
+
+
+def test_keys_that_were_there_before_are_left_alone() -> None:
+    clerk, ended = Clerk(clock := Clock()), []
+    clerk.data[f"{PREFIX}0"] = "mine"
+    load = Workload(clients=1, seconds=0.1, get_share=0.5, value_bytes=1)
+    ensureDeferred(bench([clerk], load, clock.seconds, Random(1), print)).addBoth(ended.append)
+    while not ended:
+        clock.advance(LATENCY_SECONDS)
+    assert clerk.data == {f"{PREFIX}0": "mine"}

@@ -84,13 +84,12 @@ def use_terminal(monkeypatch: pytest.MonkeyPatch, typed: str) -> None:
 
 @pytest.mark.parametrize(
     ("typed", "options", "leaves"),
-    [(None, [], True), ("leave\n", [], True), ("yes\n", [], False), ("", [], False), ("", ["--yes"], True)],
+    [(None, [], False), ("leave\n", [], True), ("yes\n", [], False), ("", [], False), ("", ["--yes"], True)],
     ids=["script", "confirmed", "another word", "end of input", "--yes"],
 )
 def test_the_last_group_leaves_after_a_question(
     command_line: CommandLine, monkeypatch: pytest.MonkeyPatch, typed: str | None, options: list[str], leaves: bool
 ) -> None:
-    """Scripts are only warned."""
     command_line.answer = CONFIGURATION
     if typed is not None:
         use_terminal(monkeypatch, typed)
@@ -163,7 +162,7 @@ def test_a_group_that_cannot_hand_over_its_shards_leaves_with_a_warning(
     monkeypatch.setattr(command_line, "probe", probed, raising=False)
     monkeypatch.setattr(collector.StatusCollector, "collect", look)
     command_line.answer = CONFIGURATION
-    status, _, errors = command_line.run("leave", "100")
+    status, _, errors = command_line.run("leave", "100", "--yes")
     assert (status, command_line.calls[-1][0]) == (0, "leave")
     assert ("group 100 cannot serve; until it can, its shards stay unavailable" in errors) == is_warned
 

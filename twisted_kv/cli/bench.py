@@ -66,7 +66,8 @@ async def bench(
     Raises:
         KVError: no operation succeeded; this is the first error.
     """
-    keys = [f"{PREFIX}{number}" for number in range(KEYS)]
+    prefix = f"{PREFIX}{random.getrandbits(48):012x}/"  # no other program may have these keys
+    keys = [f"{prefix}{number}" for number in range(KEYS)]
     absent: set[str] = set()
     try:
         return await _run_workload(clerks, load, keys, absent, now, random)

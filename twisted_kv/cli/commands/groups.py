@@ -80,8 +80,8 @@ async def leave(options: ConnectionOptions, clients: CommandClients, gids: tuple
     """Remove groups, and move their shards to the others.
 
     Do not shut down a group's servers until 'status' shows that it holds no data. Groups that have already left are
-    skipped. Unfinished moves to the groups are cancelled. Removing the last group makes all keys unavailable, so on a
-    terminal the command prompts first.
+    skipped. Unfinished moves to the groups are cancelled. Removing the last group makes all keys unavailable, so the
+    command prompts first; scripts must pass --yes.
 
     \b
     twisted-kv leave 100
@@ -90,8 +90,9 @@ async def leave(options: ConnectionOptions, clients: CommandClients, gids: tuple
     group_changes.check_leave(newest, gids)
     if newest.groups and newest.groups.keys() <= set(gids):
         write_error("warning: no group remains, so no key can be read or written until one joins")
-        if sys.stdin.isatty() and not (yes or options.as_json or ask_for("leave", "to remove the last group")):
-            raise CommandRefused("nothing was changed")
+        may_ask = sys.stdin.isatty() and not options.as_json
+        if not (yes or (may_ask and ask_for("leave", "to remove the last group"))):
+            raise CommandRefused("nothing was changed; --yes skips this check")
     await _warn_of_outages(clients, newest, leave_command(gids))
     after = await clients.admin.leave(list(gids), timeout=options.timeout_seconds)
     unknown = [str(gid) for gid in dict.fromkeys(gids) if gid not in newest.groups]
