@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.stats import Histogram
-from twisted_kv.web.exposition import Exposition
+from twisted_kv.web.exposition import Exposition, merge_texts
 from twisted_kv.web.metric_values import Sample
 
 MEMBER = ("group", "1", "2")
@@ -122,3 +122,8 @@ def test_a_failure_does_not_affect_the_next_scrape() -> None:
     exposition.text().addErrback(failures.append)
     assert failures[0].check(ValueError)
     assert exposition.text().result == b"text"  # type: ignore[attr-defined]
+
+
+def test_a_label_cannot_start_a_section() -> None:
+    head, series = b"# HELP jobs Jobs.\n# TYPE jobs gauge\n", b'jobs{queue="support # HELP desk\\n# HELP x"} 1.0\n'
+    assert merge_texts([head + series, head + series]) == head + 2 * series

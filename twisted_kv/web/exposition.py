@@ -7,6 +7,7 @@ same text. The metrics of the process (``process_…``) are included.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from importlib.metadata import version
 from typing import Final
@@ -33,6 +34,8 @@ except ImportError:
     ) from None
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4.encode()
+_SECTION: Final = re.compile(rb"^# HELP ", re.MULTILINE)
+"""A label can contain these words too, but no line break."""
 
 
 class Exposition:
@@ -81,7 +84,7 @@ def merge_texts(texts: Iterable[bytes]) -> bytes:
     """Return the metrics of several processes as one text. The format allows only one section for each metric."""
     sections: dict[bytes, list[bytes]] = {}
     for text in texts:
-        for section in text.split(b"# HELP ")[1:]:
+        for section in _SECTION.split(text)[1:]:
             description, kind, series = section.split(b"\n", 2)
             sections.setdefault(description.split()[0], [b"# HELP %s\n%s\n" % (description, kind)]).append(series)
     return b"".join([part for parts in sections.values() for part in parts])
