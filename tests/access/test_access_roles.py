@@ -54,7 +54,7 @@ VERBS = {
     if isinstance(value, str) and name.isupper() and value == name.lower()
 }
 PLAIN = {*group_functions(None), *controller_functions(None), "status", "loads", "activity"}  # type: ignore[arg-type]
-PLAIN |= {"old_passwords", "time"}
+PLAIN |= {"old_passwords", "has_password", "time"}
 TABLE = Users(2, (User("bob", reads=("a/",)), User("root", admin=True)))
 OPERATION = Operation("p", "k", "v", 1, 1, 1)
 
@@ -95,7 +95,7 @@ EXPECTED = {
     " ctl_query ctl_enroll ctl_change ctl_users ctl_audit"
     " adm_pause adm_cut adm_rows adm_revisions adm_digests adm_events adm_members adm_hosts adm_load who"
     " get entry transact"
-    f" query time items watch join leave move readdress old_passwords status loads activity {WRITING}",
+    f" query time items watch join leave move readdress old_passwords has_password status loads activity {WRITING}",
     CallerRole.GROUP: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
     " ctl_query ctl_next ctl_claim ctl_end_epoch shard_pull shard_drop shard_lock shard_finish shard_ask shard_usage"
     " who who_waits status loads activity",

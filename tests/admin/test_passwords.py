@@ -19,7 +19,7 @@ from twisted_kv.state_machine.controller.config_controller import ControllerMach
 from twisted_kv.state_machine.controller_commands import Join, Leave, RotateSecret
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.group.group_state import GroupState
-from twisted_kv.state_machine.users import Users, Verifier
+from twisted_kv.state_machine.users import User, Users, Verifier
 from twisted_kv.testing import SimulatedCluster
 
 OLD, NEW = Verifier(b"salt", 2, b"old", b"old"), Verifier(b"salt", 2, b"new", b"new")
@@ -124,3 +124,17 @@ def test_a_rotation_reports_controllers_that_do_not_know_the_command() -> None:
     ensureDeferred(passwords.rotate(servers, CHANGE, servers.clock, 3)).addErrback(failures.append)
     [failure] = failures
     assert failure.type is BadRequest and "the controllers run an older version" in failure.value.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("answers", "keeps_salt"), [([True, False], True), ([False, NotSent()], False), ([NotSent(), NotSent()], True)]
+)
+def test_a_chosen_password_gets_a_new_salt_if_the_controllers_say_that_it_is_new(answers, keeps_salt) -> None:
+    class Network:
+        def ask(self, endpoint, name, user, stored_key, timeout):
+            assert (name, user) == ("has_password", "bob")
+            return fail(answers[endpoint]) if isinstance(answers[endpoint], Exception) else succeed(answers[endpoint])
+
+    made = ensureDeferred(passwords.verifier_for("chosen", User("bob", verifier=OLD), Network(), [0, 1])).result
+    assert (made.salt == OLD.salt) == keeps_salt

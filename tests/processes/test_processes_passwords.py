@@ -47,4 +47,4 @@ def test_only_a_changed_password_ends_a_subscription(tmp_path: Path, real_server
         set_password("second")
         with pytest.raises(redis.ConnectionError):
             subscriber.read_response(push_request=True)
-    assert real_servers.log("node").count("the password is wrong") == 1
+    assert "the password is wrong" not in real_servers.log("node"), "a change is no failed login"

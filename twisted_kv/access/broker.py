@@ -85,7 +85,7 @@ class Authenticator:
         self.access = access
         self.own = own
         self.handlers = handlers
-        own_functions: Any = {"old_passwords": access.old_passwords}
+        own_functions: Any = {"old_passwords": access.old_passwords, "has_password": access.has_password}
         self._plain_functions: Callable[[str], Any] = lambda caller: ChainMap(
             own_functions, cast(Any, plain_functions(caller))
         )

@@ -22,7 +22,7 @@ from twisted_kv.access import refusals
 from twisted_kv.access.login import Login as Login
 from twisted_kv.access.login_throttle import LoginThrottle
 from twisted_kv.access.revocations import Revocations
-from twisted_kv.errors import NotAuthorized, Overloaded
+from twisted_kv.errors import NotAuthorized, Overloaded, WrongType
 from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.users import (
     ADMIN_PREFIX,
@@ -136,6 +136,12 @@ class AccessControl:
         self.refusal_counters.count(refusals.UNAUTHENTICATED, refusals.UNKNOWN)
 
     # ── secrets ────────────────────────────────────────────────────────────────────────────────────
+
+    def has_password(self, name: str, stored_key: bytes) -> bool:
+        """Return whether this is the stored key of a user's current password. Unlike a login, it is not counted."""
+        if not isinstance(name, str) or not isinstance(stored_key, bytes):
+            raise WrongType("a name is text, and a stored key is bytes")
+        return hmac.compare_digest(self.verifier_for(name).stored_key, stored_key)
 
     def verifier_for(self, name: str) -> Verifier:
         """Return a user's verifier. For an unknown name, return a fake verifier that accepts no proof.

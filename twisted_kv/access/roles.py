@@ -121,7 +121,7 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     },
     **dict.fromkeys(("get", "entry", "transact", "items", "watch", *OPERATION_NAMES.values(), "query"), _CLIENTS),
     "time": _CLIENTS,
-    **dict.fromkeys(("join", "leave", "move", "readdress", "old_passwords"), _ADMINS),
+    **dict.fromkeys(("join", "leave", "move", "readdress", "old_passwords", "has_password"), _ADMINS),
     # A server's console collects these from all other servers.
     **dict.fromkeys(("status", "loads"), _ADMINS | SERVERS),
     # It names keys, so it is only for the roles that may read all of them.

@@ -53,11 +53,6 @@ def make_file(
     return CredentialsFile(tuple(endpoints), user, secret, _label_of(own), security.authorities(), hashed_secret)
 
 
-def password_credentials(own: Credentials, user: str, secret: str) -> Credentials:
-    """Build a user's Credentials, for the same cluster as the administrator's credentials ``own``."""
-    return Credentials(own.authority, user=user, secret=secret, label=_label_of(own) or None, bound=own.bound)
-
-
 def _label_of(own: Credentials) -> str:
     security: Any = load_security(own)
     return own.label or str(getattr(security.identity(), "label", ""))

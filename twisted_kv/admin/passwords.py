@@ -9,10 +9,18 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from twisted.internet.defer import DeferredList
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.controller_clerk import ControllerClerk, rotate_secret
-from twisted_kv.cluster_status.query import RETRY_SECONDS, IPlainNetwork, is_status, member_status, query_all
+from twisted_kv.cluster_status.query import (
+    QUERY_SECONDS,
+    RETRY_SECONDS,
+    IPlainNetwork,
+    is_status,
+    member_status,
+    query_all,
+)
 from twisted_kv.errors import BadRequest, KVError, Reason, reason_of, reasons_in
 from twisted_kv.state_machine.controller_commands import RotateSecret
 from twisted_kv.state_machine.users import User, Verifier
@@ -45,22 +53,18 @@ def salted_verifier(secret: str) -> Verifier:
     return scram.make_verifier(secret, os.urandom(scram.SALT_BYTES))
 
 
-async def verifier_for(secret: str, current: Verifier, as_user: ControllerClerk, timeout: float) -> Verifier:
-    """Return the verifier for a password that an administrator has chosen for an existing user.
+async def verifier_for(secret: str, user: User | None, network: IPlainNetwork, controllers: Sequence[str]) -> Verifier:
+    """Return the verifier for a password that an administrator has chosen. ``user`` is the result of ``find_user``.
 
     If the password is unchanged, its salt is kept, because a new salt would end the user's logins. The controllers do
-    not reveal verifiers, so the only way to tell whether the password is unchanged is to try logging in with it.
-    A new password therefore leaves a few failed logins in the controllers' logs.
-
-    Args:
-        current: the user's salt and cost, as ``find_user`` returns them.
-        as_user: a client that logs in as the user, with ``secret``.
+    not reveal verifiers, so they are asked to compare it. If none can, as before version 0.6, the salt is kept too.
     """
-    try:
-        await as_user.query(-1, timeout=timeout)
-    except KVError:
+    if user is None or user.verifier is None:
         return salted_verifier(secret)
-    return scram.make_verifier(secret, current.salt, current.cost)
+    same = scram.make_verifier(secret, user.verifier.salt, user.verifier.cost)
+    asked = [network.ask(at, "has_password", user.name, same.stored_key, timeout=QUERY_SECONDS) for at in controllers]
+    answers = [answer for succeeded, answer in await DeferredList(asked, consumeErrors=True) if succeeded]
+    return salted_verifier(secret) if answers and not any(answers) else same
 
 
 async def rotate(admin: ControllerClerk, change: RotateSecret, clock: Any, timeout: float) -> None:
