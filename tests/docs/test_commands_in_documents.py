@@ -10,6 +10,7 @@ import re
 import shlex
 import subprocess
 from collections.abc import Iterator
+from itertools import dropwhile
 from pathlib import Path
 
 import click
@@ -36,6 +37,7 @@ SERVICES = {
     "kv-node": NodeOptions,
     "kv-host": HostOptions,
 }
+BEFORE_PROGRAM = re.compile(r"do|until|[A-Z_]+=.*")
 BLOCK = re.compile(r"^```(\S*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 
@@ -59,7 +61,7 @@ def arguments_of(program: str) -> list[tuple[str, list[str]]]:
     for page in PAGES:
         for language, block in BLOCK.findall(RUN_SECTION.sub("", page.read_text())):
             for command in commands(block) if language in ("sh", "console") else ():
-                first, *words = [word for word in command if word not in ("do", "until")] or [""]
+                first, *words = [*dropwhile(BEFORE_PROGRAM.fullmatch, command)] or [""]
                 if first.rpartition("/")[2] == program:
                     found.append((page.name, words))
     return found

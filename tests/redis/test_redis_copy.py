@@ -135,3 +135,9 @@ def test_consumer_groups_are_copied(server: SimulatedRedis, copy: Any, monkeypat
     source.ask("XGROUP CREATECONSUMER s h idle")
     assert copy() == RedisCopied(1)
     assert server.connect(TARGET).ask("XINFO STREAM s FULL") == source.ask("XINFO STREAM s FULL")
+
+
+def test_a_wrong_clock_at_the_source_does_not_change_expiry_times(server: SimulatedRedis, copy: Any) -> None:
+    server.connect(FIRST).ask_all("SET text 1 EX 100", "RPUSH list 1", "EXPIRE list 100")
+    assert copy(TIME=[b"1", b"0"]) == RedisCopied(2)
+    assert all(50 < ttl <= 100 for ttl in server.connect(TARGET).ask_all("TTL text", "TTL list"))

@@ -73,9 +73,10 @@ def write_durably(path: Path, content: bytes, mode: int = 0o600) -> None:
 
 
 @contextmanager
-def write_atomically(path: str) -> Iterator[IO[str]]:
+def write_atomically(path: str, is_private: bool = False) -> Iterator[IO[str]]:
     """Replace a user's text file like ``replacing``, preserving its owner and mode.
 
+    If ``is_private``, only its owner can read a new file, and an existing one loses the permissions for other users.
     Pipes, terminals and devices are written to directly.
 
     Raises:
@@ -87,10 +88,10 @@ def write_atomically(path: str) -> Iterator[IO[str]]:
             yield stream
         return
     target = Path(os.path.realpath(path))
-    with replacing(target, 0o666, "utf-8") as file:
+    with replacing(target, 0o600 if is_private else 0o666, "utf-8") as file:
         if exists(target):
             old = target.stat()
             with suppress(PermissionError):  # only root can give a file away
                 os.fchown(file.fileno(), old.st_uid, old.st_gid)
-            os.fchmod(file.fileno(), stat.S_IMODE(old.st_mode))
+            os.fchmod(file.fileno(), stat.S_IMODE(old.st_mode) & ~(stat.S_IRWXO if is_private else 0))
         yield file

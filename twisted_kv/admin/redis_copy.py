@@ -3,15 +3,18 @@
 The source can be any node of a Redis Cluster, but not a Sentinel. A key that cannot be copied, such as a hash with
 expiring fields, is absent from the target afterwards. Copying from a replica that has lost its master counts as a
 failure, because the replica may lack keys. Scripts are not copied, since clients load them again.
+
+Expiry times are copied as durations, so that a wrong clock at either end does not delete keys.
 """
 
 from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
+from time import monotonic
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -55,17 +58,19 @@ class RedisCopy:
 
     If the source URL names no database, all databases are copied, and keep their numbers. The nodes of a Redis Cluster
     are read one after another, with the credentials in the source URL. Methods raise CommandRefused or Unavailable.
+    ``passwords`` has the passwords for "SOURCE" and "TARGET", which are used if the URL has none.
 
     Attributes:
         total: the approximate number of keys.
     """
 
-    def __init__(self, source_url: str, target_url: str) -> None:
+    def __init__(self, source_url: str, target_url: str, passwords: Mapping[str, str | None] = {}) -> None:
         try:
             import redis
         except ImportError:
             raise CommandRefused("copy-redis needs redis-py: pip install 'twisted-kv[redis]'") from None
         self._redis: Any = redis
+        self._passwords = passwords
         self._urls = {"SOURCE": source_url, "TARGET": target_url}
         self._source, self._target = self._connect("SOURCE"), self._connect("TARGET")
         self._result = RedisCopied()
@@ -141,7 +146,7 @@ class RedisCopy:
 
         Return the keys that still have to be copied, which is all of them if a write failed.
         """
-        time, values, *times = self._ask_all("SOURCE", [["TIME"], ["MGET", *keys], *[["PTTL", key] for key in keys]])
+        values, *times = self._ask_all("SOURCE", [["MGET", *keys], *[["PTTL", key] for key in keys]])
         if isinstance(values, Exception):  # such as in a Redis Cluster, whose keys are in different slots
             values = self._ask_all("SOURCE", [["GET", key] for key in keys])
         found = {
@@ -149,10 +154,8 @@ class RedisCopy:
             for key, value, left_ms in zip(keys, values, times, strict=True)
             if isinstance(value, bytes) and len(value) <= SMALL_BYTES and isinstance(left_ms, int) and left_ms >= -1
         }
-        if isinstance(time, Exception):
-            return keys
         lasting = [word for key, (value, left_ms) in found.items() if left_ms < 0 for word in (key, value)]
-        writes = [["SET", key, value, "PXAT", _in_ms(time) + ms] for key, (value, ms) in found.items() if ms >= 0]
+        writes = [["SET", key, value, "PX", max(ms, 1)] for key, (value, ms) in found.items() if ms >= 0]
         replies = self._ask_all("TARGET", [*writes, ["MSET", *lasting]] if lasting else writes)
         if any(isinstance(reply, Exception) for reply in replies):
             return keys
@@ -163,9 +166,7 @@ class RedisCopy:
         if not keys:
             return
         questions = [[name, key] for key in keys for name in ("TYPE", "PTTL")]
-        time, *facts = self._ask_all("SOURCE", [["TIME"], *questions])
-        if isinstance(time, Exception):
-            raise CommandRefused(f"SOURCE has refused TIME: {time}")
+        facts, read_at = self._ask_all("SOURCE", questions), monotonic()
         found = [each for each in zip(keys, facts[::2], facts[1::2], strict=True) if each[1] != b"none"]
         pages = self._ask_all("SOURCE", [_read(key, kind, None) for key, kind, _ in found])
         writes: list[Words] = []
@@ -188,7 +189,7 @@ class RedisCopy:
             except self._redis.ResponseError as error:
                 failed.setdefault(key, str(error))
             if left_ms >= 0:
-                writes.append(["PEXPIREAT", key, _in_ms(time) + left_ms])
+                writes.append(["PEXPIRE", key, left_ms - int(1000 * (monotonic() - read_at))])
         self._write(writes, failed)
         self._write([["DEL", key] for key in failed], {})
         self._result.copied += len(found) - len(failed)
@@ -295,6 +296,7 @@ class RedisCopy:
         # A command that is repeated after a lost connection could add to a list twice.
         options = {
             "protocol": 2,
+            "password": self._passwords.get(side),
             "socket_timeout": TIMEOUT_SECONDS,
             "retry": redis.retry.Retry(redis.backoff.NoBackoff(), 0),
         }
@@ -355,11 +357,6 @@ def _split(words: Words) -> Iterator[Words]:
             yield [*words[:2], *words[first:place]]
             first, size = place, own
     yield [*words[:2], *words[first:]]
-
-
-def _in_ms(time: Words) -> int:
-    """Return the reply of TIME in milliseconds."""
-    return 1000 * int(time[0]) + int(time[1]) // 1000
 
 
 def _following(id_: bytes) -> bytes:

@@ -9,7 +9,9 @@ from __future__ import annotations
 import errno
 import io
 import os
+import stat
 import sys
+from contextlib import suppress
 from typing import Any, NoReturn
 
 
@@ -85,3 +87,11 @@ def make_closed_stream(name: str) -> io.TextIOWrapper:
     """Return a text stream that fails on every use. It is unbuffered, so nothing is flushed at exit."""
     raw: Any = ClosedStream(name)
     return io.TextIOWrapper(raw, encoding="utf-8", write_through=True)
+
+
+def make_output_private() -> None:
+    """If the shell has created or emptied a file for the output, let only its owner and group access it."""
+    with suppress(OSError):
+        status = os.fstat(descriptor := sys.stdout.fileno())
+        if stat.S_ISREG(status.st_mode) and not status.st_size:
+            os.fchmod(descriptor, stat.S_IMODE(status.st_mode) & ~stat.S_IRWXO)

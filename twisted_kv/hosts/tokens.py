@@ -12,6 +12,7 @@ from twisted_kv.codec import Codec, Malformed
 from twisted_kv.transport.endpoints import check_endpoint
 
 PREFIX: Final = "kv1-"
+JOIN_VARIABLE: Final = "TWISTED_KV_JOIN"
 CHARACTERS_MAX: Final = 4096
 CLUSTER_CHARACTERS: Final = 12
 VALID_SECONDS_DEFAULT: Final = 3600

@@ -6,6 +6,7 @@ listeners are clients of the cluster. They therefore stay at one address while s
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -25,6 +26,7 @@ from twisted_kv.hosts.host_options import host_settings
 from twisted_kv.hosts.host_start import HostStart
 from twisted_kv.hosts.processes import STOP_SECONDS, ChildProcesses
 from twisted_kv.hosts.supervisor import HostRecord, ServerAddresses, Supervisor
+from twisted_kv.hosts.tokens import JOIN_VARIABLE
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.factory import Failed, fresh_random
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
@@ -32,6 +34,7 @@ from twisted_kv.server.server import ListeningServer, ServerParts, close_in_orde
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
 from twisted_kv.server.web_setup import make_web_server
+from twisted_kv.server_process.process_list import hide_argument
 from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.state_machine.hosts import ServerRow
@@ -57,15 +60,19 @@ class Options(ServiceOptions):
     """Command line of ``twistd kv-host``."""
 
     kind: ClassVar[Kind] = "host"
-    synopsis = "--data DIR [--address ADDRESS] [--join TOKEN] [options]"
+    synopsis = "--data DIR [--address ADDRESS] [options]"
     examples = (
         "twistd -n kv-host --data /var/lib/kv --address 10.0.0.1      # then: twisted-kv --data /var/lib/kv host init",
-        "twistd -n kv-host --data /var/lib/kv --address 10.0.0.2 --join TOKEN",
+        "TWISTED_KV_JOIN=TOKEN twistd -n kv-host --data /var/lib/kv --address 10.0.0.2",
     )
     optParameters = parameters_of("host")
     optFlags = flags_of("host")
 
     def _read(self, given: dict[str, Any], config: dict[str, Any], file: str) -> Settings:
+        hide_argument(given.get("join", ""))
+        token = os.environ.pop(JOIN_VARIABLE, "")  # the host's children do not need it
+        if token and not {"join", "join-file"} & {*given, *config}:
+            given = {**given, "join": token}
         return host_settings(given, config, file)
 
 

@@ -328,7 +328,8 @@ _OPTIONS: Final = (
     Option(
         "join",
         read_text,
-        "Join token from `twisted-kv host token`. Ignored if the host has already joined that cluster.",
+        "Join token from `twisted-kv host token`. Ignored if the host has already joined that cluster. Prefer the "
+        "variable TWISTED_KV_JOIN, which other users cannot read while the host starts.",
         _HOST,
         None,
         attribute="join_token",
@@ -336,7 +337,7 @@ _OPTIONS: Final = (
     Option(
         "join-file",
         read_directory,
-        "Read the join token from this file, to keep it out of the process list. The host waits for the file.",
+        "Read the join token from this file. The host waits for the file.",
         _HOST,
         None,
     ),

@@ -62,10 +62,12 @@ from twisted_kv.cli.command_runner import (
 from twisted_kv.cli.commands.coordination import Duration
 from twisted_kv.cli.commands.data import DATA
 from twisted_kv.cli.options import ConnectionOptions, FileParameter, PathParameter, pass_connection_options
+from twisted_kv.cli.stdio import make_output_private
 from twisted_kv.client.calls.transactions import queue_prefix
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.cluster_status.number_ranges import counted, format_ranges
 from twisted_kv.errors import CommandRefused, GroupFull, NotAuthorized
+from twisted_kv.server_process.process_list import hide_argument
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.keys.job_partitions import other_partitions_prefix
 from twisted_kv.state_machine.quotas import Quota
@@ -209,7 +211,8 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None, p
 
     Shards are read one at a time, so the result is not a point-in-time snapshot, although each Redis collection is read
     atomically. Leased keys, such as locks, are skipped, because their owners recreate them. Exits with 1 if anything
-    else was skipped. An existing FILE is replaced only when the new one is complete.
+    else was skipped. An existing FILE is replaced only when the new one is complete. Other users of the
+    machine cannot read it.
 
     \b
     twisted-kv dump backup.jsonl
@@ -267,13 +270,19 @@ def copy_redis_command(options: ConnectionOptions, source: str, target: str) -> 
     Stop all writers first, because later changes are not copied. If a key cannot be copied, copies the rest and exits
     with 1.
 
+    Pass passwords in the variables TWISTED_KV_SOURCE_PASSWORD and TWISTED_KV_TARGET_PASSWORD.
+
     \b
     twisted-kv copy-redis redis://old:6379 redis://127.0.0.1:6379
-    twisted-kv copy-redis redis://old:6379/2 rediss://site:PASSWORD@new:6379/0
+    twisted-kv copy-redis redis://old:6379/2 rediss://site@new:6379/0
     """
+    for url in (source, target):
+        if "@" in url or "password=" in url:
+            hide_argument(url)
+    passwords = {side: os.environ.get(f"TWISTED_KV_{side}_PASSWORD") for side in ("SOURCE", "TARGET")}
     with (
         exiting_when_interrupted(),
-        closing(RedisCopy(source, target)) as copy,
+        closing(RedisCopy(source, target, passwords)) as copy,
         render.progress_bar("copying keys", copy.total) as on_progress,
     ):
         result = copy.run(on_progress)
@@ -289,7 +298,9 @@ def copy_redis_command(options: ConnectionOptions, source: str, target: str) -> 
 @contextmanager
 def _open_output(file: str, problems: _Problems) -> Iterator[IO[str]]:
     """Yield a file that is replaced atomically, or standard output for ``-``."""
-    with click.open_file(file, "w", encoding="utf-8") if file == "-" else write_atomically(file) as opened:
+    if file == "-":
+        make_output_private()
+    with click.open_file(file, "w", encoding="utf-8") if file == "-" else write_atomically(file, True) as opened:
         yield opened
         opened.flush()
         if problems and file != "-" and is_file(Path(file)):

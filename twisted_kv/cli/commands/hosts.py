@@ -27,6 +27,7 @@ from twisted_kv.cli.options import (
     PathParameter,
     pass_connection_options,
 )
+from twisted_kv.cli.stdio import make_output_private
 from twisted_kv.cluster_status.group_count import group_count_lines
 from twisted_kv.cluster_status.number_ranges import counted
 from twisted_kv.cluster_status.problems import Severity, problems, warning_lines, worst_severity
@@ -58,6 +59,7 @@ from twisted_kv.hosts.messages import (
 )
 from twisted_kv.hosts.tokens import VALID_SECONDS_DEFAULT, parse_token
 from twisted_kv.placement.layout import Action, group_text
+from twisted_kv.server_process.process_list import hide_argument
 from twisted_kv.state_machine.hosts import BackupSettings, PlacementSettings
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.state_machine.users import NAME_PATTERN
@@ -87,7 +89,7 @@ def host() -> None:
     \b
     twistd -n kv-host --data /var/lib/kv --address 10.0.0.1
     twisted-kv host init --data /var/lib/kv
-    twistd -n kv-host --data /var/lib/kv --address 10.0.0.2 --join TOKEN
+    TWISTED_KV_JOIN=TOKEN twistd -n kv-host --data /var/lib/kv --address 10.0.0.2
     twisted-kv host list
     """
 
@@ -176,7 +178,7 @@ def init_cluster(
             for line in _lines_of(overview):
                 render.write_line(line)
             render.write_line(
-                "The cluster is founded. Within an hour, further hosts can join with --join and this token:"
+                "The cluster is founded. Within an hour, further hosts can join with this token in TWISTED_KV_JOIN:"
             )
             render.write_line(token)
         return ExitStatus.NO if _blocked_steps(overview) else ExitStatus.DONE
@@ -246,6 +248,7 @@ def _token_id_in(text: str) -> str:
         return ""
     if re.fullmatch("[0-9a-f]" * TOKEN_ID_CHARACTERS, word):
         return word
+    hide_argument(text)
     try:
         return token_id(hash_of(parse_token(text).secret))
     except ValueError as error:
@@ -276,6 +279,7 @@ def _local_time(seconds: float) -> str:
 
 
 async def _make_token(admin: HostAdmin, options: ConnectionOptions, seconds: float) -> str:
+    make_output_private()
     fingerprint = b""
     if (security := load_security(options.credentials)) is not None:
         from twisted_kv.hosts.certificates import fingerprint_of

@@ -19,12 +19,13 @@ import msgspec
 
 from twisted_kv.admin import passwords
 from twisted_kv.admin.app_permissions import app_prefixes, redis_prefixes
-from twisted_kv.admin.credentials_files import make_file, password_credentials, read_replaced_file, replacing_file
+from twisted_kv.admin.credentials_files import make_file, read_replaced_file, replacing_file
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, PathParameter, pass_connection_options, read_secret
+from twisted_kv.cli.stdio import make_output_private
 from twisted_kv.client.controller_clerk import find_user
 from twisted_kv.cluster_status.query import query_statuses
 from twisted_kv.cluster_status.report import MemberStatus
@@ -34,7 +35,7 @@ from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.state_machine.audit import find_broken_record, parse_record
 from twisted_kv.state_machine.controller_commands import RotateSecret
 from twisted_kv.state_machine.feature_level import RATES_LEVEL
-from twisted_kv.state_machine.users import GRACE_SECONDS_MAX, RATE_MAX, User, Users, Verifier
+from twisted_kv.state_machine.users import GRACE_SECONDS_MAX, RATE_MAX, User, Users
 from twisted_kv.storage.path_checks import exists
 from twisted_kv.transport.endpoints import TLS_MISSING
 
@@ -242,7 +243,10 @@ def set_user(
     async def work(clients: CommandClients) -> int:
         admin, timeout = clients.admin, options.timeout_seconds
         before = await find_user(admin, name, timeout)
-        secret, verifier = given, None if given is None else await _verifier_for(options, clients, before, given)
+        secret, verifier = given, None
+        if given is not None:
+            known = before if options.credentials else None  # without TLS, there are no logins to preserve
+            verifier = await passwords.verifier_for(given, known, clients.network, clients.endpoints)
         if generates:
             secret, verifier = passwords.generate_secret(before)
         writing: AbstractContextManager[None] = nullcontext()
@@ -397,16 +401,6 @@ def rotate_user(options: ConnectionOptions, name: str, out: Path | None, grace: 
     return run_with_clients(options, work)
 
 
-async def _verifier_for(
-    options: ConnectionOptions, clients: CommandClients, before: User | None, secret: str
-) -> Verifier:
-    """Return the verifier for a chosen password. Without TLS, there are no existing logins to preserve."""
-    if before is None or before.verifier is None or options.credentials is None:
-        return passwords.salted_verifier(secret)
-    as_user = clients.new_controller_clerk(password_credentials(options.credentials, before.name, secret))
-    return await passwords.verifier_for(secret, before.verifier, as_user, options.timeout_seconds)
-
-
 async def _endpoints(options: ConnectionOptions, clients: CommandClients) -> list[str]:
     """Return the endpoints of some hosts, or the controllers' endpoints if the cluster has no hosts."""
     return (await _hosts(options, clients))[:ENDPOINTS_MAX] or [*clients.admin.controllers]
@@ -422,6 +416,8 @@ async def _hosts(options: ConnectionOptions, clients: CommandClients) -> list[st
 
 
 def _print_secret(options: ConnectionOptions, name: str, out: Path | None, generated: str | None) -> None:
+    if generated is not None and out is None:
+        make_output_private()
     if options.as_json:
         render.write_json({"user": name, "secret": None if out else generated})
     elif out is not None or generated is not None:
