@@ -142,6 +142,57 @@ def test_a_worker_gets_typed_jobs_and_fails_the_others(run_with_clerk, partition
     run_with_clerk(work)
 
 
+def test_each_kind_of_read_modify_write_keeps_unknown_fields(run_with_clerk):
+    @dataclass
+    class Old:
+        name: str
+
+    async def work(clerk):
+        users, old, changed = clerk.typed(User), clerk.typed(Old), Old("Anne")
+        is_blocking = isinstance(clerk, blocking.Clerk)
+
+        async def in_transaction(key, read):
+            def write(tx, _):
+                old.put_in(tx, key, changed)
+
+            async def change(tx):
+                write(tx, await read(tx))
+
+            await done(clerk.transaction((lambda tx: write(tx, read(tx))) if is_blocking else change))
+
+        await done(users.put_many(dict.fromkeys("abcdefgh", ANN)))
+        await done(old.update("a", lambda _: changed))
+        await done(old.put("b", changed, if_revision=(await done(clerk.entry("b"))).revision))
+        await done(old.put("c", changed, if_revision=(await done(old.entry("c"))).revision))
+        await done(old.get_many([*"de"]))
+        await done(old.put("d", changed, ttl=60))
+        await done(old.put_many({"e": changed}))
+        await in_transaction("f", lambda tx: old.get_in(tx, "f"))
+        await in_transaction("g", lambda tx: tx.get("g"))
+        await done(old.get("h"))
+        with pytest.raises(WrongType, match="get_in"):
+            await in_transaction("h", lambda tx: tx.get("a"))
+        old.decode(await done(clerk.get("h")))
+        await done(users.put("i", ANN))
+        await done(old.put("i", changed))
+        assert await done(users.get_many([*"abcdefghi"])) == dict.fromkeys("abcdefgi", User("Anne", 30)) | {"h": ANN}
+
+    run_with_clerk(work)
+
+
+def test_a_put_without_a_read_replaces_the_whole_value(run_with_clerk):
+    @dataclass
+    class Old:
+        name: str
+
+    async def work(clerk):
+        await done(clerk.typed(User).put("a", ANN))
+        await done(clerk.typed(Old).put("a", Old("Bob")))
+        assert await done(clerk.get("a")) == '{"name":"Bob"}'
+
+    run_with_clerk(work)
+
+
 def test_a_live_dictionary_reports_only_the_invalid_key(run_with_clerk):
     async def work(clerk):
         users = clerk.typed(User)

@@ -1,9 +1,12 @@
 """Typed values survive their conversion to JSON, and values of another type are rejected with the cause."""
 
+import math
 import pickle
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
@@ -63,6 +66,71 @@ class RevealedLogin(Login):
         return password.get_secret_value()
 
 
+class Swapped(pydantic.BaseModel):
+    id: str = pydantic.Field(alias="uuid")
+    legacy_id: str = pydantic.Field(alias="id")
+
+
+class Cat(pydantic.BaseModel):
+    kind: Literal["cat"] = "cat"
+
+
+class Dog(pydantic.BaseModel):
+    kind: Literal["dog"] = "dog"
+
+
+class Puppy(Dog):
+    age: int = 1
+
+
+class Home(msgspec.Struct, rename="camel", tag=True):
+    first_pet: Cat | Dog
+    numbers: list[Positive]
+    data: bytes = b"\xff"
+    annex: Home | None = None
+
+
+@dataclass
+class Box[T]:
+    content: T
+
+
+class Sheet(TypedDict):
+    number: NotRequired[Positive]
+
+
+class Blob(pydantic.BaseModel):
+    data: bytes
+
+
+class Lossy(pydantic.BaseModel):
+    pet: Dog | None = None
+    limit: float | None = None
+    note: str = pydantic.Field("", exclude=True)
+    pin: Annotated[str, pydantic.AfterValidator(lambda text: text and text + "#")] = ""
+    _token: str = ""
+
+
+@dataclass
+class Entity:
+    id: int
+    details: Any = field(default=None, compare=False)
+
+
+class Keyed(msgspec.Struct):
+    id: int
+    details: Any = None
+
+    def __eq__(self, other):
+        return self.id == other.id
+
+
+def with_token():
+    value = Lossy()
+    value._token = "hunter2"
+    return value
+
+
 MODEL = Model(**{"in": "Ann"}, at=NOON)
 
 
@@ -77,6 +145,15 @@ MODEL = Model(**{"in": "Ann"}, at=NOON)
         (Mixed, Mixed([MODEL])),
         (dict[str, Model], {"a": MODEL}),
         (RevealedLogin, RevealedLogin(password="hunter2")),
+        (Swapped, Swapped(uuid="new", id="old")),
+        (list[Swapped], [Swapped(uuid="new", id="old")]),
+        (Annotated[Cat | Dog, pydantic.Field(discriminator="kind")], Dog()),
+        (dict[bytes, Cat | Dog], {b"\xff": Dog()}),
+        (Home | Paid, Home(Dog(), [Positive(1)], annex=Home(Cat(), []))),
+        (Box[Positive], Box(Positive(1))),
+        (Sheet, {"number": Positive(1)}),
+        (Entity, Entity(1, {"a": [1.5]})),
+        (Box[float], Box(1)),
         (int, 0),
         (str, ""),
     ],
@@ -96,14 +173,36 @@ def test_a_value_is_read_as_it_was_written(kind, value):
         (Plain, object(), "JSON has no form for object"),
         (Plain, Plain("\ud800"), "surrogates"),
         (float, float("nan"), "Expected `float`, got `null`"),
+        (Lossy, Lossy(pet=Puppy()), r"`\$.pet` is of the type Puppy, but would be read back as Dog"),
+        (Lossy, Lossy(limit=math.inf), r"`\$.limit` is of the type float, but would be read back as NoneType"),
+        (Lossy, Lossy(note="hunter2"), r"`\$.note` would be read back with another value"),
+        (Lossy, Lossy(pin="hunter2"), r"`\$.pin` would be read back with another value"),
+        (Lossy, with_token(), r"`\$._token`"),
+        (list[Box[float | None]], [Box(1.0), Box(math.inf)], r"`\$\[1\].content`"),
+        (Entity, Entity(1, {"a": (1,)}), r"`\$.details\['a'\]` is of the type tuple"),
+        (Entity, Entity(1, {1: 2}), r"`\$.details\[1\]` would be missing"),
+        (Keyed, Keyed(1, NOON), r"`\$.details` is of the type datetime"),
+        (Entity, Entity(1, [0, object()]), r"no form for object - at `\$.details\[1\]`"),
+        (Box[Blob], Box(Blob(data=b"\xff")), r"utf-8.* - at `\$.content.data`"),
         (Model, Plain("Ann"), "this Plain cannot be stored as Model"),
         (Login, Login(password="hunter2"), "field_serializer"),
         (list[Login], [Login(password="hunter2")], "field_serializer"),
     ],
 )
 def test_a_value_that_could_not_be_read_is_not_written(kind, value, cause):
-    with pytest.raises(WrongType, match=cause):
+    with pytest.raises(WrongType, match=cause) as raised:
         codec_for(kind).encode(value)
+    assert "hunter2" not in str(raised.value)
+
+
+def test_a_time_in_the_repeated_hour_of_autumn_is_stored():
+    time = datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo("Europe/Oslo"), fold=1)
+    codec = codec_for(Opened)
+    assert codec.decode(codec.encode(Opened(time, b""))).at.timestamp() == time.timestamp()
+
+
+def test_bytes_beside_a_model_keep_the_form_that_earlier_versions_stored():
+    assert codec_for(tuple[bytes, Cat]).decode('["/w==",{}]') == (b"\xff", Cat())
 
 
 @pytest.mark.parametrize(
@@ -114,18 +213,23 @@ def test_a_value_that_could_not_be_read_is_not_written(kind, value, cause):
         (Plain, b"\xff", "utf-8"),
         (list, "[" * 100_000, "(recursion|Stack overflow)"),  # the wording depends on the Python version
         (Positive, '{"number": 0}', "greater than 0"),
+        (list[Positive], '[{"number": 0}]', "greater than 0"),
+        (Box[Positive], '{"content": {"number": 0}}', "greater than 0"),
+        (Home, '{"type": "Home", "firstPet": {}, "numbers": [{"number": 0}]}', "greater than 0"),
+        (Home, '{"type": "Home", "numbers": []}', "first_pet"),
         (Mixed, '{"models": [{}]}', "Field required"),
     ],
     ids=lambda each: str(each)[:20],
 )
 def test_an_invalid_stored_value_is_reported_with_its_key(kind, stored, cause):
-    with pytest.raises(WrongType, match=f"(?s)the value of 'k' is not a valid {kind.__name__}: .*{cause}"):
+    with pytest.raises(WrongType, match=f"(?s)the value of 'k' is not a valid .*{kind.__name__}.*: .*{cause}"):
         codec_for(kind).decode(stored, "k")
 
 
 def test_values_from_files_and_from_other_versions_of_the_type_can_be_read():
     for stored in ('\ufeff{"name": "Ann"}\r\n', b'\xef\xbb\xbf {"name": "Ann", "added": 1}\n'):
         assert codec_for(Plain).decode(stored) == Plain("Ann")
+    assert codec_for(Model).decode('{"in": "Ann", "at": "2027-01-04T12:00:00Z"}') == MODEL
 
 
 @pytest.mark.parametrize("kind", [Plain("Ann"), "Plain", None, list[int] | set[int]], ids=repr)

@@ -49,7 +49,9 @@ class TypedClerk(TypedView[T]):
 
     async def put(self, key: str, value: T, **options: Unpack[PutOptions]) -> None:
         """Store a value."""
-        await self._clerk.put(key, self.encode(value), **options)
+        must_read = self._must_read(key, options)
+        stored = await self._clerk.get(key, None, timeout=options.get("timeout")) if must_read else None
+        await self._clerk.put(key, self.encode(value, stored), **options)
 
     async def update(
         self, key: str, function: Callable[[T | None], T | None], *, timeout: float | None = None
@@ -66,7 +68,9 @@ class TypedClerk(TypedView[T]):
 
     async def put_many(self, values: Mapping[str, T], **options: Unpack[PutManyOptions]) -> None:
         """Store many values."""
-        await self._clerk.put_many(self._encode_all(values), **options)
+        keys = self._keys_to_read(values)
+        stored = await self._clerk.get_many(keys, timeout=options.get("timeout")) if keys else {}
+        await self._clerk.put_many(self._encode_all(values, stored), **options)
 
     def items(self, prefix: str = "", **options: Unpack[ItemsOptions]) -> AsyncIterator[tuple[str, T]]:
         """Iterate over keys and values in key order."""
@@ -74,7 +78,7 @@ class TypedClerk(TypedView[T]):
 
     async def get_in(self, tx: TransactionWrites, key: str) -> T | None:
         """Read the value of a key in a transaction, or None if the key does not exist."""
-        return self._value_of(await cast(Any, tx).get(key, None), key)
+        return self._value_in(await cast(Any, tx).get(key, None), tx, key)
 
     def live_dict(self, prefix: str = "") -> LiveDict[T]:
         """Return a live dictionary. Each access decodes the value again, so changing the result affects nothing."""

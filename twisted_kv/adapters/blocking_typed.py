@@ -41,7 +41,9 @@ class TypedClerk(TypedView[T]):
 
     def put(self, key: str, value: T, **options: Unpack[PutOptions]) -> None:
         """Store a value."""
-        self._clerk.put(key, self.encode(value), **options)
+        must_read = self._must_read(key, options)
+        stored = self._clerk.get(key, None, timeout=options.get("timeout")) if must_read else None
+        self._clerk.put(key, self.encode(value, stored), **options)
 
     def update(self, key: str, function: Callable[[T | None], T | None], *, timeout: float | None = None) -> T | None:
         """Replace a value with ``function(value)`` atomically. None stands for a key that does not exist."""
@@ -54,7 +56,9 @@ class TypedClerk(TypedView[T]):
 
     def put_many(self, values: Mapping[str, T], **options: Unpack[PutManyOptions]) -> None:
         """Store many values."""
-        self._clerk.put_many(self._encode_all(values), **options)
+        keys = self._keys_to_read(values)
+        stored = self._clerk.get_many(keys, timeout=options.get("timeout")) if keys else {}
+        self._clerk.put_many(self._encode_all(values, stored), **options)
 
     def items(self, prefix: str = "", **options: Unpack[ItemsOptions]) -> Iterator[tuple[str, T]]:
         """Iterate over keys and values in key order."""
@@ -62,7 +66,7 @@ class TypedClerk(TypedView[T]):
 
     def get_in(self, tx: TransactionWrites, key: str) -> T | None:
         """Read the value of a key in a transaction, or None if the key does not exist."""
-        return self._value_of(cast(Any, tx).get(key, None), key)
+        return self._value_in(cast(Any, tx).get(key, None), tx, key)
 
     def live_dict(self, prefix: str = "") -> LiveDict[T]:
         """Return a live dictionary. Each access decodes the value again, so changing the result affects nothing."""
