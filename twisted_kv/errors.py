@@ -249,7 +249,7 @@ class Conflict(KVError):
 
 
 class LeaseLost(KVError):
-    """The lease has expired or was revoked, so nothing was written."""
+    """A lease, lock or job has expired or was taken away. The write that raises this error had no effect."""
 
 
 class StartRefused(KVError):

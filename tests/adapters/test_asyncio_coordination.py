@@ -160,6 +160,8 @@ def test_a_lock_can_be_used_on_one_loop_after_another() -> None:
         def release(self) -> Deferred[None]:
             return succeed(None)
 
+        enter_block = leave_block = staticmethod(lambda: None)
+
     async def main() -> None:
         for _ in range(2):
             async with lock:

@@ -14,6 +14,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.calls import leases
 from twisted_kv.client.calls.leases import Seconds
+from twisted_kv.client.calls.lock_blocks import LockBlock
 from twisted_kv.client.coordination import locks, once
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.client.coordination.watches import KeyWatch
@@ -228,6 +229,9 @@ class LockProperties:
         """Whether the lock is lost, meaning that it was not released but another client may now hold it."""
         return self.wrapped is not None and self.wrapped.is_lost
 
+    def _leave_block(self) -> LockBlock | None:
+        return None if self.wrapped is None else self.wrapped.leave_block()
+
 
 class Lock(LockProperties, locks.NotAwaitable):
     """A named lock, held from ``acquire`` to ``release``: ``async with clerk.lock("deploy") as lock``.
@@ -285,10 +289,14 @@ class Lock(LockProperties, locks.NotAwaitable):
 
     async def __aenter__(self) -> Self:
         await self.acquire()
+        self._open().enter_block()
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        block = self._leave_block()
         await self.release()
+        if kind is None and block is not None:
+            block.raise_if_lost()
 
 
 class Once(Lock):
@@ -305,6 +313,7 @@ class Once(Lock):
             await to_future(cast(once.Once, self.wrapped).finish())
 
     async def __aexit__(self, *error: object) -> None:
+        self._leave_block()
         try:
             if error[0] is None:
                 await self.finish()

@@ -31,6 +31,7 @@ from twisted_kv.adapters.thread_queues import is_patched, make_queue
 from twisted_kv.client.calls import optimistic
 from twisted_kv.client.calls.key_scans import KeyIterator, PageRequest
 from twisted_kv.client.calls.leases import Seconds
+from twisted_kv.client.calls.lock_blocks import OPEN_BLOCKS
 from twisted_kv.client.coordination import locks
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.errors import Closed
@@ -182,13 +183,15 @@ class _Running(Generic[T]):
         self._on_result = on_result
         self._deferred: Deferred[Any] | None = None
         self._is_cancelled = False
+        self._blocks = OPEN_BLOCKS.get()
 
     def begin(self) -> None:
         """Make the call, in the background thread."""
         if self._is_cancelled:
             self._on_result(Failure(CancelledError()))  # type: ignore[no-untyped-call]
             return
-        self._deferred = maybeDeferred(lambda: self._call(self._client._open_client().wrapped))
+        with OPEN_BLOCKS.set(self._blocks):
+            self._deferred = maybeDeferred(lambda: self._call(self._client._open_client().wrapped))
         self._deferred.addBoth(self._on_result)
 
     def cancel(self) -> None:

@@ -222,10 +222,16 @@ class Lock(OfClient, LockProperties):
 
     def __enter__(self) -> Self:
         self.acquire()
+        assert self.wrapped is not None
+        self.wrapped.enter_block()
+        self._process = os.getpid()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, *_: object) -> None:
+        block = self._leave_block()
         self.release()
+        if kind is None and block is not None and self._process == os.getpid():  # a forked child never held it
+            block.raise_if_lost()
 
     def _acquire(self, client: Any) -> Deferred[None]:
         if self.wrapped is None or client is not self._client:
@@ -255,6 +261,7 @@ class Once(Lock):
             self._ask(lambda: cast(once.Once, wrapped).finish())
 
     def __exit__(self, *error: object) -> None:
+        self._leave_block()
         try:
             if error[0] is None:
                 self.finish()

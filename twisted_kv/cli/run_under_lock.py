@@ -117,8 +117,11 @@ def start_group(reactor: Any, command: Sequence[str], variables: Mapping[str, st
 async def run_under_lock(lock: Lock, command: Sequence[str]) -> int:
     """Run a program while holding a lock; return the exit status for this command."""
     try:
-        async with lock:
-            return await run_while_held(lock, command)
+        await lock.acquire()
+        try:
+            return await run_while_held(lock, command)  # which reports a loss in its status
+        finally:
+            await lock.release()
     except CancelledError:
         # Ctrl-C ends the program too. If its exit was noticed first, the wait for the release was cancelled.
         await lock.release()

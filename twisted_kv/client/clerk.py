@@ -15,6 +15,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted_kv.client.calls.bulk import BulkWriter, checked_changes, read_many
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.leases import AnyLease, Seconds, to_ms
+from twisted_kv.client.calls.lock_blocks import is_fenced
 from twisted_kv.client.calls.optimistic import (
     Tx,
     TxFunction,
@@ -312,14 +313,14 @@ class Clerk(KeyCalls):
             if ttl is not None or lease is not None:  # ``put`` then accepts these types, too
                 values = values | {key: bytes(each) for key, each in values.items() if isinstance(each, _BUFFERS)}
             values = await checked_changes(self._router, values, PUT, timeout)
-        single = put if lease is not None or self._overrides("put") else None
+        single = put if lease is not None or self._overrides("put") or is_fenced(self._router) else None
         await BulkWriter(self._router, timeout, single).write_all(values, ttl)
 
     async def _delete_many(self, given: Iterable[str], timeout: float | None) -> int:
         keys: dict[str, Any] = dict.fromkeys(listed_keys(given))
         if self._overrides_keep_arguments or not self._overrides("delete"):
             keys = await checked_changes(self._router, keys, DELETE, timeout)
-        single = partial(self.delete, timeout=timeout) if self._overrides("delete") else None
+        single = partial(self.delete, timeout=timeout) if self._overrides("delete") or is_fenced(self._router) else None
         return await BulkWriter(self._router, timeout, single).write_all(keys)
 
     async def _get_together(self, keys: list[str], timeout: float | None) -> dict[str, Any]:
@@ -374,7 +375,13 @@ class Clerk(KeyCalls):
         return KeyWatch(self._watch_requests, prefix, start, end, after)
 
     def lock(
-        self, name: str, *, ttl: Seconds = 10.0, wait: Seconds | None = None, timeout: float | None = None
+        self,
+        name: str,
+        *,
+        ttl: Seconds = 10.0,
+        wait: Seconds | None = None,
+        timeout: float | None = None,
+        fence: bool = True,
     ) -> Lock:
         """Return a lock that only one client can hold at a time: ``async with clerk.lock("deploy") as lock``.
 
@@ -384,12 +391,14 @@ class Clerk(KeyCalls):
             wait: the number of seconds to wait for the lock before failing with LockHeld. By default, there is no
                 limit.
             timeout: the timeout for each request to the servers, in seconds.
+            fence: whether the lock protects the writes in its ``with`` block. If so, the writes that the block makes
+                through this Clerk fail with LeaseLost once the lock is lost, and so does leaving the block.
 
         Clients acquire the lock in the order in which they requested it. ``lock.holders()`` identifies the holders by
         host and process ID.
         """
         prefix = queue_prefix("lock", name)
-        return Lock(self, self._watch_requests, prefix, ttl, wait, self._router.process_name(), timeout=timeout)
+        return Lock(self, self._watch_requests, prefix, ttl, wait, self._router.process_name(), 1, timeout, fence)
 
     def semaphore(
         self,
@@ -399,15 +408,18 @@ class Clerk(KeyCalls):
         ttl: Seconds = 10.0,
         wait: Seconds | None = None,
         timeout: float | None = None,
+        fence: bool = True,
     ) -> Lock:
         """Return a lock that up to ``holders_max`` clients can hold at a time.
 
-        ``name``, ``ttl``, ``wait`` and ``timeout`` work as for ``lock``.
+        ``name``, ``ttl``, ``wait``, ``timeout`` and ``fence`` work as for ``lock``.
         """
         if not isinstance(holders_max, int) or holders_max < 1:
             raise BadRequest("a semaphore must allow at least one holder")
         prefix = queue_prefix("semaphore", name)
-        return Lock(self, self._watch_requests, prefix, ttl, wait, self._router.process_name(), holders_max, timeout)
+        return Lock(
+            self, self._watch_requests, prefix, ttl, wait, self._router.process_name(), holders_max, timeout, fence
+        )
 
     def election(
         self,
@@ -417,13 +429,13 @@ class Clerk(KeyCalls):
         ttl: Seconds = 10.0,
         wait: Seconds | None = None,
         timeout: float | None = None,
+        fence: bool = True,
     ) -> Lock:
         """Return a lock whose holder is the leader: ``async with clerk.election("scheduler", "node-7") as term``.
 
-        Other clients can read the leader's ``value`` with ``leader``. ``name``, ``ttl``, ``wait`` and ``timeout`` work
-        as for ``lock``.
+        Other clients can read the leader's ``value`` with ``leader``. The other arguments work as for ``lock``.
         """
-        return Lock(self, self._watch_requests, queue_prefix("election", name), ttl, wait, value, timeout=timeout)
+        return Lock(self, self._watch_requests, queue_prefix("election", name), ttl, wait, value, 1, timeout, fence)
 
     def once(
         self,
@@ -434,6 +446,7 @@ class Clerk(KeyCalls):
         ttl: Seconds = 10.0,
         wait: Seconds | None = None,
         timeout: float | None = None,
+        fence: bool = True,
     ) -> Once:
         """Run a job on only one of many clients: ``async with clerk.once("nightly", 43200, "web-1") as job``.
 
@@ -442,9 +455,9 @@ class Clerk(KeyCalls):
         the job again for ``within`` seconds, counted from when it started. If the block raises an exception or the
         client dies, the next client runs the job.
 
-        ``name``, ``ttl``, ``wait`` and ``timeout`` work as for ``lock``.
+        ``name``, ``ttl``, ``wait``, ``timeout`` and ``fence`` work as for ``lock``.
         """
-        return Once(self, self._watch_requests, name, within, value, ttl, wait, timeout)
+        return Once(self, self._watch_requests, name, within, value, ttl, wait, timeout, fence)
 
     def queue(
         self,

@@ -10,10 +10,11 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.key_scans import PageRequest
+from twisted_kv.client.calls.lock_blocks import transact
 from twisted_kv.client.calls.transactions import TOO_MANY_PARTS, AnyStep, Enqueue, encode_transaction
 from twisted_kv.client.calls.turns import Turn, Wanted
 from twisted_kv.constants import VALUE_BYTES_CEILING
@@ -374,7 +375,8 @@ class Attempts:
             elif commits and attempt.steps:
                 number = 0 if turn is None else turn.number
                 timeout = self.timeout(self._count_writes(attempt) if self._is_contended else 1)
-                is_valid = await self._router.commit(attempt.conditions(), attempt.steps, number, timeout)
+                steps = cast("list[AnyStep]", attempt.steps)  # each Enqueue has been expanded
+                is_valid = bool(await transact(self._router, attempt.conditions(), steps, (), timeout, number))
                 if turn is not None:
                     turn.end(attempt.entries)
             else:

@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, fail,
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, check_scan, plain_text
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease, Lease, NewLease, Seconds
+from twisted_kv.client.calls.lock_blocks import is_fenced, transact
 from twisted_kv.client.calls.new_counters import transact_with_counters
 from twisted_kv.client.calls.new_jobs import NewJobs, prepare_jobs
 from twisted_kv.client.calls.queue_layouts import KnownQueues
@@ -26,6 +27,7 @@ from twisted_kv.client.calls.transactions import (
     Increment,
     Is,
     Put,
+    PutHash,
     Transacted,
 )
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
@@ -116,11 +118,9 @@ class KeyCalls(ABC):
         """
         if if_revision is not None:
             return self._change_if(if_revision, Put(key, value, ttl, lease, keep_ttl), timeout)
-        if ttl is None and lease is None and not keep_ttl:
+        if ttl is None and lease is None and not keep_ttl and not is_fenced(self._router):
             return self._router.begin(PUT, key, value, None, timeout)
-        return self._router.transact((), (Put(key, value, ttl, lease, keep_ttl),), (), timeout).addCallback(
-            _first_result
-        )
+        return self._change(Put(key, value, ttl, lease, keep_ttl), timeout)
 
     def append(
         self, key: str, value: Value, *, if_revision: int | None = None, timeout: float | None = None
@@ -134,18 +134,22 @@ class KeyCalls(ABC):
 
         Fires with None once a majority of the replicas have the write on disk.
         """
-        if if_revision is None:
-            return self._router.begin("a", key, value, None, timeout)
-        return self._change_if(if_revision, Append(key, value), timeout)
+        if if_revision is not None:
+            return self._change_if(if_revision, Append(key, value), timeout)
+        if is_fenced(self._router):
+            return self._change(Append(key, value), timeout)
+        return self._router.begin("a", key, value, None, timeout)
 
     def delete(self, key: str, *, if_revision: int | None = None, timeout: float | None = None) -> Deferred[bool]:
         """Delete a key. ``if_revision`` works as for ``put``.
 
         Fires with True if the key existed, even if the request had to be retried.
         """
-        if if_revision is None:
-            return self._router.begin(DELETE, key, None, None, timeout)
-        return self._change_if(if_revision, Delete(key), timeout)
+        if if_revision is not None:
+            return self._change_if(if_revision, Delete(key), timeout)
+        if is_fenced(self._router):
+            return self._change(Delete(key), timeout)
+        return self._router.begin(DELETE, key, None, None, timeout)
 
     def increment(
         self, key: str, by: int = 1, *, ttl: Seconds | None = None, timeout: float | None = None
@@ -162,9 +166,11 @@ class KeyCalls(ABC):
         if by.bit_length() > 64:  # Python refuses to convert huge numbers to text
             return fail(WrongType("an increment must be a whole number of at most 64 bits"))
         if ttl is not None:
-            add = Increment(key, by)
-            done = self._router.transact((Is(key, exists=False),), (Put(key, str(int(by)), ttl),), (add,), timeout)
+            create, add = Put(key, str(int(by)), ttl), Increment(key, by)
+            done = transact(self._router, (Is(key, exists=False),), (create,), (add,), timeout)
             return done.addCallback(lambda done: int(by) if done.succeeded else done.results[0])
+        if is_fenced(self._router):
+            return self._change(Increment(key, by), timeout)
         return self._router.begin("i", key, str(int(by)), None, timeout).addCallback(int)
 
     def transact(
@@ -199,8 +205,8 @@ class KeyCalls(ABC):
                 return ensureDeferred(self._transact_with_counters(when, then, otherwise, timeout))
         if has_jobs:
             return ensureDeferred(self._transact_with_jobs(when, then, otherwise, timeout))
-        return self._router.transact(
-            when, cast("Sequence[AnyStep]", then), cast("Sequence[AnyStep]", otherwise), timeout
+        return transact(
+            self._router, when, cast("Sequence[AnyStep]", then), cast("Sequence[AnyStep]", otherwise), timeout
         )
 
     def put_hash(self, key: str, value: Value, *, timeout: float | None = None) -> Deferred[Any]:
@@ -212,6 +218,8 @@ class KeyCalls(ABC):
 
         Fires with the old value, or "" if the key did not exist.
         """
+        if is_fenced(self._router):
+            return self._change(PutHash(key, value), timeout)
         return self._router.begin("h", key, value, None, timeout)
 
     def scan(self, shard: int, after: str | None, bytes_max: int, *, timeout: float | None = None) -> Deferred[Scanned]:
@@ -301,9 +309,12 @@ class KeyCalls(ABC):
             made.callback(lease)
         return made
 
+    def _change(self, change: AnyStep, timeout: float | None) -> Deferred[Any]:
+        return transact(self._router, (), (change,), (), timeout).addCallback(_first_result)
+
     def _change_if(self, revision: int, change: AnyStep, timeout: float | None) -> Deferred[Any]:
         when = (Is(change.key, revision=revision),)
-        done = self._router.transact(when, (change,), (Get(change.key),), timeout)
+        done = transact(self._router, when, (change,), (Get(change.key),), timeout)
         return done.addCallback(_check_conflict, change.key, revision)
 
     async def _prepare_jobs(self, steps: Iterable[AnyStep | Enqueue], deadline: float) -> NewJobs:
@@ -358,8 +369,8 @@ class KeyCalls(ABC):
             if not (when or any(first) or any(second)):
                 return Transacted(True, (None,) * len(then), 0)
             try:
-                done = await self._router.transact(
-                    [*when, *checks], [*chain(*first)], [*chain(*second), *reads], left()
+                done = await transact(
+                    self._router, [*when, *checks], [*chain(*first)], [*chain(*second), *reads], left()
                 )
                 break
             except WrongType:

@@ -18,6 +18,7 @@ from twisted_kv.client.calls.attempts import Attempts, too_many_conflicts
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.key_scans import KeyIterator, KeyScan, PageRequest
 from twisted_kv.client.calls.leases import AnyLease, Seconds
+from twisted_kv.client.calls.lock_blocks import Fence
 from twisted_kv.client.calls.new_counters import counter_keys, expand_counters
 from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Increment, Put
 from twisted_kv.entry import Entry
@@ -26,21 +27,6 @@ from twisted_kv.scheduling.budget import CROSS_GROUP_WRITES
 from twisted_kv.state_machine.rows import Value
 
 T = TypeVar("T")
-
-
-class Fence(NamedTuple):
-    """Identifies a held lock, so that a transaction can check at commit that the client still holds it.
-
-    The client holds the lock as long as the creation revision of ``key`` equals ``token``. The token is 0 if the lock
-    is not held.
-
-    Attributes:
-        lost: the error message to use if the lock is not held.
-    """
-
-    key: str
-    token: int
-    lost: str
 
 
 class JobFence(NamedTuple):

@@ -15,6 +15,7 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.key_scans import KeyScan
+from twisted_kv.client.calls.lock_blocks import Fences
 from twisted_kv.client.calls.long_calls import silence_limit
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.routing.leader_client import LeaderClient
@@ -24,7 +25,7 @@ from twisted_kv.scheduling.budget import poll_seconds
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
-from twisted_kv.state_machine.key_ranges import end_of_prefix
+from twisted_kv.state_machine.key_ranges import common_prefix, end_of_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
 from twisted_kv.state_machine.transactions import (
     TRANSACT,
@@ -32,6 +33,7 @@ from twisted_kv.state_machine.transactions import (
     TRANSACTIONS,
     Step,
     Transaction,
+    TransactionResult,
     deletion_in_shard,
 )
 from twisted_kv.transport.protocol import KV_SCAN
@@ -142,10 +144,28 @@ async def delete_ranges(router: Router, key: str, steps: tuple[Step, ...], timeo
     A leader must receive the request within ``timeout``. The deletion itself may take much longer, but the call fails
     if the leader is unresponsive for ``timeout`` seconds.
     """
-    deadline = router.deadline_after(timeout)
-    shard = shard_of(key, await router.count_shards(deadline))
-    seconds, encoded = router.seconds_until(deadline), TRANSACTIONS.encode(Transaction((), steps))
-    deleting = router.begin(TRANSACT, key, encoded, None, max(seconds, DELETION_SECONDS_MAX))
+    deadline, fences = router.deadline_after(timeout), Fences(router)
+    with fences.writing():
+        shard = shard_of(key, await router.count_shards(deadline))
+        if fences and all(has_whole_tag(common_prefix(step.key, step.end)) for step in steps):
+            deletion = Transaction(fences.conditions, steps, fences.reads)
+        else:  # a transaction across shards cannot have other ranges
+            await fences.confirm(router.seconds_until(deadline))
+            deletion = Transaction((), steps)
+        done = await _delete_in_shard(router, key, shard, deletion, router.seconds_until(deadline))
+        if not done.succeeded:
+            fences.check_results(done.results)
+        return done.results
+
+
+async def _delete_in_shard(
+    router: Router, key: str, shard: int, deletion: Transaction, seconds: float
+) -> TransactionResult:
+    encoded, longest = TRANSACTIONS.encode(deletion), max(seconds, DELETION_SECONDS_MAX)
+    if deletion.when:
+        deleting = router.send_transaction(key, deletion, encoded, longest)
+    else:
+        deleting = router.begin(TRANSACT, key, encoded, None, longest)
 
     def time_out() -> None:
         if (call := router.calls.find(deleting)) is not None:
@@ -156,7 +176,7 @@ async def delete_ranges(router: Router, key: str, steps: tuple[Step, ...], timeo
     withdrawal.start(seconds, router.calls.withdraw, deleting)
     try:
         with silence_limit(router, [shard], seconds, time_out):
-            return TRANSACTION_RESULTS.decode(await deleting).results
+            return TRANSACTION_RESULTS.decode(await deleting)
     finally:
         withdrawal.stop()
 

@@ -70,6 +70,10 @@ class Append(msgspec.Struct, frozen=True):
     value: Any
 
 
+class PutHash(Append, frozen=True):
+    """The step of ``Clerk.put_hash`` in the block of a lock. Its result is the old value."""
+
+
 class Delete(msgspec.Struct, frozen=True):
     """A transaction step that deletes a key. Its result is True if the key existed."""
 
@@ -127,7 +131,7 @@ class Transacted(msgspec.Struct, frozen=True):
 AnyStep = Put | Append | Delete | Increment | Get
 """A step on one key."""
 
-_VERBS: Final[dict[type, str]] = {Put: PUT, Append: "a", Delete: DELETE, Increment: "i", Get: "g"}
+_VERBS: Final[dict[type, str]] = {Put: PUT, Append: "a", PutHash: "h", Delete: DELETE, Increment: "i", Get: "g"}
 TOO_MANY_PARTS: Final = (
     f"a transaction can have at most {STEPS_MAX:,} conditions and as many steps. "
     f"So it can read {STEPS_MAX:,} keys and write {STEPS_MAX:,}; a job counts as two steps"

@@ -7,6 +7,7 @@ revision than the previous holder's, so that revision serves as the fencing toke
 
 from __future__ import annotations
 
+from asyncio import _get_running_loop
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from math import inf
@@ -20,7 +21,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.batching.pending_calls import check_timeout
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import RELEASE_SECONDS, SECONDS_LEFT_MIN, Lease, Loss, Seconds, in_seconds, to_ms
-from twisted_kv.client.calls.optimistic import Fence
+from twisted_kv.client.calls.lock_blocks import Fence, LockBlock
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import AnyStep, Delete, Get, Put, encode_transaction
 from twisted_kv.client.coordination.watch_requests import WatchRequests
@@ -142,6 +143,7 @@ class Lock(NotAwaitable):
         value: the value that identifies this holder to other clients.
         holders_max: the number of clients that can hold the lock at the same time.
         timeout: the timeout for each request to the servers, in seconds. Defaults to the Clerk's timeout.
+        fence: whether the writes in a ``with`` block depend on the lock, and leaving the block reports its loss.
 
     Raises:
         WrongType, BadRequest: ``ttl``, ``wait`` or ``timeout`` is invalid.
@@ -165,6 +167,7 @@ class Lock(NotAwaitable):
         value: Any = "",
         holders_max: int = 1,
         timeout: float | None = None,
+        fence: bool = True,
     ) -> None:
         to_ms(ttl)
         self._wait = checked_wait(wait)
@@ -190,6 +193,8 @@ class Lock(NotAwaitable):
         self.lease: Lease | None = None
         self._released: Lease | None = None
         self._former_key = ""
+        self._has_fence = fence
+        self._block: LockBlock | None = None
 
     @property
     def is_lost(self) -> bool:
@@ -211,10 +216,27 @@ class Lock(NotAwaitable):
 
     async def __aenter__(self) -> Self:
         await self.acquire()
+        # Twisted's asyncio reactor runs all timers in the context of the code that has scheduled one last.
+        self.enter_block(outlasts_loss=_get_running_loop() is None)
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        block = self.leave_block()
         await self.release()
+        if kind is None and block is not None:
+            block.raise_if_lost()
+
+    def enter_block(self, outlasts_loss: bool = True) -> None:
+        """Make the Clerk's writes in the calling thread or task depend on this lock, if it is held."""
+        lease = self.lease
+        if self._has_fence and lease is not None:
+            self._block = LockBlock(self._router, self._lock_fence(), lease, outlasts_loss)
+
+    def leave_block(self) -> LockBlock | None:
+        """Undo ``enter_block``, and return the block. The caller must then release the lock."""
+        if (block := self._block) is not None:
+            block.leave()
+        return block
 
     def acquire(self) -> Deferred[None]:
         """Acquire the lock. Fails with LockHeld if the wait times out, or LeaseLost if ``release`` interrupts it.
@@ -231,8 +253,18 @@ class Lock(NotAwaitable):
         """Release the lock. Canceling does not stop the release; call again to wait for it.
 
         Fires even if no server responds within the timeout. The release then continues in the background until the time
-        to live expires.
+        to live expires. Writes that a ``with`` block has started are completed first.
         """
+        if (block := self._block) is not None:
+            block.is_released = True
+            if block.writes and not block.is_lost:
+                block.written.wait().addCallback(lambda _: self._release())  # even if the caller cancels its wait
+                return block.written.wait().addCallback(lambda _: self._release())
+        return self._release()
+
+    def _release(self) -> Deferred[None]:
+        if self._block is not None:
+            self._block.forget_lease()
         if self._guard is not None:
             self._guard.cancel()
             self._guard = None
@@ -286,6 +318,10 @@ class Lock(NotAwaitable):
             if self.lease is not lease:
                 raise LeaseLost("this lock was released while it was requested")
         self.token = token
+        if self._block is not None and not self._block.is_left:
+            self._block.hold(self._lock_fence(), lease)
+        else:
+            self._block = None
         guard = self._guard = ensureDeferred(self._wait_for_deletion(lease, token, revision))
         guard.addCallbacks(lambda _: lease.close(), lambda failure: failure.trap(CancelledError, KVError))
         lease.lost.addCallback(self._on_lost, lease, guard)

@@ -8,12 +8,13 @@ work.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final, Self
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import Seconds, in_seconds, to_ms
+from twisted_kv.client.calls.lock_blocks import unfenced
 from twisted_kv.client.calls.transactions import Is, Put, Transacted, queue_prefix
 from twisted_kv.client.coordination.locks import Lock
 from twisted_kv.client.coordination.watch_requests import WatchRequests
@@ -48,8 +49,9 @@ class Once(Lock):
         ttl: Seconds,
         wait: Seconds | None,
         timeout: float | None = None,
+        fence: bool = True,
     ) -> None:
-        super().__init__(clerk, watch_requests, queue_prefix("once", name), ttl, wait, value, timeout=timeout)
+        super().__init__(clerk, watch_requests, queue_prefix("once", name), ttl, wait, value, 1, timeout, fence)
         to_ms(within, "the argument within")
         self.done_by: Any = None
         self._within = in_seconds(within)
@@ -57,11 +59,8 @@ class Once(Lock):
         self._waiters_key = f"{self._done_key}-waiters"
         self._begun_at = 0.0
 
-    async def __aenter__(self) -> Self:
-        await self.acquire()
-        return self
-
     async def __aexit__(self, *error: object) -> None:
+        self.leave_block()
         try:
             if error[0] is None:
                 await self.finish()
@@ -93,18 +92,20 @@ class Once(Lock):
     async def _finish(self) -> None:
         if not self.token or self.lease is None:
             return
-        held = Is(self._key_of(self.lease), created=self.token)
+        lease, held = self.lease, Is(self._key_of(self.lease), created=self.token)
+        if self._block is not None and self._block.writes:
+            await self._block.written.wait()
 
         def put() -> Deferred[Transacted]:
             left = self._within - (self._clock.seconds() - self._begun_at)
             steps = [Put(self._done_key, self._value, max(left, min(self._within, DONE_SECONDS_MIN)))]
             if left < WAITERS_SECONDS:
                 steps.append(Put(self._waiters_key, self._value, WAITERS_SECONDS))
-            return self._clerk.transact([held], steps, timeout=self._timeout)
+            return unfenced(lambda: self._clerk.transact([held], steps, timeout=self._timeout))
 
         with suppress(LeaseLost):
             # Keep retrying during an outage, for as long as no other client can start the work.
-            done = await self._repeat(put, self.lease, ends_at=None, has_waited=True)
+            done = await self._repeat(put, lease, ends_at=None, has_waited=True)
             if done.succeeded:
                 return
         raise LeaseLost("the lock was lost before the work was stored as done, so another client may do it again")

@@ -333,7 +333,8 @@ class LockClient(ClerkOwner):
         self._resource.leave(lock)
         if self._resource.holders_max == 1 and chance(self._random, FENCED_SHARE):
             try:
-                await self._writer.write_under(clerk, lock, self._resource.tokens)
+                write = one_of(self._random, (self._writer.write_under, self._writer.write_in_block))
+                await write(clerk, lock, self._resource.tokens)
             except BadRequest as error:
                 self.violations.append(f"a transaction cannot require a lock: {error!r}")
             except KVError, CancelledError:

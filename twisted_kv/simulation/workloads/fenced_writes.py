@@ -1,16 +1,18 @@
-"""Fenced transactions, which finish a job or require a lock, run by clients that may be frozen or killed meanwhile."""
+"""Writes that finish a job or depend on a lock, by clients that may be frozen or killed meanwhile."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from random import Random
 from typing import Any, Final
 
-from twisted.internet.defer import CancelledError
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.leases import Lease
 from twisted_kv.client.calls.optimistic import Tx
+from twisted_kv.client.calls.transactions import Is, Put
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.errors import BadRequest, KVError, LeaseLost
 from twisted_kv.simulation.world.world import between, chance, one_of
@@ -20,6 +22,9 @@ PREFIX: Final = "fenced/"
 FROZEN_SHARE: Final = 0.25
 FROZEN_SECONDS: Final = (0.0, 1.5)
 """The range of times by which a freeze outlasts the client's time to live."""
+PAUSED_SHARE: Final = 0.5
+PAUSED_SECONDS: Final = (0.0, 3.0)
+"""Like FROZEN_SECONDS, for a client whose clock stops too."""
 KILLED_SHARE: Final = 0.15
 KILLED_SECONDS: Final = (0.0, 0.03)
 """The range of delays between a function's return and its client's death."""
@@ -78,6 +83,40 @@ class FencedWriter:
             self._violations.append(f"the holder of token {token} has written after that of {before}")
         if is_committed is False and not clerk.is_closed and await clerk.get(key, timeout=self._timeout) == str(token):
             self._violations.append(f"the refused write of the holder of token {token} was executed")
+
+    async def write_in_block(self, clerk: Clerk, lock: Any, tokens: list[int]) -> None:
+        """Store a lock's token with an ordinary call in its ``with`` block, perhaps after an unnoticed loss."""
+        key, mark = f"{PREFIX}{{{one_of(self._random, self._tags)}}}/holder", str(token := lock.token)
+        writes: tuple[Callable[[], Deferred[Any]], ...] = (
+            lambda: clerk.put(key, mark, timeout=self._timeout),
+            lambda: clerk.put_many({key: mark, **{f"{key}/{n}": mark for n in range(3)}}, timeout=self._timeout),
+            lambda: clerk.update(key, lambda _: mark, timeout=self._timeout),
+            lambda: clerk.transact([Is(key, exists=False)], [Put(key, mark)], [Put(key, mark)], timeout=self._timeout),
+        )
+        lock.enter_block()
+        try:
+            if chance(self._random, PAUSED_SHARE):
+                await self._pause_machine(lock)
+            newest = max(tokens)
+            await one_of(self._random, writes)()
+        except LeaseLost as error:
+            if not lock.is_lost:
+                self._violations.append(f"a write in the block of token {token} was rejected, but the lock is held")
+            if error.definite and not clerk.is_closed and await clerk.get(key, timeout=self._timeout) == mark:
+                self._violations.append(f"the rejected write in the block of token {token} was executed")
+        else:
+            if newest > token:
+                self._violations.append(f"the block of token {token} has written although {newest} had taken over")
+        finally:
+            lock.leave_block()
+
+    async def _pause_machine(self, lock: Any) -> None:
+        """Let a lock expire unnoticed, as on a virtual machine that is paused together with its clock."""
+        seconds = lock.ttl + between(self._random, *PAUSED_SECONDS)
+        lock.lease.renewal_timer.stop()
+        lock.lease.ttl += seconds
+        lock._guard.cancel()
+        await deferLater(self._clock, seconds)
 
     async def _transact(self, clerk: Clerk, lease: Lease, write: Any, token: int, tokens: list[int]) -> bool | None:
         """Return True if the transaction committed, False after LeaseLost, and None if the outcome is unknown."""

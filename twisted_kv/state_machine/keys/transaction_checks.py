@@ -52,7 +52,7 @@ from twisted_kv.state_machine.transactions import (
 
 TAGS_ADVICE: Final = "a transaction needs keys with the same tag, such as {42}/stock and {42}/cart"
 _ONLY_READS: Final = ErrorOutcome("BadRequest", "this call can only read")
-_CROSS_SHARD: Final = "a transaction with keys of several shards"
+CROSS_SHARD: Final = "a transaction with keys of several shards"
 _TOO_NEW: Final = ErrorOutcome("Unavailable", Reason.OLD_SERVERS.value)
 _TOO_DEEP: Final = ErrorOutcome("BadRequest", f"at most {DEPTH_MAX} transactions can stand within each other")
 _TOO_MANY: Final = ErrorOutcome("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
@@ -127,12 +127,12 @@ def check_cross_shard_limits(
     if not parts:
         return ErrorOutcome("BadRequest", "a transaction needs at least one condition or step")
     if size > (limit := cross_shard_bytes_max(FEATURE_LEVEL)):
-        return ErrorOutcome("ValueTooLarge", f"{_CROSS_SHARD} has at most {limit} bytes; this one has {size}")
+        return ErrorOutcome("ValueTooLarge", f"{CROSS_SHARD} has at most {limit} bytes; this one has {size}")
     if size > cross_shard_bytes_max(level):
         return _TOO_NEW
     for part in parts:
         if isinstance(part, Step) and (part.steps is not None or part.verb == READ_LEASE):
-            return ErrorOutcome("BadRequest", f"{_CROSS_SHARD} cannot contain another transaction, or read a lease")
+            return ErrorOutcome("BadRequest", f"{CROSS_SHARD} cannot contain another transaction, or read a lease")
         if part.end is not None:
             if refused := _check_range(part, shards):
                 return refused
@@ -152,9 +152,7 @@ def _check_order(steps: tuple[Step, ...]) -> Work[ErrorOutcome | None]:
         footprint = footprint_of((step,))
         if (step.verb == READ_STEP or step.tells_old) and written.overlaps(footprint._replace(names=(step.key,))):
             advice = "read it before the write, or give all keys the same tag"
-            return ErrorOutcome(
-                "BadRequest", f"{_CROSS_SHARD} cannot read {quote(step.key)} after writing it: {advice}"
-            )
+            return ErrorOutcome("BadRequest", f"{CROSS_SHARD} cannot read {quote(step.key)} after writing it: {advice}")
         if step.verb != READ_STEP:
             written.add(footprint)
             ranges += step.end is not None
