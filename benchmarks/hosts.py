@@ -18,7 +18,7 @@ from benchmarks.shared.measurement import Results, Workspace, out_option, run_me
 from benchmarks.shared.our_hosts import Hosts
 from benchmarks.shared.report import Table
 from twisted_kv.blocking import Clerk
-from twisted_kv.hosts.host_directory import read_access
+from twisted_kv.settings.host_access import read_access
 from twisted_kv.state_machine.key_shards import shard_of
 
 HOSTS: Final = 4

@@ -19,6 +19,7 @@ import click
 
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.options import CommonOption
+from twisted_kv.settings.connection import VARIABLES
 from twisted_kv.settings.server_settings import Kind, options_of
 from twisted_kv.web.metric_definitions import MEMBER, SECTIONS
 
@@ -57,7 +58,7 @@ def common_options() -> str:
         (
             f"`{', '.join(option.opts)} {option.metavar or ''}".strip() + "`",
             markdown(option.help or ""),
-            f"`{option.envvar}`" if option.envvar else "",
+            f"`{VARIABLES[option.name]}`" if option.name in VARIABLES else "",
         )
         for option in cli.params
         if isinstance(option, CommonOption)

@@ -21,7 +21,8 @@ from twisted_kv import Clerk, Credentials, credentials
 from twisted_kv.admin.credentials_files import make_file
 from twisted_kv.credentials import LOGIN, load_security, make_login
 from twisted_kv.errors import BadRequest, NotAuthorized, Unavailable
-from twisted_kv.settings.client_environment import CredentialsFile, find_credentials, read_credentials_file
+from twisted_kv.settings.client_environment import CredentialsFile, read_credentials_file
+from twisted_kv.settings.connection import client_settings
 from twisted_kv.transport import password_login, scram, tls
 from twisted_kv.transport.scram import Challenge
 
@@ -299,7 +300,7 @@ class PasswordFile:
         for name, value in ({"USER": "bob", "TLS_CA": "ca.pem"} if kind == "SECRET_FILE" else {}).items():
             monkeypatch.setenv(f"TWISTED_KV_{name}", value)
         monkeypatch.setenv(f"TWISTED_KV_{kind}", "file")
-        self.credentials = pickle.loads(pickle.dumps(find_credentials(["tls:a:1"])))
+        self.credentials = pickle.loads(pickle.dumps(client_settings("tls:a:1", None).find_credentials()))
         self.login = make_login(self.credentials)
         monkeypatch.chdir("/")
 

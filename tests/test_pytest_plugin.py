@@ -55,7 +55,7 @@ def test_blocking(kv_store):
 def test_nothing_is_left():
     assert "twisted.internet.reactor" not in sys.modules
     assert [thread.name for thread in threading.enumerate()] == ["MainThread"]
-    assert "TWISTED_KV_CONTROLLERS" not in os.environ
+    assert "TWISTED_KV_TEST_STORES" not in os.environ
 """
 
 
@@ -81,7 +81,7 @@ def test_calls_at_import_do_not_reach_the_real_store_if_fixtures_are_used(
     (tmp_path / "test_b.py").write_text(f"def test_it({fixture}):\n    import shop\n    shop.clerk.put('k', 'w')\n")
     command = [sys.executable, "-m", "pytest", "-p", "twisted_kv.pytest_plugin", "-p", "no:cacheprovider"]
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT), "PYTEST_ADDOPTS": ""}
-    with RealStore() as real, Clerk(real.endpoint) as clerk:
+    with RealStore(default=False) as real, Clerk(real.endpoint) as clerk:
         environment["TWISTED_KV_CONTROLLERS"] = real.endpoint
         subprocess.run(command, cwd=tmp_path, env=environment, timeout=120, check=True)
         assert clerk.get("k") == ("" if fixture == "kv_store" else "w")

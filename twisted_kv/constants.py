@@ -15,8 +15,6 @@ VALUE_BYTES_CEILING: Final = 16 * MIB
 SHARDS_DEFAULT: Final = 128
 SHARDS_MAX: Final = 4096
 CALL_TIMEOUT_SECONDS: Final = 10.0
-TESTING_VARIABLE: Final = "TWISTED_KV_TESTING"
-"""Set while CONTROLLERS_VARIABLE names a temporary store for tests."""
 CONTROLLERS_VARIABLE: Final = "TWISTED_KV_CONTROLLERS"
 """The environment variable that lists the controllers' client endpoints, separated by commas."""
 NODE_ENDPOINT: Final = "tcp:127.0.0.1:7000"

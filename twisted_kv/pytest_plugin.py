@@ -6,52 +6,60 @@ import os
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from fnmatch import fnmatch
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import pytest
 
-from twisted_kv.settings.default_store import stand_ins
+from twisted_kv.settings.default_store import own_defaults, starters
 
 if TYPE_CHECKING:
     from twisted_kv.real_store import RealStore
 
-_DURING_IMPORTS: Final = pytest.StashKey[ExitStack]()
+_FIXTURES: Final = frozenset({"kv_store", "shared_kv_store"})
+_SPARE: Final = pytest.StashKey[ExitStack]()
+"""Runs a spare store for the code around the fixtures, which would otherwise reach the real store."""
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
-    """Provide a separate store for clients that are created at import time, if the tests use these fixtures.
-
-    No fixture runs that early, so these clients would otherwise reach the real store. Other tests may be meant to reach
-    it, and may read its address at import time, so the environment is not changed.
-    """
+    """Start the spare store for the first client that is created at import time, if the tests use these fixtures."""
 
     @cache
-    def start_store() -> str | None:
-        if not any(map(_names_a_fixture, _test_files(early_config))):
-            return None
-        from twisted_kv.adapters.deferred import redirect_clients
-        from twisted_kv.real_store import RealStore
+    def uses_fixtures() -> bool:
+        return any(map(_names_a_fixture, _test_files(early_config)))
 
-        store = stack.enter_context(RealStore())
-        stack.callback(redirect_clients)
-        return store.endpoint
+    def start() -> None:
+        if uses_fixtures():
+            _start_spare(early_config)
 
-    stack = early_config.stash[_DURING_IMPORTS] = ExitStack()
-    early_config.add_cleanup(partial(_end_imports, early_config))
-    stand_ins.append(start_store)
+    starters.append(start)
+    early_config.add_cleanup(starters.clear)
 
 
-def pytest_collection_finish(session: pytest.Session) -> None:
-    """Stop the store that was provided during imports, if any."""
-    _end_imports(session.config)
+def pytest_collection_finish() -> None:
+    """End the imports. Tests without the fixtures may be meant to reach the real store."""
+    starters.clear()
 
 
-def _end_imports(config: pytest.Config) -> None:
-    stand_ins.clear()
-    config.stash.get(_DURING_IMPORTS, ExitStack()).close()
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Run the spare store during all fixtures of a test that uses a store, also those that are set up earlier."""
+    if _FIXTURES.intersection(getattr(item, "fixturenames", ())):
+        _start_spare(item.config)
+    elif _SPARE in item.config.stash:
+        item.config.stash[_SPARE].close()
+
+
+def _start_spare(config: pytest.Config) -> None:
+    from twisted_kv.real_store import RealStore
+
+    if _SPARE not in config.stash:
+        config.add_cleanup(config.stash.setdefault(_SPARE, ExitStack()).close)
+        config.add_cleanup(starters.clear)  # runs first, so that no client starts the store again
+    if not own_defaults:
+        config.stash[_SPARE].enter_context(RealStore())
 
 
 def _test_files(config: pytest.Config) -> Iterator[Path]:

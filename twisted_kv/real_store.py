@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import os
 import shutil
 import tempfile
 import threading
-from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, Self
 
@@ -19,8 +19,8 @@ import twisted_kv
 from twisted_kv.adapters.asyncio_reactor import LoopReactor
 from twisted_kv.adapters.deferred import redirect_clients
 from twisted_kv.admin.local_cluster import free_ports
-from twisted_kv.constants import CONTROLLERS_VARIABLE, TESTING_VARIABLE
 from twisted_kv.server.node import client_endpoint, node_server
+from twisted_kv.settings.default_store import own_defaults, registered
 from twisted_kv.settings.server_settings import Settings
 
 START_SECONDS: Final = 60.0
@@ -41,6 +41,8 @@ class RealStore:
 
     Args:
         redis, etcd: whether to open a port for Redis or etcd clients.
+        default: whether all clients of this process and its children use this store while it runs, except those that
+            name another RealStore or have ``test_store=False``. By default, only the first of several stores is used.
 
     Attributes:
         endpoint: the endpoint to pass to a Clerk or ControllerClerk.
@@ -52,9 +54,10 @@ class RealStore:
     redis_url: str
     etcd_url: str
     _has_redis = _has_etcd = False  # for subclasses that do not call __init__
+    _is_default: bool | None = None
 
-    def __init__(self, *, redis: bool = False, etcd: bool = False) -> None:
-        self._has_redis, self._has_etcd = redis, etcd
+    def __init__(self, *, redis: bool = False, etcd: bool = False, default: bool | None = None) -> None:
+        self._has_redis, self._has_etcd, self._is_default = redis, etcd, default
 
     def __enter__(self) -> Self:
         self._redis_listen_endpoint = self._etcd_listen_endpoint = None
@@ -67,18 +70,27 @@ class RealStore:
         self._directory = tempfile.TemporaryDirectory(prefix="twisted-kv-", dir=memory_directory())
         self._failures: list[Failure] = []
         self._resumed = threading.Event()
+        self._registration = ExitStack()
         try:
             self._start(port=0)
+            is_default = not own_defaults if self._is_default is None else self._is_default
+            self._registration.callback(redirect_clients)
+            self._registration.enter_context(registered(self.endpoint, is_default))
+            redirect_clients()
         except BaseException:
             self.__exit__()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._stop()
-        self._directory.cleanup()
+        with self._registration:
+            self._discard()
         for failure in self._failures:
             failure.raiseException()
+
+    def _discard(self) -> None:
+        self._stop()
+        self._directory.cleanup()
 
     def pause(self) -> None:
         """Make the store unresponsive until ``resume``, like a suspended process. Connections stay open.
@@ -139,7 +151,7 @@ class RealStore:
         try:
             await server.start().asFuture(loop)
             endpoint = client_endpoint(server.address)
-            clerk = twisted_kv.Clerk(endpoint, reactor)
+            clerk = twisted_kv.Clerk(endpoint, reactor, test_store=False)
             await clerk.get("any", timeout=START_SECONDS).asFuture(loop)  # waits until the store is ready
             await clerk.close().asFuture(loop)
             ready.set_result(endpoint)
@@ -149,24 +161,16 @@ class RealStore:
             reactor.close()
 
 
-@contextmanager
-def default_store(**options: bool) -> Iterator[RealStore]:
-    """Run a RealStore for all Clerks that were given no controllers, including existing ones and those of subprocesses.
+def default_store(**options: bool) -> RealStore:
+    """Return a RealStore that replaces the real store, and any test store that does so now."""
+    return RealStore(**options, default=True)
 
-    ``twisted_kv.django`` uses it too, whichever store Django's settings name.
-    """
-    with RealStore(**options) as store:
-        before = {name: os.environ.get(name) for name in (CONTROLLERS_VARIABLE, TESTING_VARIABLE)}
-        try:
-            os.environ.update({CONTROLLERS_VARIABLE: store.endpoint, TESTING_VARIABLE: "1"})
-            redirect_clients()
-            yield store
-        finally:
-            for name, value in before.items():
-                os.environ.pop(name, None)
-                if value is not None:
-                    os.environ[name] = value
-        redirect_clients()
+
+def start_until_exit() -> None:
+    """Replace the real store for the rest of this process's life."""
+    store = default_store().__enter__()
+    process = os.getpid()
+    atexit.register(lambda: process == os.getpid() and store._discard())
 
 
 def _on_loopback(port: int) -> str:

@@ -21,14 +21,14 @@ SECONDS = 20.0
 @pytest.fixture(scope="module")
 def node() -> Iterator[str]:
     """Endpoint of a kv-node."""
-    with RealStore() as store:
+    with RealStore(default=False) as store:
         yield store.endpoint
 
 
 @pytest.fixture
 def own_node() -> Iterator[str]:
     """Endpoint of a kv-node for a single test, which may change its configuration."""
-    with RealStore() as store:
+    with RealStore(default=False) as store:
         yield store.endpoint
 
 

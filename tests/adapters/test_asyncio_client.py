@@ -81,7 +81,7 @@ def test_gathered_calls_share_a_request(node: str) -> None:
     async def main() -> None:
         async with Clerk([node]) as clerk:
             await clerk.put("k0", "")
-            link = next(iter(clerk._open_client().wrapped._own_network._connections.values()))
+            link = next(iter(clerk._open_client().wrapped._store_link.network._connections.values()))
             sent: list[str] = []
             call = link.call
             link.call = lambda verb, *rest: sent.append(verb) or call(verb, *rest)

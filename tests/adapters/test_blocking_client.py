@@ -152,7 +152,7 @@ def test_calls_of_many_threads_share_a_request(node: str) -> None:
     with Clerk([node]) as clerk:
         clerk.put("k", "")
         assert clerk._client is not None
-        thread, link = clerk._thread, next(iter(clerk._client.wrapped._own_network._connections.values()))
+        thread, link = clerk._thread, next(iter(clerk._client.wrapped._store_link.network._connections.values()))
         sent: list[str] = []
         call = link.call
         link.call = lambda verb, *rest: sent.append(verb) or call(verb, *rest)
@@ -413,7 +413,7 @@ def test_a_forked_child_has_its_own_connections_and_sessions(node: str, run_in_f
         clerk.put("k", "of the parent")
         assert clerk._client is not None
         nonce = clerk._client.wrapped.router._nonce
-        links: Any = clerk._client.wrapped._own_network._connections.values()
+        links: Any = clerk._client.wrapped._store_link.network._connections.values()
         sockets = [link._broker.transport.socket for link in links]
 
         def use_client() -> str:

@@ -95,12 +95,12 @@ def test_a_value_that_is_not_utf8_is_bytes() -> None:
 
 
 def test_later_options_override_earlier_ones() -> None:
-    outer = ConnectionOptions(("tcp:a:1",), 3.0, False)
+    outer = ConnectionOptions(("tcp:a:1",), timeout=3.0)
     assert outer.with_options({"controllers": (), "timeout": None, "as_json": True}) == ConnectionOptions(
-        ("tcp:a:1",), 3.0, True
+        ("tcp:a:1",), timeout=3.0, as_json=True
     )
     assert outer.with_options({"controllers": ("tcp:b:1",), "timeout": 5.0}) == ConnectionOptions(
-        ("tcp:b:1",), 5.0, False
+        ("tcp:b:1",), timeout=5.0
     )
     assert outer.with_options({"tls_ca": "a"}).with_options({"tls_ca": None, "user": "bob"}).tls_ca == "a"
 
@@ -151,15 +151,14 @@ def test_a_login_and_a_certificate_exclude_each_other() -> None:
 
 def test_credentials_need_endpoints_with_tls(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error is reported at once, not after the timeout."""
-    monkeypatch.delenv(options.CONTROLLERS_VARIABLE, raising=False)
     assert ConnectionOptions().endpoints == ["tcp:127.0.0.1:7000"]
     assert ConnectionOptions(tls_ca="ca.pem").endpoints == ["tls:127.0.0.1:7000"]
     assert ConnectionOptions(("tls:a:1", "tls:b:2"), tls_ca="ca.pem").endpoints == ["tls:a:1", "tls:b:2"]
     with pytest.raises(click.BadParameter, match="'tcp:b:2': credentials need TLS, so write tls:HOST:PORT"):
         assert ConnectionOptions(("tls:a:1,tcp:b:2",), tls_ca="ca.pem").endpoints
-    monkeypatch.setenv(options.CONTROLLERS_VARIABLE, "tcp:c:3, tcp:d:4")
+    monkeypatch.setenv("TWISTED_KV_CONTROLLERS", "tcp:c:3, tcp:d:4")
     with pytest.raises(click.BadParameter, match="'tcp:c:3'"):
-        assert ConnectionOptions(tls_ca="ca.pem").endpoints
+        assert options_of_get(monkeypatch, "--tls-ca", "ca.pem", "get", "k").endpoints
 
 
 @pytest.mark.parametrize(
@@ -238,16 +237,6 @@ def test_a_home_directory_in_credentials_is_expanded(tmp_path: Path, monkeypatch
     assert credentials is not None and credentials.key == str(tmp_path / "client-web.key")
 
 
-def test_credentials_that_are_ignored_are_named(monkeypatch: pytest.MonkeyPatch, capfd: Any) -> None:
-    """Otherwise somebody who tries the rights of an application on a host would see those of an administrator."""
-    monkeypatch.setattr("twisted_kv.hosts.host_directory.read_access", lambda data: (["tcp:a:1"], None))
-    options_with_both = ConnectionOptions().with_options({"data": "kv", "credentials_file": "shop.toml"})
-    assert options_with_both.with_options({"data": "other"}).endpoints == ["tcp:a:1"]
-    assert capfd.readouterr().err == ""
-    assert options_with_both.endpoints == ["tcp:a:1"]
-    assert "acts as an administrator, and ignores shop.toml" in capfd.readouterr().err
-
-
 def test_errors_in_a_list_of_endpoints_are_reported() -> None:
     for argument, words in (
         ("7=tcp:a:1,tcp:b:1,tcp:a:1", "tcp:a:1 is listed twice"),
@@ -259,5 +248,5 @@ def test_errors_in_a_list_of_endpoints_are_reported() -> None:
 
 
 def test_an_empty_list_of_controllers_is_no_valid_option(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(click.BadParameter):
+    with pytest.raises(CommandRefused, match="at least one controller"):
         ConnectionOptions(controllers=("",)).endpoints  # noqa: B018

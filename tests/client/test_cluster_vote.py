@@ -78,7 +78,6 @@ def vote(*clusters: str) -> tuple[Any, Network]:
     [
         (("old", "ours", "ours"), "ours"),
         (("old", "ours", SILENT, "ours", "ours"), "ours"),
-        (("old", REFUSED, REFUSED), "old"),
         ((REFUSED, NO_LEADER), ""),
         (("one",), ""),
     ],
@@ -139,29 +138,28 @@ def test_the_first_release_answers_with_a_configuration() -> None:
 
 
 @pytest.mark.parametrize(
-    ("clusters", "counts"),
-    [(("old", REFUSED, SILENT), [1]), (("old", "ours", "ours"), []), ((REFUSED, SILENT), [])],
+    ("scheme", "known", "outcome"),
+    [
+        pytest.param("tcp", "12", "trusted", id="the others are slow"),
+        pytest.param("tcp", "0", "refused", id="a stray kv-node"),
+        pytest.param("tls", "0", "refused", id="a stray kv-node with a certificate"),
+        pytest.param("tcp", "089", "refused", id="a stray cluster, or replaced controllers"),
+        pytest.param("tls", "089", "warned", id="replaced controllers with a certificate"),
+    ],
 )
-def test_a_minority_is_trusted_with_a_warning(clusters: tuple[str, ...], counts: list[int]) -> None:
-    with capturedLogs() as events:
-        vote(*clusters)
-    assert [event["count"] for event in events if event["event"] == "cluster_unconfirmed"] == counts
-
-
-@pytest.mark.parametrize(("voters", "warns"), [(("c1", "c2", "c3"), False), (("c0",), True)])
-def test_slow_controllers_of_the_same_cluster_cause_no_warning(voters: tuple[str, ...], warns: bool) -> None:
-    """On a busy machine, only the host at c0 has answered within the second."""
-
-    class Slow(Network):
+def test_a_minority_must_show_that_it_is_the_right_cluster(scheme: str, known: str, outcome: str) -> None:
+    class Minority(Network):
         def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
             assert verb != WHO, "users may not call it"
-            answer = ANSWERS.encode(WrongCluster(1, "ours", "?", endpoints=voters))
-            return succeed(answer) if endpoint == "c0" else fail(LostAnswer("timeout"))
+            answer = WrongCluster(1, "ours", "?", endpoints=tuple(f"{scheme}:c:{port}" for port in known))
+            return succeed(ANSWERS.encode(answer)) if endpoint.endswith("0") else fail(LostAnswer("timeout"))
 
-    network: Any = Slow({"c0": "ours"})
+    network: Any = Minority({})
     with capturedLogs() as events:
-        assert ensureDeferred(find_cluster(network, Clock(), ["c0", "c1", "c2", "c3"], 10)).result == "ours"
-    assert bool(events) == warns
+        voting = ensureDeferred(find_cluster(network, Clock(), [f"{scheme}:c:{port}" for port in range(4)], 10))
+    result = voting.addErrback(lambda failure: failure.trap(Unavailable) and failure.value.text).result
+    assert result.startswith("only 1 of 4 given controllers answered" if outcome == "refused" else "ours")
+    assert [event["event"] for event in events] == ["cluster_unconfirmed"] * (outcome == "warned")
 
 
 def test_a_new_client_does_not_wait_for_a_frozen_controller():
@@ -178,7 +176,7 @@ def test_a_vote_outlasts_a_short_timeout_for_the_next_call():
     with SimulatedCluster(groups=1, members=1, shards=2) as cluster:
         admin, leader = cluster.controller_clerk("admin"), cluster._open_cluster.leader(0)
         for follower in {*cluster.controllers} - {leader}:
-            cluster._open_cluster.hub.set_conditions("admin", follower, Conditions(request_seconds=(60.0, 60.0)))
+            cluster._open_cluster.hub.set_conditions("admin", follower, Conditions(request_seconds=(0.7, 0.7)))
         with pytest.raises(Unavailable):
             cluster.run(admin.query(timeout=0.5))
         cluster.pass_time(1)

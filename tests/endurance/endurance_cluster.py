@@ -21,7 +21,7 @@ from tests.endurance.endurance_records import record
 from tests.support.programs import ROOT, python_path
 from tests.support.real_hosts import LIMIT_SECONDS, RealHosts
 from twisted_kv.blocking import ControllerClerk
-from twisted_kv.hosts.host_directory import read_access
+from twisted_kv.settings.host_access import read_access
 
 HOSTS, LASTING, OTHERS = (1, 2, 3), 1, (2, 3)
 """The processes of one host are never ended, because a process that is restarted often cannot show a leak."""

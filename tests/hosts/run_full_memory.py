@@ -26,7 +26,7 @@ import redis
 from tests.support.real_hosts import RealHosts, wait_until
 from twisted_kv import GroupFull, Overloaded, Unavailable
 from twisted_kv.blocking import Clerk
-from twisted_kv.hosts.host_directory import read_access
+from twisted_kv.settings.host_access import read_access
 from twisted_kv.settings.option_values import read_memory
 
 HOSTS = (1, 2, 3)

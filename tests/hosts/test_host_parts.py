@@ -38,10 +38,9 @@ from twisted_kv.hosts.supervisor import RETRY_SECONDS, HostRecord, ProcessState,
 from twisted_kv.hosts.tokens import JoinToken, parse_token
 from twisted_kv.settings.client_environment import (
     CredentialsFile,
-    find_controllers,
-    find_credentials,
     read_credentials_file,
 )
+from twisted_kv.settings.connection import client_settings
 from twisted_kv.settings.server_settings import BadSettings, settings_from
 from twisted_kv.state_machine.hosts import HostAddress, HostRow, PlacementSettings
 from twisted_kv.transport.broker import UNAUTHENTICATED
@@ -113,8 +112,8 @@ def test_one_variable_gives_a_client_addresses_and_login(signer, tmp_path, monke
     content = CredentialsFile(("tls:a:7000",), "shop", 'pä"ss\\', "shop", signer.files("host")[0].read_text())
     (tmp_path / "app.toml").write_text(content.text, encoding=encoding, newline=newline)
     monkeypatch.setenv("TWISTED_KV_CREDENTIALS", str(tmp_path / "app.toml"))
-    credentials = find_credentials(find_controllers(None))
-    assert find_controllers(None) == ("tls:a:7000",) and (credentials.user, credentials.secret) == ("shop", 'pä"ss\\')
+    endpoints, credentials = client_settings(None, None).find_store()
+    assert endpoints == ("tls:a:7000",) and (credentials.user, credentials.secret) == ("shop", 'pä"ss\\')
     assert load_security(credentials).authorities() == content.authority
 
 

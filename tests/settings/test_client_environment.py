@@ -9,40 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from twisted_kv import BadRequest, Credentials
+from twisted_kv import BadRequest
 from twisted_kv.blocking import Clerk, ControllerClerk
-from twisted_kv.settings.client_environment import CredentialsFile, find_controllers, find_credentials
+from twisted_kv.settings.client_environment import CredentialsFile
 from twisted_kv.testing import RealStore
 
-TLS = ["tls:kv1:7001"]
 
-
-def test_credentials_come_from_the_variables_of_the_command_line(monkeypatch, tmp_path):
-    (tmp_path / "secret").write_bytes(b"\xef\xbb\xbfword \r\n")
-    assert find_credentials(TLS) is None
-    for name, value in {"TLS_CA": "ca.pem", "USER": "web", "SECRET_FILE": str(tmp_path / "secret")}.items():
-        monkeypatch.setenv(f"TWISTED_KV_{name}", value)
-    assert find_credentials(TLS) == Credentials("ca.pem", user="web", secret="word ")
-    assert find_controllers(None) == ("tls:127.0.0.1:7000",)
-    assert find_credentials(["tcp:127.0.0.1:7000"]) is None, "a program with plain endpoints works as before"
-    with pytest.raises(BadRequest, match=r"ca\.pem: No such file"):
-        Clerk(TLS)
-
-
-@pytest.mark.parametrize(
-    ("names", "cause"),
-    [
-        ("TLS_CERT", "need TWISTED_KV_TLS_CA"),
-        ("TLS_CA USER", "needs both"),
-        ("TLS_CA TLS_CERT USER SECRET_FILE", "exclude each other"),
-        ("TLS_CA USER SECRET_FILE", "missing: No such file"),
-    ],
-)
-def test_wrong_variables_are_named(monkeypatch, names, cause):
-    for name in names.split():
-        monkeypatch.setenv(f"TWISTED_KV_{name}", "missing")
-    with pytest.raises(BadRequest, match=cause):
-        find_credentials(TLS)
+@pytest.fixture
+def store():
+    with RealStore(default=False) as store:
+        yield store
 
 
 APPLICATION = """
@@ -90,40 +66,46 @@ def test_clerks_at_the_top_of_a_module_use_the_store_of_each_test(tmp_path: Path
 @pytest.mark.process
 @pytest.mark.parametrize(
     ("setup", "beginning"),
-    [("", "twisted-kv: Only 1 of 2"), ("logging.basicConfig()", "WARNING:twisted_kv:Only 1 of 2")],
+    [("", "twisted-kv: Only 1 of 3"), ("logging.basicConfig()", "WARNING:twisted_kv:Only 1 of 3")],
 )
 def test_a_guarantee_that_is_given_up_is_reported_once(kv_store: RealStore, setup: str, beginning: str) -> None:
-    controllers = [kv_store.endpoint, "unix:/none"]
-    program = (
-        f"import logging, twisted_kv.blocking\n{setup}\nwith twisted_kv.blocking.Clerk({controllers}) as c: c.get('k')"
-    )
+    program = f"""
+import logging, twisted_kv.blocking
+from twisted_kv.client.routing.cluster_vote import log
+{setup}
+with twisted_kv.blocking.Clerk() as clerk:
+    clerk.futures.update("k", lambda _: log.warn("Only 1 of 3", event="cluster_unconfirmed")).result()
+"""
     errors = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stderr
-    [line] = [line for line in errors.splitlines() if "given controllers" in line]
+    [line] = errors.splitlines()
     assert line.startswith(beginning)
 
 
 @pytest.mark.slow
-def test_the_credentials_argument_can_be_the_path_of_a_file(tmp_path: Path, kv_store: RealStore) -> None:
+def test_the_credentials_argument_can_be_the_path_of_a_file(
+    tmp_path: Path, store: RealStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     file = tmp_path / "app.toml"
+    monkeypatch.setenv("TWISTED_KV_CONTROLLERS", store.endpoint)
     with pytest.raises(BadRequest, match=r"app\.toml cannot be read"):
         Clerk(credentials=str(file))
-    with RealStore() as other, Clerk(other.endpoint) as direct:
+    with RealStore(default=False) as other, Clerk(other.endpoint) as direct:
         direct.put("store", "the file's")
         file.write_text(CredentialsFile((other.endpoint,)).text)
         with Clerk(credentials=str(file)) as clerk, ControllerClerk(credentials=file) as admin:
             assert clerk.get("store") == "the file's", "the file overrides the environment"
             assert other.endpoint in repr(admin.query())
-        with Clerk(kv_store.endpoint, credentials=file) as clerk:
+        with Clerk(store.endpoint, credentials=file) as clerk:
             assert clerk.get("store") == "", "the argument overrides the file"
 
 
 @pytest.mark.slow
 def test_a_relative_credentials_path_survives_a_change_of_directory(
-    tmp_path: Path, kv_store: RealStore, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, store: RealStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (release := tmp_path / "releases" / "1").mkdir(parents=True)
     (tmp_path / "current").symlink_to(release)
-    (release.parent / "app.toml").write_text(CredentialsFile((kv_store.endpoint,)).text)
+    (release.parent / "app.toml").write_text(CredentialsFile((store.endpoint,)).text)
     monkeypatch.chdir(tmp_path)
     with Clerk(credentials="current/../app.toml") as clerk:
         monkeypatch.chdir(tmp_path.parent)

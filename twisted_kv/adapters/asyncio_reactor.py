@@ -21,7 +21,7 @@ from twisted.internet.base import ReactorBase
 from twisted.internet.defer import Deferred
 
 from twisted_kv.adapters import client_log
-from twisted_kv.adapters.deferred import Clerk, clients_without_controllers
+from twisted_kv.adapters.deferred import Clerk, redirectable_clients
 from twisted_kv.adapters.steady_clock import seconds_since_boot
 from twisted_kv.scheduling.twisted_internals import (
     advance_loop_timer,
@@ -61,8 +61,8 @@ class LoopClient(Generic[C_co]):
         self._reactor = LoopReactor(loop)
         self.wrapped: C_co = make(self._reactor)
         client: Any = self.wrapped
-        if client in clients_without_controllers:
-            clients_without_controllers[client] = loop
+        if client in redirectable_clients:
+            redirectable_clients[client] = loop
         if isinstance(client, Clerk):
             client.router.is_used_directly = False
         self._closing: Deferred[None] | None = None

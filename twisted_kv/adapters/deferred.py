@@ -10,10 +10,10 @@ import sys
 import time
 import warnings
 from asyncio import AbstractEventLoop, _get_running_loop
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
-from typing import Any, Final, cast
+from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from twisted.internet.defer import Deferred, DeferredList
@@ -27,7 +27,7 @@ from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.credentials import Credentials, load_security, make_login
 from twisted_kv.errors import BadRequest
 from twisted_kv.scheduling.twisted_internals import has_log_begun
-from twisted_kv.settings.client_environment import find_controllers, find_credentials, read_credentials_file
+from twisted_kv.settings.connection import ConnectionSettings, client_settings
 from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secured
 from twisted_kv.transport.network import PBNetwork
 
@@ -40,18 +40,19 @@ class Clerk(clerk.Clerk):
 
     Args:
         controllers: the controllers' Twisted client endpoint strings, as a sequence or a comma-separated string.
-            Defaults to the TWISTED_KV_CONTROLLERS environment variable or, if that is not set, a local ``kv-node``.
+            Defaults to the store that the environment names, as for ``twisted-kv``, or else to a local ``kv-node``.
         reactor: the reactor to use for connections and timeouts. Defaults to the installed reactor.
         credentials: the credentials for servers that require authentication, or the path of a credentials file, which
             also provides the default ``controllers``. With ``tls:`` endpoints, the default comes from the same
             environment variables that ``twisted-kv`` reads.
         timeout: the default timeout for calls, in seconds.
+        test_store: whether to use a running test store instead of the store that the other arguments name.
         follow_any_cluster: whether to keep working if an unrelated cluster takes over all the controllers' addresses.
             By default, calls then fail, unless the new cluster was restored from a backup of the original one.
 
     Raises:
         WrongType: ``controllers`` contains something other than strings.
-        BadRequest: ``controllers`` is empty, an endpoint is invalid, or the credentials are unusable.
+        BadRequest: ``controllers`` is empty, an endpoint is invalid, or the settings conflict or are unusable.
         RuntimeError: the program uses asyncio, and should use the client in ``twisted_kv.asyncio`` instead.
 
     A Clerk's timers are unaffected by jumps in the wall clock, so leases are renewed on time. The first call to a
@@ -76,25 +77,27 @@ class Clerk(clerk.Clerk):
         *,
         credentials: Credentials | str | os.PathLike[str] | None = None,
         timeout: float = CALL_TIMEOUT_SECONDS,
+        test_store: bool = True,
         follow_any_cluster: bool = False,
     ) -> None:
-        controllers, credentials = _read_if_path(controllers, credentials)
-        parts = _make_parts(controllers, reactor, credentials, timeout)
-        super().__init__(*parts)
-        self._own_network, self.timeout, self._router.follows_any_cluster = parts[-1], timeout, follow_any_cluster
+        link = _StoreLink(client_settings(controllers, credentials, test_store), reactor, timeout)
+        super().__init__(link.endpoints, link.clock, Random(os.urandom(32)), link.network)
+        self._store_link, self.timeout, self._router.follows_any_cluster = link, timeout, follow_any_cluster
         self._router.unix_time, self._router.process_name = time.time, _process_name
-        self._router.may_lack_permissions = parts[-1].security is not None
+        self._router.may_lack_permissions = link.network.security is not None
         self._router.is_used_directly = True
         _end_at_shutdown(reactor or _installed_reactor(), self._router)
-        if controllers is None:
-            clients_without_controllers[self] = None
+        if link.is_redirectable:
+            redirectable_clients[self] = None
 
-    def _redirect(self, controllers: Sequence[str]) -> None:
-        self._router.redirect(controllers)
+    def _redirect(self) -> None:
+        if not self._is_closing and self._store_link.switch(self._router.redirect):
+            self._router.may_lack_permissions = self._store_link.network.security is not None
+            vars(self).pop("_queue_layout_cache", None)
 
     def close(self) -> Deferred[None]:
         """End all calls and close all connections. Fires when the shutdown is complete."""
-        return super().close().addCallback(lambda _: self._own_network.close())
+        return super().close().addCallback(lambda _: self._store_link.network.close())
 
 
 class ControllerClerk(controller_clerk.ControllerClerk):
@@ -102,16 +105,17 @@ class ControllerClerk(controller_clerk.ControllerClerk):
 
     Args:
         controllers: the controllers' Twisted client endpoint strings, as a sequence or a comma-separated string.
-            Defaults to the TWISTED_KV_CONTROLLERS environment variable or, if that is not set, a local ``kv-node``.
+            Defaults to the store that the environment names, as for ``twisted-kv``, or else to a local ``kv-node``.
         reactor: the reactor to use for connections and timeouts. Defaults to the installed reactor.
         credentials: the credentials for servers that require authentication, or the path of a credentials file, which
             also provides the default ``controllers``. With ``tls:`` endpoints, the default comes from the same
             environment variables that ``twisted-kv`` reads.
         timeout: the default timeout for calls, in seconds.
+        test_store: whether to use a running test store instead of the store that the other arguments name.
 
     Raises:
         WrongType: ``controllers`` contains something other than strings.
-        BadRequest: ``controllers`` is empty, an endpoint is invalid, or the credentials are unusable.
+        BadRequest: ``controllers`` is empty, an endpoint is invalid, or the settings conflict or are unusable.
         RuntimeError: the program uses asyncio, and should use the client in ``twisted_kv.asyncio`` instead.
 
     A call that makes a change fires with the Configuration it created, or with the latest one if there was nothing to
@@ -126,34 +130,34 @@ class ControllerClerk(controller_clerk.ControllerClerk):
         *,
         credentials: Credentials | str | os.PathLike[str] | None = None,
         timeout: float = CALL_TIMEOUT_SECONDS,
+        test_store: bool = True,
     ) -> None:
-        controllers, credentials = _read_if_path(controllers, credentials)
-        parts = _make_parts(controllers, reactor, credentials, timeout)
-        super().__init__(*parts, check_endpoint if parts[-1].security is None else check_secured)
-        self._own_network, self.timeout = parts[-1], timeout
-        if controllers is None:
-            clients_without_controllers[self] = None
+        link = _StoreLink(client_settings(controllers, credentials, test_store), reactor, timeout)
+        super().__init__(link.endpoints, link.clock, Random(os.urandom(32)), link.network, link.check_endpoint)
+        self._store_link, self.timeout = link, timeout
+        if link.is_redirectable:
+            redirectable_clients[self] = None
+
+    def _redirect(self) -> None:
+        if not self._closed:
+            self._store_link.switch(partial(controller_clerk.redirect, self))
 
     def close(self) -> Deferred[None]:
         """End all calls and close all connections. Fires when the shutdown is complete."""
-        return super().close().addCallback(lambda _: self._own_network.close())
+        return super().close().addCallback(lambda _: self._store_link.network.close())
 
 
-clients_without_controllers: Final[WeakKeyDictionary[Clerk | ControllerClerk, AbstractEventLoop | None]] = (
-    WeakKeyDictionary()
-)
-"""The clients that were given no controllers, each with its event loop, or None for Twisted's reactor."""
+redirectable_clients: Final[WeakKeyDictionary[Clerk | ControllerClerk, AbstractEventLoop | None]] = WeakKeyDictionary()
+"""The clients that follow test stores, each with its event loop, or None for Twisted's reactor."""
 
 
 def redirect_clients() -> None:
-    """Point the existing clients that were given no controllers at the ones that the environment now names."""
-    controllers = find_controllers(None)
-    for client, loop in [*clients_without_controllers.items()]:
-        redirect = client._redirect if isinstance(client, Clerk) else partial(controller_clerk.redirect, client)
-        if loop is None:
-            redirect(controllers)
+    """Point the existing clients at the current test store, or back at their own store."""
+    for client, loop in [*redirectable_clients.items()]:
+        if loop is None or loop is _get_running_loop():
+            client._redirect()
         elif not loop.is_closed():
-            loop.call_soon_threadsafe(redirect, controllers)
+            loop.call_soon_threadsafe(client._redirect)
 
 
 def _process_name() -> str:
@@ -161,37 +165,51 @@ def _process_name() -> str:
     return f"{platform.node()}:{os.getpid()}"
 
 
-def _read_if_path(controllers: Endpoints | None, credentials: object) -> tuple[Endpoints | None, Credentials | None]:
-    """Return a client's controllers and credentials, reading them from a file if ``credentials`` is a path."""
-    if isinstance(credentials, str | os.PathLike) and (path := os.fspath(credentials)):
-        listed, found = read_credentials_file(path)
-        return listed if controllers is None else controllers, found
-    return controllers, cast("Credentials | None", credentials or None)
+class _StoreLink:
+    """A client's network, and the store that it leads to. Creating it validates the client's arguments."""
 
+    def __init__(self, settings: ConnectionSettings, reactor: Any, timeout: float) -> None:
+        reactor = reactor or _installed_reactor()
+        self._settings = settings
+        self._test_store = settings.find_test_store()
+        self.is_redirectable = settings.test_store and not settings.names_test_store()
+        self.endpoints, security, login = self._prepare()
+        invalid = check_timeout(timeout)
+        if invalid is not None:
+            raise invalid
+        self.clock = with_steady_timers(reactor)
+        self.network = PBNetwork(self.clock, security=security, login=login, random=Random())
+        if _must_be_started(reactor):
+            _warn_unless_started(reactor, self.network)
+        observer: Any = _show_unless_logged
+        globalLogPublisher.addObserver(observer)  # adds it once
 
-def _make_parts(
-    controllers: Endpoints | None, reactor: Any, credentials: Credentials | None, timeout: float
-) -> tuple[Sequence[str], Any, Random, PBNetwork]:
-    """Validate a client's arguments, and return the arguments for its base class."""
-    reactor, endpoints = reactor or _installed_reactor(), find_controllers(controllers, credentials)
-    credentials = credentials or find_credentials(endpoints)
-    security = load_security(credentials)
-    check = check_endpoint if security is None else check_secured
-    try:
-        for endpoint in endpoints:
-            check(endpoint)
-    except ValueError as error:
-        raise BadRequest(str(error)) from None
-    invalid = check_timeout(timeout)
-    if invalid is not None:
-        raise invalid
-    clock = with_steady_timers(reactor)
-    network = PBNetwork(clock, security=security, login=make_login(credentials), random=Random())
-    if _must_be_started(reactor):
-        _warn_unless_started(reactor, network)
-    observer: Any = _show_unless_logged
-    globalLogPublisher.addObserver(observer)  # adds it once
-    return endpoints, clock, Random(os.urandom(32)), network
+    def check_endpoint(self, endpoint: str) -> object:
+        """Raise ValueError unless this client could connect to the endpoint."""
+        return (check_endpoint if self.network.security is None else check_secured)(endpoint)
+
+    def switch(self, redirect: Callable[[Sequence[str]], None]) -> bool:
+        """Call ``redirect`` with the new endpoints if a test store has started or ended. Return whether one has."""
+        if (test_store := self._settings.find_test_store()) == self._test_store:
+            return False
+        try:
+            self.endpoints, security, login = self._prepare()
+        except BadRequest:  # the real store's files are often missing where tests run, so its calls just keep failing
+            return False
+        self._test_store = test_store
+        redirect(self.endpoints)
+        self.network.reset(security, login)
+        return True
+
+    def _prepare(self) -> tuple[Sequence[str], Any, Any]:
+        endpoints, credentials = self._settings.find_store()
+        security = load_security(credentials)
+        try:
+            for endpoint in endpoints:
+                (check_endpoint if security is None else check_secured)(endpoint)
+        except ValueError as error:
+            raise BadRequest(str(error)) from None
+        return endpoints, security, make_login(credentials)
 
 
 _routers_of: Final[WeakKeyDictionary[Any, WeakSet[Router]]] = WeakKeyDictionary()

@@ -24,6 +24,7 @@ class ClientOptions(TypedDict, total=False):
 
     credentials: Credentials | str | os.PathLike[str] | None
     timeout: float
+    test_store: bool
 
 
 class ClerkOptions(ClientOptions, total=False):

@@ -11,7 +11,7 @@ from typing import Any, Final
 import click
 
 from twisted_kv._version import __version__, program_name
-from twisted_kv.cli.options import CommonOption, ConnectionOptions, check_utf8, connection_options, split_by_source
+from twisted_kv.cli.options import CommonOption, ConnectionOptions, check_utf8, connection_options
 
 COMMANDS_OF_OTHER_STORES: Final = {
     "set": "put",
@@ -188,5 +188,4 @@ def cli(ctx: click.Context, /, **options: Any) -> None:
     Exit status: 0 success, 1 rejected or not found, 2 usage error, 3 outcome unknown, 4 unavailable or overloaded.
     """
     check_utf8(ctx)
-    from_environment, typed = split_by_source(ctx, options)
-    ctx.obj = ConnectionOptions().with_options(from_environment).with_options(typed)
+    ctx.obj = ConnectionOptions.from_environment().with_options(options)

@@ -1,16 +1,17 @@
 """Options that all commands share, such as controllers and credentials.
 
 The options can appear before or after the command name. The later one wins, with a warning, so that it can override an
-option in an alias. The environment is used only if neither is given. Secrets are read from files, because other users
-can see the command line.
+option in an alias. settings/connection combines them with the environment. Secrets are read from files, because other
+users can see the command line.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import cached_property, partial, wraps
 from typing import Any, ClassVar, Final
 
@@ -21,74 +22,30 @@ from twisted_kv.cli.command_runner import write_error
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.constants import (
     CALL_TIMEOUT_SECONDS,
-    CONTROLLERS_VARIABLE,
     NODE_ENDPOINT,
-    TLS_NODE_ENDPOINT,
     VALUE_BYTES_CEILING,
 )
 from twisted_kv.credentials import load_security, make_login
-from twisted_kv.errors import CommandRefused, ValueTooLarge
+from twisted_kv.errors import BadRequest, CommandRefused, ValueTooLarge
 from twisted_kv.settings import client_environment
+from twisted_kv.settings.connection import VARIABLES, ConnectionSettings
 from twisted_kv.settings.option_values import plain
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.transport.endpoints import check_endpoint, check_secured, split_list
 from twisted_kv.transport.network import PBNetwork
 
-ENVIRONMENT: Final = click.core.ParameterSource.ENVIRONMENT
-
 
 @dataclass(frozen=True)
-class ConnectionOptions:
+class ConnectionOptions(ConnectionSettings):
     """Values of the options that all commands share.
 
     Attributes:
-        controllers: the controllers' client endpoints.
         timeout: the timeout of each call, in seconds.
         as_json: whether to print JSON.
-        tls_ca, tls_cert, tls_key: file names, as in ``Credentials``.
-        tls_label: the same as ``Credentials.label``.
-        user, secret_file: the user name, and the file containing its secret (- for standard input).
-        credentials_file, data: a credentials file, or a host's directory. Either one supplies the controllers and
-            credentials unless other options do.
     """
 
-    controllers: tuple[str, ...] = ()
     timeout: float | None = None
     as_json: bool = False
-    tls_ca: str | None = None
-    tls_cert: str | None = None
-    tls_key: str | None = None
-    tls_label: str | None = None
-    user: str | None = None
-    secret_file: str | None = None
-    credentials_file: str | None = None
-    data: str | None = None
-
-    def with_options(self, options: Mapping[str, Any]) -> ConnectionOptions:
-        """Return a copy of these options, overridden by the given ones.
-
-        A login replaces a certificate and vice versa, so that a user is never identified by both.
-        """
-        given = {name: value for name, value in options.items() if value}
-        for method, other in (_LOGIN_METHODS, _LOGIN_METHODS[::-1], _BUNDLES, _BUNDLES[::-1]):
-            if not given.keys().isdisjoint(method):
-                given = dict.fromkeys(other) | given
-        return replace(self, **given)
-
-    @cached_property
-    def _bundle(self) -> tuple[Sequence[str], Credentials | None]:
-        """The controllers and the credentials that ``--data`` or ``--credentials`` provide."""
-        if self.data is not None:
-            from twisted_kv.hosts.host_directory import read_access
-
-            if self.credentials_file is not None:
-                write_error(
-                    f"warning: this command acts as an administrator, and ignores {self.credentials_file}, because "
-                    "--data or TWISTED_KV_DATA is set too"
-                )
-            return read_access(self.data)
-        file = self.credentials_file
-        return ((), None) if file is None else client_environment.read_credentials_file(file)
 
     @cached_property
     def credentials(self) -> Credentials | None:
@@ -97,25 +54,10 @@ class ConnectionOptions:
         Raises:
             CommandRefused: the options contradict each other, or a file cannot be read.
         """
-        if self.tls_ca is None:
-            if any([self.tls_cert, self.tls_key, self.tls_label, self.user, self.secret_file]):
-                raise CommandRefused("credentials need --tls-ca, the certificate authority of the servers")
-            load_security(self._bundle[1])
-            return self._bundle[1]
-        if self.user is not None and self.secret_file is None:
-            raise CommandRefused(f"--user {self.user} needs --secret-file")
-        if self.user is not None and self.tls_cert is not None:
-            raise CommandRefused(
-                f"--user {self.user} and --tls-cert (or TWISTED_KV_TLS_CERT) exclude each other: drop one"
-            )
-        secret = None if self.secret_file is None else read_secret(self.secret_file)
-        try:
-            files = [file and expand_home(file) for file in (self.tls_ca, self.tls_cert, self.tls_key)]
-        except ValueError as error:
-            raise CommandRefused(str(error)) from None
-        credentials = Credentials(files[0] or "", files[1], files[2], self.user, secret, self.tls_label)
+        with _refusing():
+            credentials = self.find_credentials()
         load_security(credentials)
-        return client_environment.with_secret_file(credentials, self.secret_file)
+        return credentials
 
     def network(self, reactor: Any) -> PBNetwork:
         """Return a network for requests to individual servers."""
@@ -124,27 +66,28 @@ class ConnectionOptions:
 
     @property
     def endpoints(self) -> list[str]:
-        """The controllers' client endpoints, from the options or the environment. The default is the local kv-node.
-
-        With credentials, endpoints without TLS are refused.
-        """
-        needs_tls = self.tls_ca is not None or self._bundle[1] is not None
-        default = TLS_NODE_ENDPOINT if needs_tls else NODE_ENDPOINT
-        # A host directory is given deliberately, whereas the variable may be left over from other work.
-        variable = None if self.data else os.environ.get(CONTROLLERS_VARIABLE)
-        named = self.controllers or ((variable,) if variable else self._bundle[0]) or (default,)
-        listed = [endpoint for text in named for endpoint in split_list(text)]
-        return [parse_endpoint(endpoint.strip(), needs_tls) for endpoint in listed or [""]]
+        """The controllers' client endpoints. With credentials, endpoints without TLS are refused."""
+        with _refusing():
+            endpoints, credentials = self.find_store()
+        return [parse_endpoint(endpoint, credentials is not None) for endpoint in endpoints]
 
     @property
     def names_controllers(self) -> bool:
         """Whether the options or the environment name controllers."""
-        return bool(self.controllers or os.environ.get(CONTROLLERS_VARIABLE) or self.data or self.credentials_file)
+        return bool(self.controllers or self.data or self.credentials_file)
 
     @property
     def timeout_seconds(self) -> float:
         """Timeout of each call."""
         return self.timeout or CALL_TIMEOUT_SECONDS
+
+
+@contextmanager
+def _refusing() -> Iterator[None]:
+    try:
+        yield
+    except BadRequest as error:
+        raise CommandRefused(error.text) from None
 
 
 def pass_connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -155,8 +98,7 @@ def pass_connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
     def command(context: click.Context, /, **arguments: Any) -> Any:
         check_utf8(context)
-        _, typed = split_by_source(context, {name: arguments.pop(name) for name in _OPTION_NAMES})
-        options = context.obj.with_options(typed)
+        options = context.obj.with_options({name: arguments.pop(name) for name in _OPTION_NAMES})
         _warn_of_overridden(context.find_root(), options)
         return function(options, **arguments)
 
@@ -165,18 +107,10 @@ def pass_connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def _warn_of_overridden(root: click.Context, options: ConnectionOptions) -> None:
     """Warn about options before the command name that are overridden by options after it."""
-    _, typed = split_by_source(root, root.params)
+    typed = root.params
     for option in root.command.params:
         if (name := option.name) in _OPTION_NAMES and typed.get(name) and typed[name] != getattr(options, name):
             write_error(f"warning: {option.opts[-1]} before the command is overridden by an option after it")
-
-
-def split_by_source(context: click.Context, options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Split options by their source: the environment or the command line."""
-    from_environment = {
-        name: value for name, value in options.items() if context.get_parameter_source(name) is ENVIRONMENT
-    }
-    return from_environment, {name: value for name, value in options.items() if name not in from_environment}
 
 
 def check_utf8(context: click.Context) -> None:
@@ -194,9 +128,6 @@ def check_utf8(context: click.Context) -> None:
                 raise click.BadParameter(f"{text!r} is not valid UTF-8", context, parameter)
 
 
-_LOGIN_METHODS: Final = (("tls_cert", "tls_key"), ("user", "secret_file"))
-"""The options for each of the two ways to identify a user."""
-_BUNDLES: Final = (("data",), ("credentials_file",))
 _CREDENTIAL_OPTIONS: Final = (
     ("tls-ca", "FILE", "CA certificate for the servers (PEM); enables TLS."),
     ("tls-cert", "FILE", "Client certificate (PEM)."),
@@ -205,7 +136,7 @@ _CREDENTIAL_OPTIONS: Final = (
     ("user", "NAME", "Log in as this user, instead of using a certificate."),
     ("secret-file", "FILE", "File with the password for --user; '-' reads standard input."),
 )
-_OPTION_NAMES: Final = tuple(field.name for field in fields(ConnectionOptions))
+_OPTION_NAMES: Final = (*VARIABLES, "timeout", "as_json")
 _TECHNICAL_BOUND_MIN: Final = 10**12
 """An upper bound this large is mentioned only to a user who has exceeded it."""
 
@@ -293,21 +224,16 @@ def connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add ``-c``, ``--timeout``, ``--json`` and the credential options to a command."""
     common = partial(click.option, cls=CommonOption)
     for option in (
-        *(
-            common(f"--{name}", metavar=what, envvar=f"TWISTED_KV_{name.replace('-', '_').upper()}", help=text)
-            for name, what, text in reversed(_CREDENTIAL_OPTIONS)
-        ),
+        *(common(f"--{name}", metavar=what, help=text) for name, what, text in reversed(_CREDENTIAL_OPTIONS)),
         common(
             "--credentials",
             "credentials_file",
             metavar="FILE",
-            envvar=client_environment.CREDENTIALS_VARIABLE,
             help="Credentials file with the cluster's addresses and a login, from 'user set --out'.",
         ),
         common(
             "--data",
             metavar="DIR",
-            envvar="TWISTED_KV_DATA",
             help="Connect as an administrator, using the local kv-host's data directory.",
         ),
         common("--json", "as_json", is_flag=True, help="Print the result as JSON."),
@@ -324,7 +250,7 @@ def connection_options(function: Callable[..., Any]) -> Callable[..., Any]:
             multiple=True,
             metavar="EP",
             help=f"Endpoint of a host, controller or kv-node (default {NODE_ENDPOINT}). Repeat the option for "
-            f"several, or set {CONTROLLERS_VARIABLE} (comma-separated).",
+            "several, or separate them with commas.",
         ),
     ):
         function = option(function)

@@ -18,7 +18,8 @@ from django.core.signals import setting_changed
 
 from twisted_kv.admin.app_permissions import app_prefixes
 from twisted_kv.blocking import BadRequest, Clerk, Credentials
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, TESTING_VARIABLE
+from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.settings.default_store import find_test_stores
 
 log: Final = logging.getLogger("twisted_kv.django")
 
@@ -32,13 +33,14 @@ class StoreSettings(SettingsGroup, frozen=True):
 
     Attributes:
         app: the application's name, as in ``twisted-kv user set --app``. All keys and queues start with it.
-        controllers, credentials, timeout: the Clerk's arguments.
+        controllers, credentials, timeout, test_store: the Clerk's arguments.
     """
 
     app: str = "django"
     controllers: str | list[str] | None = None
     credentials: Any = None
     timeout: float = CALL_TIMEOUT_SECONDS
+    test_store: bool = True
 
     def __post_init__(self) -> None:
         try:
@@ -63,27 +65,28 @@ def store_settings() -> StoreSettings:
     return parse_settings(getattr(settings, "TWISTED_KV", {}), StoreSettings, "TWISTED_KV")
 
 
-_clerks: Final[dict[bool, Clerk]] = {}
-"""The shared Clerk, keyed by whether it is for a temporary test store."""
+_clerks: Final[list[Clerk]] = []
+"""The shared Clerk is the first one."""
 
 
 def get_clerk() -> Clerk:
     """Return the blocking Clerk that Django's backends share in this process. Do not close it.
 
-    While the test runner or a pytest fixture provides a temporary store, the Clerk uses that store instead of the one
-    in the settings.
+    While tests run, the Clerk uses a temporary store instead of the one in the settings.
     """
-    is_testing = TESTING_VARIABLE in os.environ
-    # A lock could be held during a fork. If two threads race, the discarded Clerk has not connected yet.
-    return _clerks.get(is_testing) or _clerks.setdefault(is_testing, _make_clerk(is_testing))
+    if not _clerks:  # a lock could be held during a fork. If two threads race, the second Clerk never connects.
+        _clerks.append(_make_clerk())
+    elif store_settings().test_store:
+        find_test_stores()  # starts one if Django's test runner has begun since
+    return _clerks[0]
 
 
-def _make_clerk(is_testing: bool) -> Clerk:
+def _make_clerk() -> Clerk:
     given = store_settings()
     try:
-        if is_testing:
-            return Clerk(timeout=given.timeout)
-        return Clerk(given.controllers, credentials=given.credentials, timeout=given.timeout)
+        return Clerk(
+            given.controllers, credentials=given.credentials, timeout=given.timeout, test_store=given.test_store
+        )
     except BadRequest as error:
         raise ImproperlyConfigured(f"The connection settings for twisted-kv are invalid: {error.text}") from None
 
@@ -92,7 +95,7 @@ def _on_setting_changed(*, setting: str, **_: object) -> None:
     if setting == "TWISTED_KV":
         store_settings.cache_clear()
         while _clerks:
-            _clerks.popitem()[1].close()
+            _clerks.pop().close()
 
 
 setting_changed.connect(_on_setting_changed)

@@ -1,4 +1,4 @@
-"""A runner for ``manage.py test`` that uses a temporary store."""
+"""A runner for ``manage.py test`` whose parallel tests do not share a store."""
 
 from __future__ import annotations
 

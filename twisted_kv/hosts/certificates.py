@@ -35,9 +35,10 @@ from zope.interface import implementer
 from twisted_kv.admin.atomic_file import write_durably
 from twisted_kv.admin.certs import Authority, names_exactly, private_pem, utc_now
 from twisted_kv.errors import CommandRefused, KVError, StartRefused, Unavailable
-from twisted_kv.hosts.host_directory import SERVER_NAME, tls_files
+from twisted_kv.hosts.host_directory import SERVER_NAME
 from twisted_kv.hosts.messages import ReportAnswer
 from twisted_kv.hosts.supervisor import Supervisor
+from twisted_kv.settings.host_access import tls_files
 from twisted_kv.state_machine.hosts import HostRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.storage.path_checks import exists

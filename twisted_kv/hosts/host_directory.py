@@ -25,23 +25,22 @@ from twisted.logger import Logger
 
 from twisted_kv.admin.atomic_file import sync_directory, write_durably
 from twisted_kv.codec import Malformed
-from twisted_kv.credentials import Credentials
 from twisted_kv.errors import CommandRefused, StartRefused
 from twisted_kv.hosts.supervisor import HostRecord
 from twisted_kv.replica.membership.fencing import EXCLUDED_FACT
 from twisted_kv.replica.membership.member_record import CLUSTER
+from twisted_kv.settings.host_access import RECORD_FILE, TLS_FOLDER
+from twisted_kv.settings.host_access import START_ADVICE as START_ADVICE
 from twisted_kv.state_machine.hosts import HostRow, PlacementSettings, ServerRow
-from twisted_kv.state_machine.members import CONTROLLERS, read_membership
+from twisted_kv.state_machine.members import read_membership
 from twisted_kv.storage.directory import delete_directory, lock_directory, open_directory, refuse_world_writable
 from twisted_kv.storage.errors import Damaged
-from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.storage.nested_stores import holds_replica
 from twisted_kv.storage.path_checks import exists
 from twisted_kv.storage.read_only import TookTooLong, open_read_only, process_with_lock
 from twisted_kv.storage.schema import LOG
 from twisted_kv.storage.sqlite_file import reading
 
-RECORD_FILE: Final = "host.json"
 INIT_FILE: Final = "init.json"
 PAUSE_FILE: Final = "paused"
 TRASH_SUFFIX: Final = ".deleted"
@@ -54,7 +53,6 @@ READ_SECONDS: Final = 10.0
 _KEPT_NAME: Final = re.compile(rf"{SERVER_NAME}(\.[0-9a-f]{{8}})?\{KEPT_SUFFIX}")
 _TRASH_NAME: Final = re.compile(rf"{SERVER_NAME}\.[0-9a-f]{{8}}\{TRASH_SUFFIX}")
 _STAGING_NAME: Final = re.compile(r"backup\.[0-9a-f]{8}\.unfinished")
-START_ADVICE: Final = "start one with twistd -n kv-host --data DIR, and name the same directory here"
 
 
 class InitRequest(msgspec.Struct, frozen=True):
@@ -92,7 +90,7 @@ class HostDirectory:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.tls = path / "tls"
+        self.tls = path / TLS_FOLDER
         self._lock: int | None = None
 
     @property
@@ -318,29 +316,3 @@ class HostDirectory:
             raise StartRefused(f"{self.path / name}: {error.strerror}") from None
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise StartRefused(f"{self.path / name} {complaint.format(error)}") from None
-
-
-def tls_files(tls: Path, name: str) -> tuple[Path, Path, Path]:
-    """Return the paths of the CA certificate, the named certificate and its key."""
-    return tls / "ca.pem", tls / f"{name}.pem", tls / "host.key"
-
-
-def read_access(path: str) -> tuple[list[str], Credentials | None]:
-    """Return the endpoints and administrator credentials that are stored in a host's directory.
-
-    Raises:
-        CommandRefused: this is not the directory of a host in a cluster, or it cannot be read.
-    """
-    try:
-        directory = HostDirectory(Path(expand_home(path)))
-        record = directory.load()
-    except (StartRefused, ValueError) as error:
-        raise CommandRefused(f"{error}; --data needs the rights of the user that runs the host") from None
-    if record is None:
-        advice = f"found one with twisted-kv --data {path} host init" if directory.is_in_use else START_ADVICE
-        raise CommandRefused(f"{path} is not the directory of a host in a cluster: {advice}")
-    if record.row.state == "removed":
-        raise CommandRefused(f"the host of {path} was removed from its cluster: give this command on another host")
-    address = record.row.address
-    endpoints = [address.endpoint(), *filter(None, record.assignment.peers.get(CONTROLLERS, {}).values())]
-    return endpoints, Credentials(*tls_files(directory.tls, "admin")) if address.scheme == "tls" else None

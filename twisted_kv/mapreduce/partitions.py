@@ -20,7 +20,7 @@ from twisted_kv.blocking import Clerk
 from twisted_kv.client.calls.key_scans import KeyScan, shards_of_prefix
 from twisted_kv.constants import MIB
 from twisted_kv.credentials import Credentials
-from twisted_kv.settings.client_environment import find_controllers
+from twisted_kv.settings.connection import client_settings
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints
@@ -40,8 +40,8 @@ class ClerkArguments:
 
     def __init__(self, controllers: Endpoints | None, credentials: Credentials | None, timeout: float) -> None:
         # Workers have another environment.
-        self._controllers = find_controllers(controllers, credentials)
-        self._credentials = credentials
+        self._controllers, found = client_settings(controllers, credentials).find_store()
+        self._credentials = found and credentials
         self._timeout = timeout
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -1,7 +1,74 @@
-"""Lets the pytest plugin, which must avoid slow imports, redirect clients that specify no controllers."""
+"""Tracks the temporary stores of tests, which replace the real store for every client of a process and its children.
 
-from collections.abc import Callable
-from typing import Final
+pytest loads this module at every start, so it must avoid slow imports.
+"""
 
-stand_ins: Final[list[Callable[[], str | None]]] = []
-"""Functions that return a test store's endpoint, or None. The last one overrides the environment's controllers."""
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from importlib import import_module
+from typing import Any, Final
+
+TEST_STORES_VARIABLE: Final = "TWISTED_KV_TEST_STORES"
+"""Lists the endpoints of the running test stores for child processes. The last one is the default."""
+
+starters: Final[list[Callable[[], None]]] = []
+"""Functions that may start a test store when a client is about to choose its store."""
+own_defaults: Final[list[str]] = []
+"""The test stores of this process that replace the real store. The last one does so now."""
+_own_others: Final[list[str]] = []
+_INHERITED: Final = [*filter(None, os.environ.get(TEST_STORES_VARIABLE, "").split(","))]
+_starting: Final = threading.RLock()
+
+
+def find_test_stores() -> list[str]:
+    """Return the endpoints of all test stores, with the default last, or nothing if clients use their real store."""
+    if not own_defaults and (starters or _is_django_testing()):
+        with _starting:
+            for start in starters:
+                start()
+            if _is_django_testing() and not _published():
+                from twisted_kv.real_store import start_until_exit
+
+                start_until_exit()
+    return _published()
+
+
+@contextmanager
+def registered(endpoint: str, is_default: bool) -> Iterator[None]:
+    """List a test store of this process. Unless it is a default, only clients that name it use it."""
+    own = own_defaults if is_default else _own_others
+    own.append(endpoint)
+    try:
+        _publish()
+        yield
+    finally:
+        own.remove(endpoint)
+        _publish()
+
+
+def _publish() -> None:
+    defaults = [*_INHERITED, *own_defaults]
+    listed = defaults and [*_own_others, *defaults]
+    _process_settings(import_module("multiprocessing.process"))[TEST_STORES_VARIABLE] = listed
+    os.environ.pop(TEST_STORES_VARIABLE, None)
+    if listed:
+        os.environ[TEST_STORES_VARIABLE] = ",".join(listed)
+
+
+def _published() -> list[str]:
+    module = sys.modules.get("multiprocessing.process")
+    return _INHERITED if module is None else _process_settings(module).get(TEST_STORES_VARIABLE, _INHERITED)
+
+
+def _process_settings(module: Any) -> dict[str, list[str]]:
+    """Return what ``multiprocessing`` copies to each child. Its fork server passes on an outdated environment."""
+    settings: dict[str, list[str]] = module.current_process()._config
+    return settings
+
+
+def _is_django_testing() -> bool:
+    """Return whether a test runner has called Django's ``setup_test_environment``, which sends no signal."""
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")

@@ -191,6 +191,12 @@ class PBNetwork:
 
         return server.listen(factory).addCallbacks(ListeningPort, refused, callbackArgs=(factory,))
 
+    def reset(self, security: ITlsContext | None, login: Login | None) -> None:
+        """Close all outgoing connections, and use these TLS settings and this login for new ones."""
+        self.security, self._login, self._node = security, login, ForwardedNode()
+        for link in [*self._connections.values()]:
+            self._on_idle(link)
+
     def close(self) -> Deferred[None]:
         """Close all outgoing connections, and fire when that is done. Listening ports have their own ``stop``."""
         if self._resolver is not None and not self._closed:

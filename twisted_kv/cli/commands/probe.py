@@ -20,8 +20,9 @@ from twisted_kv.cli.options import ConnectionOptions, parse_endpoint, pass_conne
 from twisted_kv.cluster_status.query import IPlainNetwork
 from twisted_kv.constants import BEHIND_ENTRIES_MAX
 from twisted_kv.errors import NotAuthorized, Unavailable
-from twisted_kv.hosts.host_directory import HostDirectory, read_access
+from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
+from twisted_kv.settings.host_access import read_access
 from twisted_kv.storage.home_paths import expand_home
 
 

@@ -4,9 +4,10 @@ A different store may be listening at a controller's address, such as an old ``k
 would acknowledge writes that no other client can read. The client therefore uses the cluster that a majority of the
 given controllers report.
 
-If only a minority responds, as happens after a controller replacement or a recovery, the client trusts that minority
-and logs a warning. The warning is omitted if the responding controllers list the silent addresses as controllers or
-hosts of their own cluster, because those servers are then just slow or down.
+If only a minority responds, the client trusts it if those servers list one of the silent addresses as a controller or
+host of their own cluster, because the silent servers are then just slow or down. After controllers were replaced, they
+list none. Only a certificate then shows that a cluster is the right one, and the client logs a warning. A single server
+is never trusted in this way, because an old ``kv-node`` may have a certificate from the same CA.
 """
 
 from __future__ import annotations
@@ -62,8 +63,8 @@ async def find_cluster(
             that was reported most often.
 
     Raises:
-        Unavailable: the controllers belong to different clusters and no cluster has a majority, or the deadline has
-            passed.
+        Unavailable: the controllers belong to different clusters and no cluster has a majority, a minority cannot
+            be trusted, or the deadline has passed.
     """
     endpoints = [*dict.fromkeys(endpoints)]
     seconds = ROUND_SECONDS
@@ -86,7 +87,7 @@ async def find_cluster(
             raise deadline_error(next(each for each in answers.values() if not cluster_of(each)), False)
         # A server counts as unresponsive only if it was given much more time than the first one needed.
         if waited < seconds or first_at - began < seconds / 3:
-            _warn_unless_named(answers, found, count)
+            _check_minority(answers, found, count)
             return found
         seconds = min(2 * seconds, ROUND_SECONDS_MAX)
     return ""
@@ -164,15 +165,25 @@ async def _ask(
     return answers, first_at
 
 
-def _warn_unless_named(answers: Mapping[str, Any], cluster: str, count: int) -> None:
-    own = {endpoint for endpoint, answer in answers.items() if cluster_of(answer)}
-    own.update(*[answer.endpoints for answer in answers.values() if isinstance(answer, WrongCluster)])
-    if count and 2 * len(own & answers.keys()) <= len(answers):
-        log.warn(
-            "Only {count} of {given} given controllers answered for cluster {cluster}: check that it is yours. If the "
-            "others were removed, correct the list of addresses",
-            event="cluster_unconfirmed",
-            count=count,
-            given=len(answers),
-            cluster=cluster,
+def _check_minority(answers: Mapping[str, Any], cluster: str, count: int) -> None:
+    """Raise Unavailable if the ``count`` servers that have named their cluster may belong to another store."""
+    silent = [endpoint for endpoint, answer in answers.items() if not cluster_of(answer)]
+    known = {
+        endpoint for answer in answers.values() if isinstance(answer, WrongCluster) for endpoint in answer.endpoints
+    }
+    if not count or not known.isdisjoint(silent):
+        return
+    if len(known) < 2 or not all(endpoint.startswith("tls:") for endpoint in answers):
+        raise Unavailable(
+            f"only {count} of {len(answers)} given controllers answered, for a cluster that does not include "
+            f"{', '.join(silent)}. It may be another store, such as an old kv-node; start the other controllers, or "
+            "correct the list of addresses"
         )
+    log.warn(
+        "Only {count} of {given} given controllers answered for cluster {cluster}. If the others were removed, correct "
+        "the list of addresses",
+        event="cluster_unconfirmed",
+        count=count,
+        given=len(answers),
+        cluster=cluster,
+    )
