@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from importlib.util import find_spec
 
 import pytest
 
-pytestmark = [pytest.mark.process, pytest.mark.skipif(find_spec("gevent") is None, reason="needs gevent")]
+pytestmark = pytest.mark.process
 
 IMPORT = "from twisted_kv.blocking import Clerk\n"
 PATCH = "from gevent import monkey; monkey.patch_all({})\n"
@@ -31,6 +30,20 @@ def run_program(program: str, node: str) -> subprocess.CompletedProcess[str]:
 def test_a_clerk_works_if_the_patch_precedes_its_first_call(node: str, order: str, options: str) -> None:
     ended = run_program(order.format(options) + USE, node)
     assert (ended.returncode, ended.stdout) == (0, "3\n"), ended.stderr
+
+
+def test_other_greenlets_see_no_running_loop_and_events_are_logged(node: str) -> None:
+    program = """
+import asyncio, logging
+from twisted.logger import Logger
+logging.basicConfig(stream=sys.stdout, format="%(message)s")
+with Clerk(sys.argv[1]) as clerk:
+    clerk.futures.update("gevent", lambda _: Logger("twisted_kv.test").warn("logged")).result()
+    assert asyncio._get_running_loop() is None and sys.get_asyncgen_hooks() == (None, None)
+    assert asyncio.run(asyncio.sleep(0, "result")) == "result"
+"""
+    ended = run_program(PATCH.format("") + IMPORT + program, node)
+    assert (ended.returncode, ended.stdout) == (0, "logged\n"), ended.stderr
 
 
 def test_after_a_late_patch_calls_work_and_futures_name_the_cause(node: str) -> None:

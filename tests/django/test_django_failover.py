@@ -22,7 +22,6 @@ from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
 
 pytest.importorskip("django.tasks", reason="it needs Django 6")
-pytest.importorskip("gunicorn", reason="it needs gunicorn, which the stage django installs")
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
 SITE = "tests.django.failover_site"

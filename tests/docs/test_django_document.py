@@ -74,6 +74,7 @@ def project(tmp_path: Path, kv_store: RealStore) -> Path:
 def test_its_test_passes_without_the_real_store(project: Path) -> None:
     append(project / "mysite/settings.py", 'TWISTED_KV["CONTROLLERS"] = "unix:/none"\n')
     assert "Ran 1 test" in run(command("test"), project)
+    append(project / "mysite/settings.py", 'TEST_RUNNER = "twisted_kv.django.testing.TestRunner"\n')
     append(project / "shop/tests.py", OWN_STORE_TEST)
     assert "Ran 3 tests" in run([*command("test"), "--parallel=2"], project)
     with Clerk() as clerk:

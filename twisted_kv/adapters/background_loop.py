@@ -16,8 +16,8 @@ import os
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from queue import SimpleQueue
 from typing import Final, Protocol
@@ -87,6 +87,33 @@ class _Worker:
             del function  # it refers to a client that may be dropped now
 
 
+class _GreenletLoop(asyncio.SelectorEventLoop):
+    """An event loop for callbacks that does not register itself as the running loop.
+
+    asyncio records the running loop per native thread, which all greenlets share. Django would then treat every request
+    as asynchronous code, and refuse its database queries.
+    """
+
+    def _run_forever_setup(self) -> None:
+        with _keeping_thread_state():
+            super()._run_forever_setup()  # type: ignore[misc]
+
+    def _run_forever_cleanup(self) -> None:
+        with _keeping_thread_state():
+            super()._run_forever_cleanup()  # type: ignore[misc]
+
+
+@contextmanager
+def _keeping_thread_state() -> Iterator[None]:
+    running, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
+    asyncio._set_running_loop(None)
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(running)
+        sys.set_asyncgen_hooks(*hooks)
+
+
 class LoopThread:
     """The thread and its event loop.
 
@@ -109,10 +136,13 @@ class LoopThread:
         # Two threads are needed, because a log handler may wait for a result.
         self._results, self._log_records = _Worker("twisted-kv results"), _Worker("twisted-kv log")
         _this_process().log_workers.add(self._log_records)
-        self._loop = asyncio.new_event_loop()
-        client_log.add_loop(self._loop, self._log_records.run)
-        self._thread = threading.Thread(target=self._run, name="twisted-kv", daemon=True)
+        made: SimpleQueue[asyncio.AbstractEventLoop | Exception] = make_queue(self.is_greenlet)
+        self._thread = threading.Thread(target=self._run, args=(made.put,), name="twisted-kv", daemon=True)
         self._thread.start()
+        if isinstance(loop := made.get(), Exception):
+            raise loop
+        self._loop = loop
+        client_log.add_loop(loop, self._log_records.run, self._thread if self.is_greenlet else None)
 
     @property
     def belongs_to_parent(self) -> bool:
@@ -182,13 +212,19 @@ class LoopThread:
                 # Other threads wait for the functions after this one.
                 self.log.failure("Bug: a function in the background thread failed")
 
-    def _run(self) -> None:
+    def _run(self, report: Callable[[asyncio.AbstractEventLoop | Exception], None]) -> None:
+        try:  # gevent's selector works only in the thread that has created it
+            loop = _GreenletLoop() if self.is_greenlet else asyncio.new_event_loop()
+        except Exception as error:
+            report(error)
+            return
+        report(loop)
         try:
-            self._loop.run_forever()
+            loop.run_forever()
         finally:
             self._has_ended = True
             self._run_queued(self._wake)
-            self._loop.close()
+            loop.close()
             self._results.end()
             self._log_records.end()
 

@@ -11,6 +11,7 @@ import logging
 from asyncio import AbstractEventLoop, _get_running_loop
 from collections.abc import Callable
 from functools import partial
+from threading import Thread, current_thread
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -25,21 +26,32 @@ logger.addHandler(logging.NullHandler())  # without any handler, Python would pr
 
 _loops: WeakKeyDictionary[AbstractEventLoop, Deliver] = WeakKeyDictionary()
 """How the events of each loop with clients are handled. Servers and simulations in this process log nothing here."""
+_greenlet_loops: WeakKeyDictionary[Thread, AbstractEventLoop] = WeakKeyDictionary()
 
 
-def add_loop(loop: AbstractEventLoop, deliver: Deliver = lambda handle: handle()) -> None:
+def add_loop(
+    loop: AbstractEventLoop, deliver: Deliver = lambda handle: handle(), greenlet: Thread | None = None
+) -> None:
     """Pass on the events of the clients on this loop.
 
     Args:
         deliver: calls a function that may wait for a lock. It is ignored if the loop was added before.
+        greenlet: the gevent thread that runs the loop, if asyncio does not report it as running.
     """
+    if greenlet is not None:
+        _greenlet_loops[greenlet] = loop
     _loops.setdefault(loop, deliver)
     observer: Any = _observe
     globalLogPublisher.addObserver(observer)  # adds it once
 
 
+def current_loop() -> AbstractEventLoop | None:
+    """Return the event loop that runs the calling code."""
+    return (_greenlet_loops.get(current_thread()) if _greenlet_loops else None) or _get_running_loop()
+
+
 def _observe(event: LogEvent) -> None:
-    loop = _get_running_loop()
+    loop = current_loop()
     if loop is None or loop not in _loops or has_log_begun():
         return
     source = event.get("log_namespace") or ""

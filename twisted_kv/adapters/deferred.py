@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import LogEvent, formatEvent, globalLogPublisher
 
+from twisted_kv.adapters.client_log import current_loop
 from twisted_kv.adapters.steady_clock import with_steady_timers
 from twisted_kv.client import clerk, controller_clerk
 from twisted_kv.client.batching.pending_calls import check_timeout
@@ -263,6 +264,6 @@ def _show_unless_logged(event: LogEvent) -> None:
         return
     # Events of asyncio and blocking clients are passed to this logger (adapters/client_log).
     handlers = [*logging.getLogger("twisted_kv").handlers, *logging.getLogger().handlers]
-    is_logged = _get_running_loop() and any(not isinstance(each, logging.NullHandler) for each in handlers)
+    is_logged = current_loop() and any(not isinstance(each, logging.NullHandler) for each in handlers)
     if not is_logged and sys.stderr is not None:
         sys.stderr.write(f"twisted-kv: {formatEvent(event)}\n")
