@@ -546,3 +546,33 @@ def test_permissions(cluster: SimulatedCluster) -> None:
             cluster.run(call())
     cluster.run(queue("blind").put("blind"))
     assert cluster.run(drain(queue("app"))) == ["blind"]
+
+
+@slow
+@pytest.mark.parametrize("has_earlier_ids", [False, True])
+def test_a_new_clerk_adds_jobs_with_ids_while_the_first_partition_is_down(cluster, has_earlier_ids, monkeypatch):
+    monkeypatch.setattr("twisted_kv.client.calls.new_jobs.ID_SECONDS", 5.0)
+    monkeypatch.setattr("twisted_kv.client.calls.queue_layouts.FORMER_IDS_SECONDS", 10.0)
+    if has_earlier_ids:
+        cluster.run(cluster.clerk().queue("q").put("before the raise", id="earlier"))
+    running = cluster.clerk().queue("q", partitions=4)
+    for seconds in (0, 12, 1) if has_earlier_ids else (0,):  # a Clerk notices that the earlier ID has expired
+        cluster.pass_time(seconds)
+        cluster.run(running.put("job"))
+    down = servers_of(cluster, 0)
+    id = id_in(next(each for each in range(4) if servers_of(cluster, each) != down), 4)
+    cluster.kill(*down)
+    for queue in (cluster.clerk().queue("q", partitions=4), running):
+        assert cluster.run(queue.put("with an ID", id=id)) == id
+    cluster.heal()
+    assert cluster.run(drain(running)).count("with an ID") == 1
+
+
+def test_an_id_from_before_a_raise_is_not_ignored_while_its_partition_is_down(cluster):
+    down = servers_of(cluster, 0)
+    id = id_in(next(each for each in range(4) if servers_of(cluster, each) != down), 4)
+    cluster.run(cluster.clerk().queue("q").put("first", id=id))
+    cluster.run(cluster.clerk().queue("q", partitions=4).put("job"))
+    cluster.kill(*down)
+    with pytest.raises(Unavailable):
+        cluster.run(cluster.clerk().queue("q", partitions=4).put("second", id=id, timeout=3))

@@ -13,7 +13,7 @@ A transaction that adds a job checks the copy in that job's partition, and is re
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from math import inf
 from typing import Any, Final
@@ -34,6 +34,7 @@ from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.job_partitions import (
     LAYOUT_KEY,
+    NO_FORMER_IDS,
     PARTITIONS_MAX,
     UNPARTITIONED,
     QueueLayout,
@@ -44,7 +45,14 @@ from twisted_kv.state_machine.keys.job_partitions import (
     split_partition_name,
 )
 from twisted_kv.state_machine.keys.jobs import range_of_kind
-from twisted_kv.state_machine.transactions import READ_STEP, TRANSACTION_RESULTS, TRANSACTIONS, Step, Transaction
+from twisted_kv.state_machine.transactions import (
+    READ_STEP,
+    TRANSACTION_RESULTS,
+    TRANSACTIONS,
+    Condition,
+    Step,
+    Transaction,
+)
 
 REFRESH_SECONDS: Final = 10.0
 """While a queue is in use, its layout is read again in the background at this interval."""
@@ -58,6 +66,8 @@ OTHER_COPIES_MAX: Final = 7
 RAISE_SECONDS: Final = 3.0
 """Calls wait this long for a higher partition count to be stored. Then they continue with the current count."""
 RAISE_POLL_SECONDS: Final = 0.1
+FORMER_IDS_SECONDS: Final = 600.0
+"""How often a Clerk that uses a queue checks whether the IDs from before its last raise have expired."""
 WARNING_SECONDS: Final = 300.0
 QUEUES_MAX: Final = 1000
 """The number of queues whose layouts a Clerk caches."""
@@ -137,6 +147,7 @@ class KnownQueue:
         self._read_at = self._warned_at = -inf
         self._reading, self._storing, self._inspecting = _Background(clock), _Background(clock), _Background(clock)
         self._raise_at = -inf
+        self._former_ids_checked_at = clock.seconds()
         self._takes = 0
         self._probed: set[int] = set()
         self._last_partition: int | None = None
@@ -207,10 +218,14 @@ class KnownQueue:
 
     async def correct(self, value: str | bytes | None, deadline: float) -> None:
         """Update the cached layout, given the value of any partition's copy."""
-        if (found := parse_layout(value)).size > self.layout.size:
+        found = parse_layout(value)
+        if found.size > self.layout.size or (found.sizes == self.layout.sizes and self._has_gained_mark(found)):
             self._adopt(found)
         elif found != self.layout and not await self._storing.run(self.repair, deadline):
             raise self._no_answer()
+
+    def _has_gained_mark(self, found: QueueLayout) -> bool:
+        return self.layout.has_former_ids and not found.has_former_ids
 
     async def _read_first(self, wanted: int, deadline: float) -> None:
         now = self._clock.seconds()
@@ -236,6 +251,8 @@ class KnownQueue:
         self._is_known = True
         if layout != self.layout:
             self.layout, self.search, self._without_ids = layout, None, set()
+            if not layout.has_former_ids:
+                self._without_ids = {(size, each) for size in layout.sizes[:-1] for each in range(size)}
             self.changed.happen()
 
     async def _read_first_copy(self, deadline: float) -> Any:
@@ -264,6 +281,8 @@ class KnownQueue:
         workers = max([count for count, _ in counted])
         if ids:
             self._without_ids.discard((1, 0))
+        elif self.layout.has_former_ids and self._clock.seconds() - self._former_ids_checked_at >= FORMER_IDS_SECONDS:
+            await self._mark_if_no_former_ids()
         if workers and self._clock.seconds() - self._warned_at >= WARNING_SECONDS:
             self._warned_at = self._clock.seconds()
             log.warn(
@@ -319,6 +338,10 @@ class KnownQueue:
                     size = layout.size
                     continue
                 keys = {self.layout_key(each): copies[each] for each in range(layout.size)}
+                if layout.size > max(sizes) and await self._store_without_former_ids(layout, keys):
+                    return
+                if (marked := _marked(layout)).value == copies[0] and len({*keys.values()}) == 1:
+                    layout = marked
                 steps = [Put(key, layout.value) for key, copy in keys.items() if copy != layout.value]
                 if layout.size == 1:
                     layout = parse_layout(copies[0])
@@ -326,6 +349,22 @@ class KnownQueue:
                     continue
                 self._adopt(layout)
                 return
+
+    async def _mark_if_no_former_ids(self) -> None:
+        self._former_ids_checked_at, layout = self._clock.seconds(), self.layout
+        await self._store_without_former_ids(
+            layout, {self.layout_key(each): layout.value for each in range(layout.size)}
+        )
+
+    async def _store_without_former_ids(self, layout: QueueLayout, copies: Mapping[str, Any]) -> bool:
+        """Replace these copies with a layout that has NO_FORMER_IDS, if that is true. Return whether it was stored."""
+        former = [range_of_kind(self.prefix(each), id_kind(size)) for size in layout.sizes[:-1] for each in range(size)]
+        when: list[Is | Condition] = [Condition(start, "count", "=", 0, end=end) for start, end in former]
+        when += [has_value(*copy) for copy in copies.items()]
+        marked = _marked(layout)
+        if done := await self._router.transact(when, [Put(key, marked.value) for key in copies], (), None):
+            self._adopt(marked)
+        return done.succeeded
 
     @contextmanager
     def explaining_denial(self, is_partitioned: bool = False) -> Iterator[None]:
@@ -374,6 +413,10 @@ class KnownQueue:
         if not count:
             without_ids.add((size, partition))
         return [key for key, entry in zip(keys, found, strict=True) if entry is not None]
+
+
+def _marked(layout: QueueLayout) -> QueueLayout:
+    return parse_layout(f"{layout_of({*layout.sizes}).value!s} {NO_FORMER_IDS}")
 
 
 def id_kind(size: int) -> str:

@@ -28,6 +28,8 @@ from twisted_kv.state_machine.key_shards import shard_of
 PARTITIONS_MAX: Final = 128
 """The default number of shards. The names of the partitions depend on it, so it must not change."""
 LAYOUT_KEY: Final = "partitions"
+NO_FORMER_IDS: Final = "no-former-ids"
+"""A word in a layout. It says that no ID key from an earlier partition count was left when the word was added."""
 NEWER_WORKER_MARK: Final = "p"
 """Starts the name of a key under ``turn/`` if its worker supports partitions. Older workers use hexadecimal digits."""
 OLDER_WORKER_KEY: Final = "turn.older"
@@ -56,6 +58,11 @@ class QueueLayout(NamedTuple):
     def size(self) -> int:
         """The current number of partitions."""
         return self.sizes[-1]
+
+    @property
+    def has_former_ids(self) -> bool:
+        """Whether ID keys from an earlier partition count may exist."""
+        return self.size > 1 and NO_FORMER_IDS not in str(self.value).split()
 
 
 UNPARTITIONED: Final = QueueLayout(None, (1,))
