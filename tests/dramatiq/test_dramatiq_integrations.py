@@ -8,6 +8,7 @@ import importlib.util
 import json
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import dramatiq
@@ -20,6 +21,7 @@ from twisted_kv.blocking import Clerk
 from twisted_kv.client.calls import transactions
 from twisted_kv.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker
+from twisted_kv.dramatiq.delivery import JobDelivery
 from twisted_kv.testing import RealStore
 
 pytestmark = pytest.mark.slow
@@ -115,6 +117,48 @@ def test_the_middleware_can_send_more_than_fits_into_one_transaction(
     SteppedWorker(broker).drain(broker.clerk)
     assert broker.clerk.queue("default").jobs() == [] and broker.clerk.queue("parts").count() == count
     assert [message.args[0] for message in sent.messages] == [*range(count)]
+
+
+def test_a_fan_out_is_not_repeated_if_its_worker_dies_halfway(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    class FanOut(dramatiq.Middleware):
+        def after_process_message(self, broker: Broker, message: Any, **_: Any) -> None:
+            for number in orders.pop():
+                part.send(number)
+
+    def die(delivery: JobDelivery, job: Any) -> bool:
+        if len(delivery._outcome.followers) == len(numbers):
+            return execute(delivery, job)  # which is too large
+        monkeypatch.setattr(JobDelivery, "_execute", execute)
+        delivery.forget()
+        return False
+
+    numbers, execute = [*range(35), *range(35)], JobDelivery._execute
+    orders = [sorted(numbers, reverse=True), numbers]
+    monkeypatch.setattr(transactions, "STEPS_MAX", 50)
+    monkeypatch.setattr(JobDelivery, "_execute", die)
+    part = dramatiq.actor(lambda _: None, actor_name="part", queue_name="parts", broker=broker)
+    dramatiq.actor(lambda: None, actor_name="split", broker=broker).send()
+    broker.add_middleware(FanOut())
+    sent = Sent(broker)
+    SteppedWorker(broker).drain(broker.clerk)
+    assert not orders and broker.clerk.queue("parts").count() == len(numbers)
+    assert sorted(message.args[0] for message in sent.messages) == sorted(numbers)
+
+
+def test_finish_in_is_refused_in_a_thread_without_the_context_of_its_task(broker: Broker, start: Any) -> None:
+    outcomes: list[BaseException | None] = []
+
+    def task() -> None:
+        with ThreadPoolExecutor(1) as pool:
+            outcomes.append(pool.submit(broker.clerk.transaction, broker.finish_in).exception())
+            in_context = contextvars.copy_context().run
+            outcomes.append(pool.submit(in_context, broker.clerk.transaction, broker.finish_in).exception())
+
+    dramatiq.actor(task, broker=broker).send()
+    start()
+    wait_until(lambda: len(outcomes) == 2)
+    assert "copy_context" in str(outcomes[0]) and outcomes[1] is None
+    broker.clerk.transaction(broker.finish_in)  # as when a test calls an actor directly
 
 
 def test_join_can_raise_the_exception_of_a_failed_task(broker: Broker) -> None:

@@ -352,14 +352,14 @@ def test_trouble_after_a_commit_leaves_a_failed_job(broker: Broker, monkeypatch:
     def lose_answer(router: Router, *args: Any) -> Any:
         async def commit_and_fail() -> None:
             monkeypatch.undo()
-            await router.commit(*args)
+            await router.transact(*args)
             raise OutcomeUnknown("the answer is lost")
 
         return commit_and_fail()
 
     def task() -> Any:
         if trouble == "unknown outcome":
-            monkeypatch.setattr(Router, "commit", lose_answer)
+            monkeypatch.setattr(Router, "transact", lose_answer)
         commit(broker)
         if trouble == "second commit":
             with pytest.raises(LeaseLost):

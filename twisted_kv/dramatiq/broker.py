@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections import deque
 from contextlib import suppress
@@ -9,6 +10,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final, NoReturn
+from weakref import WeakSet
 
 import dramatiq
 from dramatiq.middleware import SkipMessage
@@ -79,6 +81,7 @@ class Broker(dramatiq.Broker):
         self._deliveries_max = deliveries_max
         self._failed_ttl = failed_ttl
         self._gate = TaskGate()
+        self._consumers: WeakSet[JobConsumer] = WeakSet()
         self._exceptions: deque[tuple[str, str, Any]] = deque(maxlen=EXCEPTIONS_MAX)
 
     def close(self) -> None:
@@ -100,7 +103,9 @@ class Broker(dramatiq.Broker):
             self.emit_after("declare_queue", queue_name)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30000) -> dramatiq.Consumer:
-        return JobConsumer(self, self.clerk, queue_name, self._declared(queue_name), prefetch, timeout / 1000)
+        consumer = JobConsumer(self, self.clerk, queue_name, self._declared(queue_name), prefetch, timeout / 1000)
+        self._consumers.add(consumer)
+        return consumer
 
     def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
         message, current = with_eta(message, delay), _current.get()
@@ -140,11 +145,18 @@ class Broker(dramatiq.Broker):
         result and the task is not annotated with ``-> None``, or if the task raises an exception after the commit, the
         message becomes a failed job. Retrying that job continues with None as the result.
 
-        This method does nothing outside a task, or in a thread that a task starts without copying its context. It also
-        does nothing in an actor that a task calls as a function, because the rest of the calling task would be lost if
-        its worker died.
+        This method does nothing in an actor that is called as a function. If a task makes that call, the rest of the
+        task would otherwise be lost if its worker died.
+
+        Raises:
+            BadRequest: a worker calls it in a thread that a task has started without copying its context.
         """
         current = _current.get()
+        if current is None and self._consumers and threading.current_thread() is not threading.main_thread():
+            raise BadRequest(
+                "finish_in cannot tell which task this thread belongs to: call it in the task's thread, or run the "
+                "thread's function with contextvars.copy_context().run"
+            )
         if current is not None and not nested_actors.is_in_nested_actor(current.broker, current.actor_name):
             tx.finish(current)
 

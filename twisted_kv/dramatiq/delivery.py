@@ -25,7 +25,7 @@ from twisted_kv.client.calls.transactions import TOO_MANY_PARTS
 from twisted_kv.client.coordination.job_claim import JobClaim
 from twisted_kv.client.coordination.stored_jobs import JobError, describe_error
 from twisted_kv.dramatiq.follow_ups import has_follow_ups, has_foreign_middleware
-from twisted_kv.dramatiq.stored_messages import Outgoing, StoredMessage, outgoing, to_store, without_options
+from twisted_kv.dramatiq.stored_messages import Outgoing, StoredMessage, outgoing, to_store, with_ids, without_options
 
 log: Final = logging.getLogger("twisted_kv.dramatiq")
 
@@ -249,6 +249,8 @@ class JobDelivery(dramatiq.MessageProxy):
     def _execute_in_batches(self, job: Job) -> bool:
         """Store the outcome. While the transaction is too large, halve the number of messages sent per transaction."""
         batch_max = len(self._outcome.followers)
+        if self._is_removed:  # no claim keeps a repeated request from adding them again
+            self._give_ids_to_followers()
         while True:
             followers = self._outcome.followers
             try:
@@ -261,6 +263,12 @@ class JobDelivery(dramatiq.MessageProxy):
                 if not (batch_max and is_too_large and all(self._fits(each.job.value) for each in followers)):
                     raise
                 batch_max //= 2
+                self._give_ids_to_followers()
+
+    def _give_ids_to_followers(self) -> None:
+        """Make the follow-up messages idempotent, because they are not stored atomically with the outcome."""
+        run = f"{self.claim.value_key} {self.options.get('retries')}"
+        self._outcome = self._outcome._replace(followers=with_ids(self._outcome.followers, run))
 
     def _fits(self, value: str | bytes) -> bool:
         return len(value.encode() if isinstance(value, str) else value) <= self.claim.value_bytes_max

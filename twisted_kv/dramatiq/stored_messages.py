@@ -7,11 +7,15 @@ from __future__ import annotations
 
 import dataclasses
 import time
+from collections import Counter
+from collections.abc import Iterable
 from datetime import timedelta
+from hashlib import sha256
 from math import inf
 from typing import Any, Final, NamedTuple
 
 import dramatiq
+from msgspec.structs import replace
 
 from twisted_kv.client.calls.new_jobs import Receipt, TrackedEnqueue
 
@@ -138,6 +142,22 @@ def without_options(message: dramatiq.Message[Any], *names: str) -> dramatiq.Mes
 def to_store(message: dramatiq.Message[Any], delay: int | timedelta | None) -> StoredMessage:
     """Return a message's stored form, without its ID (so it can be resent) or ``eta`` (the store keeps the delay)."""
     return StoredMessage(without_options(message, ID_OPTION, *([] if delay is None else ["eta", ETA_OPTION])))
+
+
+def with_ids(messages: Iterable[Outgoing], scope: str) -> tuple[Outgoing, ...]:
+    """Give each job without an ID one that depends on ``scope`` and on its task, so that it is added only once.
+
+    A task that runs again may send other messages, or send them in another order, so their positions cannot serve.
+    """
+    seen: Counter[str] = Counter()
+
+    def identified(sent: Outgoing) -> Outgoing:
+        message = sent.message
+        digest = sha256(repr((scope, message.actor_name, message.args, message.kwargs)).encode()).hexdigest()[:32]
+        seen[digest] += 1
+        return sent._replace(job=replace(sent.job, id=f"{digest}-{seen[digest]}"))
+
+    return tuple([identified(each) if each.job.id is None else each for each in messages])
 
 
 def outgoing(

@@ -309,7 +309,7 @@ class Attempts:
     async def _validate(self, attempt: Attempt) -> bool:
         attempt.validated_at, count = self._clock.seconds(), attempt.read_count
         if not attempt.is_of_one_moment:
-            if not await self._router.commit(attempt.conditions(), (), 0, self.timeout()):
+            if not await self._router.holds(attempt.conditions(), self.timeout()):
                 return False
             attempt.validated = count
         return True

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail
@@ -23,7 +23,6 @@ from twisted_kv.client.calls.shielded_work import ShieldedWork
 from twisted_kv.client.calls.snapshot_reads import read_transaction
 from twisted_kv.client.calls.transactions import (
     AnyStep,
-    Enqueue,
     Is,
     Put,
     Transacted,
@@ -303,15 +302,8 @@ class Router(KeyRouter):
         """Read keys of one shard at a revision."""
         return await self.reader.read_at(query, self.clock.seconds() + timeout)
 
-    async def commit(
-        self, when: Sequence[Condition], steps: Sequence[AnyStep | Enqueue], turn: int, timeout: float
-    ) -> bool:
-        """Execute steps if the conditions hold, and return whether they held.
-
-        The caller must already have expanded each Enqueue into ordinary steps.
-        """
-        if steps:
-            return bool(await self.transact(when, cast("Sequence[AnyStep]", steps), (), timeout, turn))
+    async def holds(self, when: Sequence[Condition], timeout: float) -> bool:
+        """Return whether the conditions hold, with a linearizable read."""
         key, transaction, _ = encode_transaction(when, (), (), self.value_bytes_max)
         return (await self.read_steps(key, transaction, timeout)).succeeded
 
