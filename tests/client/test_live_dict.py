@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from twisted.internet.task import Clock
+from twisted.logger import capturedLogs
 
 from twisted_kv import BadRequest, Change, Closed, Delete, NotAuthorized, Put, Unavailable
 from twisted_kv.client.coordination.live_dict import LiveDict, PresentValues
@@ -227,3 +228,26 @@ def test_a_responsive_leader_may_take_longer_than_the_timeout_for_a_page(cluster
     cluster.run(keys.complete)
     assert keys == {"slow/a": "1"}
     keys.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_it_reports_an_outage_and_keeps_its_contents(fault: str) -> None:
+    with SimulatedCluster(seed=7, groups=1, members=1, controllers=1, shards=2) as cluster, capturedLogs() as events:
+        clerk = cluster.clerk()
+        cluster.run(clerk.put("config/colour", "red"))
+        settings = clerk.live_dict("config/")
+        assert not settings.is_current
+        cluster.run(settings.complete)
+        cluster.pass_time(2 * WATCH_POLL_SECONDS)
+        assert settings.is_current
+        getattr(cluster, fault)(cluster.leader(*cluster.groups))
+        cluster.pass_time(10)
+        assert not settings.is_current and settings == {"config/colour": "red"}
+        cluster.heal()
+        cluster.pass_time(10)
+        assert settings.is_current
+        settings.close()
+        assert not settings.is_current
+    logged = [event["event"] for event in events if event.get("event", "").startswith("live_dict")]
+    assert logged == ["live_dict_outdated", "live_dict_current"]

@@ -33,6 +33,10 @@ class LiveDict(live_dict.LiveMapping[V]):
     def present_values(self) -> live_dict.PresentValues:
         return self._wrapped.present_values()
 
+    @property
+    def is_current(self) -> bool:
+        return self._wrapped.is_current
+
     async def changed(self, *, wait: Seconds | None = None) -> bool:
         """Wait for a change and return True. Returns immediately if a key has changed since this task's last call.
 

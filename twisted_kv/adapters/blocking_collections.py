@@ -6,6 +6,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
@@ -50,6 +51,12 @@ class LiveDict(OfClient, live_dict.LiveMapping[V]):
             complete = LiveDict(self._background, self._make).__enter__()
             vars(self).update(vars(complete))  # in one step, since other threads read it too
         return self._wrapped.present_values()
+
+    @property
+    def is_current(self) -> bool:
+        with suppress(KVError):  # after a fork, this loads the keys again
+            self.present_values()
+        return self._process == os.getpid() and self._wrapped.is_current
 
     def changed(self, *, wait: Seconds | None = None) -> bool:
         """Wait for a change and return True. Returns immediately if a key has changed since this thread's last call.

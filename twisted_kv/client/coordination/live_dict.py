@@ -4,16 +4,21 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
-from typing import Any, Self, cast
+from typing import Any, Final, Self, cast
 from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
+from twisted.logger import Logger
 
 from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.calls.value_codecs import PLAIN, PlainCodec, V
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.errors import BadRequest, Closed, NotAuthorized
-from twisted_kv.scheduling.tasks import Occurrence
+from twisted_kv.scheduling.tasks import Occurrence, Timer
+
+log: Final = Logger("twisted_kv.client.live_dict")
+CHECK_SECONDS: Final = 1.0
+"""A dictionary is outdated if its watch is interrupted at two checks in a row, so that a shard move does not count."""
 
 
 class PresentValues(Mapping[str, Any]):
@@ -64,6 +69,11 @@ class LiveMapping(Mapping[str, V]):
     @abstractmethod
     def present_values(self) -> PresentValues:
         """Return the live keys and values, or raise the error that ended the watch."""
+
+    @property
+    @abstractmethod
+    def is_current(self) -> bool:
+        """Whether changes are arriving. It turns False a few seconds into an outage; the contents stay readable."""
 
     def read(self) -> dict[str, V]:
         """Return a snapshot of the keys and values, or raise the error that ended the watch."""
@@ -131,6 +141,9 @@ class LiveDict(LiveMapping[V]):
         self._error: BaseException | None = None
         self._is_revoked = False  # whether that error ends when the permission is granted again
         self._change = Occurrence()
+        self._failed_checks = 0
+        self._timer = Timer(watch._clock)
+        self._timer.start(CHECK_SECONDS, self._check_watch)
         watch.on_progress = self._publish
         ensureDeferred(self._follow()).addErrback(lambda failure: self._end(failure.value))
 
@@ -140,6 +153,10 @@ class LiveDict(LiveMapping[V]):
         if not self._is_complete:
             raise BadRequest("the keys are not there yet: use a live dictionary within its with block")
         return self._present
+
+    @property
+    def is_current(self) -> bool:
+        return self._is_complete and self._error is None and self._failed_checks < 2
 
     @property
     def complete(self) -> Deferred[None]:
@@ -201,6 +218,17 @@ class LiveDict(LiveMapping[V]):
         ended = self._change.wait()  # the first change is the completion or an error
         await self._watch._while_responsive(ended, self._seconds)
 
+    def _check_watch(self) -> None:
+        was_current = self._failed_checks < 2
+        self._failed_checks = 0 if not self._is_complete or self._watch.is_following() else self._failed_checks + 1
+        if was_current and self._failed_checks == 2:
+            text = "The live dictionary of {prefix!r} keeps its last contents, because the store does not respond"
+            log.warn(text, event="live_dict_outdated", prefix=self._watch._prefix)
+        elif not was_current and not self._failed_checks:
+            text = "The live dictionary of {prefix!r} is current again"
+            log.info(text, event="live_dict_current", prefix=self._watch._prefix)
+        self._timer.start(CHECK_SECONDS, self._check_watch)
+
     def _check(self, _: None) -> None:
         if self._error is not None:
             raise self._error
@@ -255,4 +283,6 @@ class LiveDict(LiveMapping[V]):
     def _end(self, error: BaseException | None, is_revoked: bool = False) -> None:
         if self._error is None or self._is_revoked:
             self._error, self._is_revoked = error, is_revoked
+        if not self._is_revoked:
+            self._timer.stop()
         self._change.happen()

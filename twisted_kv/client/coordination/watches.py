@@ -173,6 +173,11 @@ class KeyWatch:
         """Whether the watch has returned all changes up to its positions, and no resync is in progress."""
         return not self._found and self._present is None
 
+    def is_following(self) -> bool:
+        """Return whether the watch is waiting for changes, at groups whose leaders are not known to be unresponsive."""
+        leaders = self._router.leaders_of(shards_of_prefix(self._prefix, self._shard_count)) if self._is_ready else ()
+        return self._is_ready and self._present is None and not any(each.monitor.is_failing for each in leaders)
+
     def partial_revisions(self) -> Collection[tuple[int, int]]:
         """Return a (shard, revision) pair for each revision that may have more changes to come."""
         return {(shard, at.revision) for shard, at in highest(self._known_positions()).items() if at.key}
