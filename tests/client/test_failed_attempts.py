@@ -14,7 +14,7 @@ from twisted_kv.transport.protocol import Busy, NotLeading, Unsettled
         (NotReached("no route"), True, OutcomeUnknown, "no route"),
         (NoAnswer("timeout"), True, OutcomeUnknown, "timeout"),
         (Unsettled(2, 0), True, OutcomeUnknown, "node 2 lost leadership"),
-        (NotLeading(2, 0), False, Unavailable, "node 2 is not the leader"),
+        (NotLeading(2, 1), False, Unavailable, "node 2 is not the leader"),
         (Busy(2, 0.5), False, Unavailable, "node 2 was not ready"),
         (Busy(2, 0.5, leads=True), False, Overloaded, "node 2 was busy"),
     ],
@@ -28,7 +28,7 @@ def test_a_refused_connection_to_a_controller_says_what_to_check():
     text = controller_failure_text(NotReached("tcp:a:1 cannot be reached: connection refused"))
     assert text.startswith("tcp:a:1 cannot be reached: connection refused; check that the server is running")
     assert "TWISTED_KV_CONTROLLERS" in text
-    assert controller_failure_text(NotLeading(2, 0)) == "the controllers are unavailable: node 2 is not the leader"
+    assert controller_failure_text(NotLeading(2, 1)) == "the controllers are unavailable: node 2 is not the leader"
 
 
 def test_a_busy_leader_says_when_to_retry():

@@ -90,4 +90,8 @@ def checked_string(what: str, text: Any) -> str:
     """Validate and return a string. ``what`` names it in the error message."""
     if not isinstance(text, str):
         raise WrongType(f"{what} must be a string, not {type(text).__name__}")
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise WrongType(f"{what} contains a lone surrogate, which UTF-8 cannot encode: {text!r}") from None
     return text

@@ -32,7 +32,7 @@ from twisted_kv.client.routing.controller_list import ControllersClient
 from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
 from twisted_kv.codec import Codec, Malformed
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
-from twisted_kv.errors import NotAuthorized, by_name
+from twisted_kv.errors import BadRequest, NotAuthorized, by_name
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, Random
 from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.scheduling.waiting import gather
@@ -385,9 +385,8 @@ class ControllerClerk:
             sequence, floor = session.begin()
             ids = (number, sequence, floor)
             command = AdminCommand(*ids, change, self._caller, cluster=self._cluster, **claim._asdict())
-            body = ADMINISTER.encode(command)
             try:
-                answer, maybe_executed = await self._call(CTL_CHANGE, body, deadline, is_write=True)
+                answer, maybe_executed = await self._call(CTL_CHANGE, _encode(command), deadline, is_write=True)
             finally:
                 session.end(sequence)
             if isinstance(answer, Configured):
@@ -556,6 +555,13 @@ async def group_loads(clerk: ControllerClerk, timeout: float) -> list[GroupLoad]
 def rotate_secret(clerk: ControllerClerk, change: RotateSecret, timeout: float) -> Deferred[Configuration]:
     """Replace a user's password, with a grace period for the old one (admin/passwords)."""
     return clerk._change(lambda: change, timeout)
+
+
+def _encode(command: AdminCommand) -> bytes:
+    try:
+        return ADMINISTER.encode(command)
+    except Malformed as error:
+        raise BadRequest(f"this change cannot be sent: {error}") from None
 
 
 def redirect(clerk: ControllerClerk, controllers: Sequence[str]) -> None:

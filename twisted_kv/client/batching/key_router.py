@@ -436,7 +436,8 @@ class KeyRouter:
             return ""
         monitor = group.leader.monitor
         is_hidden = monitor.heard_at == -inf and all(server.is_down for server in monitor.servers)
-        return failure_text(monitor.failure) + (_NEVER_REACHED.format(group.gid) if is_hidden else "")
+        reason = failure_text(monitor.failure)
+        return reason + _NEVER_REACHED.format(group.gid) if is_hidden else f"no leader of group {group.gid}: {reason}"
 
     def on_servers_unchanged(self) -> None:
         self._search.on_servers_unchanged()

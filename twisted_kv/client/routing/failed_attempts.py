@@ -66,6 +66,8 @@ def failure_text(answer: Any) -> str:
     match answer:
         case NotReached(text) | NoAnswer(text):
             return text
+        case NotLeading(node, leader) if leader == NOBODY:
+            return f"node {node} knows no leader, so its group may have lost its majority: see twisted-kv status"
         case NotLeading(node):
             return f"node {node} is not the leader"
         case Unsettled(node):
