@@ -168,9 +168,12 @@ def default_store(**options: bool) -> RealStore:
 
 def start_until_exit() -> None:
     """Replace the real store for the rest of this process's life."""
-    store = default_store().__enter__()
-    process = os.getpid()
-    atexit.register(lambda: process == os.getpid() and store._discard())
+    store, process = default_store().__enter__(), os.getpid()
+
+    @atexit.register
+    def stop() -> None:
+        if process == os.getpid():
+            store._discard()
 
 
 def _on_loopback(port: int) -> str:
