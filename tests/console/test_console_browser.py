@@ -403,10 +403,10 @@ def test_failed_jobs_are_shown_as_text_and_changed_by_a_user_with_the_right(tls_
         show.click()
         page.wait_for_selector("#failed-jobs li")
     jobs.first.get_by_role("button", name="Retry").click()
-    jobs.nth(1).wait_for(state="detached")
+    jobs.first.get_by_text("Queued again.").wait_for()
     page.once("dialog", lambda question: question.accept())
-    jobs.first.get_by_role("button", name="Cancel the job").click()
-    page.wait_for_selector('#failed-note:has-text("This queue has no failed jobs.")')
+    jobs.last.get_by_role("button", name="Cancel the job").click()
+    jobs.last.get_by_text("Deleted.").wait_for()
     show.wait_for(state="detached")
     assert tls_node.kv("queue", "jobs", name).split("\t")[:3] == ["a" + markup, "waiting", "0"]
     page.locator("#enter").click()
@@ -440,7 +440,7 @@ def test_the_keys_come_first_on_a_small_store(cluster: ServedCluster, tls_node: 
     assert large.locator(titles).first.inner_text() == "Shards"
 
 
-@pytest.mark.may_log("403")
+@pytest.mark.may_log("status of 40")
 def test_a_server_with_tls_needs_a_login(tls_node: TlsNode, console: Any) -> None:
     page = ready(console(tls_node.address, ignore_https_errors=True))
     button = page.locator("#enter")
@@ -456,17 +456,22 @@ def test_a_server_with_tls_needs_a_login(tls_node: TlsNode, console: Any) -> Non
     [cookie] = page.context.cookies()
     assert (cookie["httpOnly"], cookie["secure"], cookie["sameSite"]) == (True, True, "Strict")
     page.locator("#g1").get_by_role("button", name="Remove…").click()
-    page.wait_for_selector('#plan-lines:has-text("from group 1 to nobody")')
-    dialog(page, "plan").get_by_role("button", name="Make the change").click()
-    page.wait_for_selector('#g1 .why:has-text("has left")')
+    page.wait_for_selector('#plan-wrong:has-text("this is the only group")')
+    assert dialog(page, "plan").get_by_role("button", name="Make the change").is_disabled()
+    act = """async ([path, asked]) => (await import("./requests.js")).post(path, asked).catch(String)"""
+    assert "the only group" in page.evaluate(act, ["act", {"kind": "leave", "gid": 1, "configuration": 1}])
+    page.evaluate(act, ["act", {"kind": "move", "shard": 0, "gid": 1, "configuration": 1}])
     [*_, record] = json.loads(tls_node.kv("audit", "--json"))["records"]
-    assert record["caller"] == "user:root" and "leave" in record["change"]
+    assert record["caller"] == "user:root" and "move" in record["change"]
     assert tls_node.secret not in tls_node.log("node")
 
 
 def test_a_certificate_of_an_administrator_needs_no_login(tls_node: TlsNode, console: Any) -> None:
     page = ready(console(tls_node.address, ignore_https_errors=True, client_certificates=[tls_node.certificate()]))
     page.wait_for_selector('#enter:has-text("Log out alice")')
+    tls_node.kv("put", "certified/1", "x")
+    assert show_keys(page, "certified/").count() == 1 and page.context.cookies() == []
+    assert page.get_by_role("button", name="Remove…").count() == 1
 
 
 def test_a_group_of_two_with_a_spare_loses_a_server(console: Any, tmp_path: Path) -> None:

@@ -395,3 +395,11 @@ def test_a_slow_transaction_names_the_key_of_a_busy_queue(env: Env) -> None:
         env.ask(KV_WRITE, write(key), 0.0, Outcomes(1, (DONE,)))
     env.ask(KV_WRITE, transact(Transaction((), tuple(Step("p", key) for key in keys))), 1.0, Outcomes(1, (DONE,)))
     assert env.slow("key") == [(keys[1],)]
+
+
+def test_a_queue_that_is_only_counted_now_and_then_is_not_hot(env: Env) -> None:
+    for _ in range(SAMPLES_MIN + 2):
+        env.ask(KV_READ, READS.encode(Read(("queue/{", "queue/{idle}/waiting/", "plain"), ANN)), 0, [DONE] * 3)
+        env.ask(KV_WRITE, write("queue/{busy}/value/1"), 0, [DONE])
+        env.clock.advance(1)
+    assert env.rates("hot_keys").keys() == {"plain", "queue/{busy}/"}

@@ -276,7 +276,7 @@ def test_keys_need_a_login_and_a_server_that_can_read_them(env: Env) -> None:
 
 def test_before_the_directories_are_open(env: Env) -> None:
     env.gate = None
-    facts = {"way_in": None, "name": None, "may_change": False, "shows_keys": False}
+    facts = {"way_in": None, "name": None, "may_change": False, "shows_keys": False, "is_starting": True}
     assert env.ask("me", method="GET")[1] == facts
     assert env.ask("login", {})[0] == 503
 

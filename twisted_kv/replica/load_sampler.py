@@ -26,6 +26,8 @@ BUDGET: Final = 100.0
 """The cost per second, in samples of a small request with one key."""
 SAMPLES_MIN: Final = 3
 """A key with fewer samples is not reported: under a uniform load, every sampled key would look hot."""
+MONITORING_RATE_MAX: Final = 10.0
+"""A queue that nobody writes is not hot below this many reads per second: consoles and scripts count its jobs."""
 REPORTED_MAX: Final = 20
 
 _Counts = dict[str, list[float]]
@@ -138,12 +140,17 @@ def _count(counts: _Counts, name: str, is_written: bool, weight: float) -> None:
     figures[2] += 1
 
 
+def _is_poll(name: str, reads_per_second: float) -> bool:
+    return name.startswith("queue/{") and reads_per_second < MONITORING_RATE_MAX
+
+
 def _busiest(parts: Sequence[_Counts], samples_min: int, seconds: float) -> list[tuple[str, dict[str, float]]]:
     totals: _Counts = {}
     for counts in parts:
         for name, figures in counts.items():
             totals[name] = [*map(sum, zip(totals[name], figures, strict=True))] if name in totals else figures
     found = [(name, reads, writes) for name, (reads, writes, samples) in totals.items() if samples >= samples_min]
+    found = [(name, reads, writes) for name, reads, writes in found if writes or not _is_poll(name, reads / seconds)]
     return [
         (name, {"reads_per_second": round(reads / seconds, 1), "writes_per_second": round(writes / seconds, 1)})
         for name, reads, writes in nlargest(REPORTED_MAX, found, key=lambda each: each[1] + each[2])

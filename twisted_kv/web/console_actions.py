@@ -55,9 +55,15 @@ async def plan(names: ControllerFunctions, wanted: Mapping[str, Any], report: Cl
         effect = with_warnings(plan_servers(servers, change), server_warnings(report, servers, change))
         return {"configuration": servers.num, "changes": effect["changes"], "lines": server_plan_lines(effect)}
     newest: Configuration = await names["query"](-1, timeout=CHANGE_TIMEOUT_SECONDS)
+    _check_a_group_remains(newest, change)
     found = with_warnings(plan_change(newest, change, report.groups), change_warnings(report, change, newest))
     lines = plan_lines(found)
     return {"configuration": newest.num, "changes": found["changes"], "lines": lines[:-1] or lines}
+
+
+def _check_a_group_remains(newest: Configuration, change: Move | Leave) -> None:
+    if isinstance(change, Leave) and newest.groups and newest.groups.keys() <= {*change.gids}:
+        raise BadRequest("this is the only group, and without it no key could be read or written: join another first")
 
 
 async def _plan_removal(names: ControllerFunctions, change: HostRemoval) -> dict[str, Any]:
@@ -122,6 +128,7 @@ async def make_change(names: ControllerFunctions, wanted: Mapping[str, Any]) -> 
     newest: Configuration = await names["query"](-1, timeout=CHANGE_TIMEOUT_SECONDS)
     if newest.num != planned_num:
         raise BadRequest(f"configuration {newest.num} was created meanwhile: make a new plan")
+    _check_a_group_remains(newest, change)
     if isinstance(change, Move):
         made = await names["move"](change.shard, change.gid, timeout=CHANGE_TIMEOUT_SECONDS)
     else:

@@ -89,7 +89,7 @@ class ConsoleApi:
 
     def _get_login(self, request: Request) -> HttpAnswer:
         gate = self._get_auth()
-        person = None if gate is None else self._find_login(gate, request)
+        person = None if gate is None else self._find_login(gate, request, renews=False)
         return _json_answer(
             {
                 "way_in": None if gate is None else gate.login_method(),
@@ -97,6 +97,7 @@ class ConsoleApi:
                 "may_change": gate is not None and person is not None and gate.may_change(person),
                 "shows_keys": gate is not None and gate.shows_keys,
             }
+            | ({"is_starting": True} if gate is None else {})
         )
 
     def _post_page(self, page: Callable[[ConsoleAuth, Request, dict[str, Any]], Any]) -> Page:
@@ -173,8 +174,12 @@ class ConsoleApi:
     async def _read_value(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
         return await read_value(self._key_functions(self._require_reader(gate, request).caller), asked)
 
-    async def _read_queues(self, gate: ConsoleAuth, request: Request, _: dict[str, Any]) -> dict[str, Any]:
-        return await read_queues(self._key_functions(self._require_reader(gate, request).caller))
+    async def _read_queues(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
+        """Return the queues. A poll does not renew the login, and its expiry is not logged as an access denial."""
+        is_poll = bool(asked.get("is_poll"))
+        if is_poll and self._find_login(gate, request, renews=False) is None:
+            return {"queues": None}
+        return await read_queues(self._key_functions(self._require_reader(gate, request, not is_poll).caller))
 
     async def _read_failed_jobs(self, gate: ConsoleAuth, request: Request, asked: dict[str, Any]) -> dict[str, Any]:
         caller = self._require_reader(gate, request).caller
@@ -185,14 +190,14 @@ class ConsoleApi:
 
     async def _read_activity(self, gate: ConsoleAuth, request: Any, _: dict[str, Any]) -> dict[str, Any]:
         """Return the activity. The page polls this, so an expired login is not logged as an access denial."""
-        person = gate.find(_token(request), request.channel.transport, renews=False)
+        person = self._find_login(gate, request, renews=False)
         if person is None or not gate.shows_keys or self._activity is None:
             return {"activity": None}
         gate.access.admit(person.caller)
         return {"activity": visible_to(await self._activity(), gate.access.users(), person.caller)}
 
-    def _require_reader(self, gate: ConsoleAuth, request: Request) -> Login:
-        person = self._require_login(gate, request)
+    def _require_reader(self, gate: ConsoleAuth, request: Request, renews: bool = True) -> Login:
+        person = self._require_login(gate, request, renews)
         if not gate.shows_keys:
             raise NotAuthorized("this server cannot read keys: use the console of a member of a group")
         return person
@@ -203,16 +208,16 @@ class ConsoleApi:
             raise NotAuthorized("only an administrator may do this, at a controller")
         return person
 
-    def _require_login(self, gate: ConsoleAuth, request: Request) -> Login:
-        person = self._find_login(gate, request)
+    def _require_login(self, gate: ConsoleAuth, request: Request, renews: bool = True) -> Login:
+        person = self._find_login(gate, request, renews)
         if person is None:
             gate.access.count_unknown()
             raise NotAuthorized("not logged in, or the login has expired")
         gate.access.admit(person.caller)
         return person
 
-    def _find_login(self, gate: ConsoleAuth, request: Any) -> Login | None:
-        return gate.find(_token(request), request.channel.transport)
+    def _find_login(self, gate: ConsoleAuth, request: Any, renews: bool) -> Login | None:
+        return gate.find(_token(request), request.channel.transport, renews)
 
 
 def origin_of(request: Request) -> str:

@@ -6,6 +6,7 @@ Keys arrive in Base64, because they can have 4,096 bytes and the header that car
 from __future__ import annotations
 
 import binascii
+import re
 from base64 import b64decode
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -23,6 +24,7 @@ from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.users import Users, missing_right_text, prefixes
+from twisted_kv.web import failed_jobs
 
 PAGE_KEYS: Final = 100
 PAGE_BYTES: Final = 16 * MIB
@@ -42,9 +44,9 @@ def key_functions(clerk: Clerk) -> KeyFunctions:
         "page": clerk.router.read_page,
         "entry": clerk.entry,
         "queues": lambda count_max, timeout: ensureDeferred(count_queues(clerk, count_max, timeout)),
-        "failed": lambda name, **options: clerk.queue(name).jobs("failed", **options),
-        "retry": lambda name, id, timeout: clerk.queue(name).retry(id, timeout=timeout),
-        "cancel": lambda name, id, timeout: clerk.queue(name).cancel(id, timeout=timeout),
+        "failed": lambda *page, **options: ensureDeferred(failed_jobs.read_page(clerk, *page, **options)),
+        "retry": lambda key, revision, timeout: ensureDeferred(failed_jobs.retry(clerk, key, revision, timeout)),
+        "cancel": lambda key, revision, timeout: ensureDeferred(failed_jobs.cancel(clerk, key, revision, timeout)),
     }
 
 
@@ -103,20 +105,30 @@ async def read_queues(functions: KeyFunctions) -> dict[str, Any]:
 async def read_failed_jobs(
     functions: KeyFunctions, users: Users, caller: str, asked: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the first failed ``jobs`` of the queue ``asked["queue"]``, ``has_more``, and ``may_change``."""
+    """Return a page of the failed ``jobs`` of the queue ``asked["queue"]``, ``next`` and ``may_change``.
+
+    ``asked["start"]`` is the previous page's ``next``, which is None at the end.
+    """
     name = _key(asked, "queue")
-    found = await functions["failed"](name, limit=FAILED_JOBS_MAX + 1, timeout=READ_TIMEOUT_SECONDS)
-    jobs = [msgspec.structs.asdict(job) | {"value": _show_value(job.value)} for job in found[:FAILED_JOBS_MAX]]
-    may_change = users.may_write(caller, queue_prefix("queue", name))
-    return {"jobs": jobs, "has_more": len(found) > len(jobs), "may_change": may_change}
+    found = await functions["failed"](name, _key(asked, "start"), FAILED_JOBS_MAX + 1, timeout=READ_TIMEOUT_SECONDS)
+    jobs = [
+        msgspec.structs.asdict(job.facts)
+        | {"id": job.id, "key": job.key, "revision": str(job.revision), "value": _show_value(job.value)}
+        for job in found[:FAILED_JOBS_MAX]
+        if job.value is not None
+    ]
+    following = found[-1].key if len(found) > FAILED_JOBS_MAX else None
+    return {"jobs": jobs, "next": following, "may_change": users.may_write(caller, queue_prefix("queue", name))}
 
 
 async def change_job(functions: KeyFunctions, asked: Mapping[str, Any]) -> dict[str, Any]:
-    """Retry or cancel the job ``asked["id"]`` of the queue ``asked["queue"]``, as ``asked["change"]`` says."""
+    """Retry or cancel the failed job with this ``key`` and ``revision``, as ``asked["change"]`` says."""
     if (change := asked.get("change")) not in ("retry", "cancel"):
         raise BadRequest("the change of a job must be retry or cancel")
-    if not await functions[change](_key(asked, "queue"), _key(asked, "id"), timeout=READ_TIMEOUT_SECONDS):
-        raise BadRequest("this job is no longer among the failed ones")
+    if not isinstance(revision := asked.get("revision"), str) or not re.fullmatch("[1-9][0-9]{0,18}", revision):
+        raise BadRequest("a job is changed only at the revision that was shown")
+    if not await functions[change](_key(asked, "key"), int(revision), timeout=READ_TIMEOUT_SECONDS):
+        raise BadRequest("this job was retried or removed after it was listed; nothing was changed")
     return {}
 
 

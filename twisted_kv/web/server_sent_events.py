@@ -106,5 +106,6 @@ class BrowserStream:
         self._watch.remove(self)
 
 
-NOT_READY: Final = PageResource(lambda _: HttpAnswer(b"the server has not opened its directories yet\n", 503))
+_WAITING: Final = b'this server is starting, or is a host that waits for "twisted-kv host init" or a join token\n'
+NOT_READY: Final = PageResource(lambda _: HttpAnswer(_WAITING, 503))
 FULL: Final = PageResource(lambda _: HttpAnswer(b"too many browsers are watching; try again later\n", 503))

@@ -1,6 +1,7 @@
 // Logs in a user, plans a change and makes it.
 
 import * as activity from "./activity.js";
+import * as failedJobs from "./failed_jobs.js";
 import * as groups from "./groups.js";
 import * as hosts from "./hosts.js";
 import * as keys from "./keys.js";
@@ -10,19 +11,34 @@ import * as servers from "./servers.js";
 import { byId, h, ownerName, setAttribute, setText } from "./formats_and_elements.js";
 import { post } from "./requests.js";
 
+const UNCONFIRMED_MS_MAX = 60_000;
+let confirmedAt = 0;
+let loginChecks = 0;
+let newestAnswer = 0;
 let login = { way_in: null, name: null, may_change: false, shows_keys: false };
 let plannedChange = null;
 let selectedShard = null;
 let plans = 0;
 
-/** Find out who is logged in, and update the buttons. */
+/** Find out who is logged in, and remove what only the previous user may see. This does not renew the login. */
 export async function fetchLogin() {
-  // While the server is away, the last login stays; the page shows that the connection is lost.
-  const answer = await fetch("me").catch(() => null);
-  if (answer?.ok) setLogin(await answer.json());
+  const number = (loginChecks += 1);
+  const next = await fetch("me").then((answer) => (answer.ok ? answer.json() : null)).catch(() => null);
+  if (next && number > newestAnswer) {
+    newestAnswer = number;
+    confirmedAt = Date.now();
+    setLogin({ ...next, has_ended: next.name === null && (login.name !== null || Boolean(login.has_ended)) });
+  }
+}
+
+/** While the server is away, the login stays only briefly, because it may have ended there. */
+export function checkLogin() {
+  if (login.name !== null && Date.now() - confirmedAt > UNCONFIRMED_MS_MAX) setLogin({ ...login, name: null, may_change: false, has_ended: false });
+  fetchLogin();
 }
 
 function setLogin(next) {
+  if (JSON.stringify(next) === JSON.stringify(login)) return;
   login = next;
   const button = byId("enter");
   button.hidden = login.way_in === null && login.name === null;
@@ -102,6 +118,7 @@ async function logIn(event) {
 async function toggleLogin() {
   if (login.name !== null) {
     await post("logout", {});
+    setLogin({ ...login, name: null, may_change: false, has_ended: false });
     return fetchLogin();
   }
   const open = login.way_in === "press";
@@ -121,6 +138,8 @@ export function start() {
   byId("enter").addEventListener("click", toggleLogin);
   byId("login").addEventListener("submit", logIn);
   byId("doit").addEventListener("submit", act);
+  // The dialog can open under the pointer, between the two clicks of a double click.
+  byId("plan-do").addEventListener("click", (event) => event.detail > 1 && event.preventDefault());
   for (const button of document.querySelectorAll("[data-close]")) button.addEventListener("click", () => button.closest("dialog").close());
   byId("mover").addEventListener("submit", (event) => {
     event.preventDefault();
@@ -135,5 +154,6 @@ export function start() {
   keys.start(fetchLogin);
   queues.start(fetchLogin);
   servers.start(plan);
+  failedJobs.start();
   fetchLogin();
 }

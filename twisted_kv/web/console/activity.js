@@ -1,8 +1,8 @@
 // Shows the hottest keys and the busiest users. Names need a login, so they are polled instead of being sent as events.
 
 import * as slow from "./slow_requests.js";
-import { byId, formatRate, formatUser, h, setTable, setText } from "./formats_and_elements.js";
-import { visible, whyClosed } from "./keys.js";
+import { byId, formatRate, formatUser, h, setTable, setText, visible } from "./formats_and_elements.js";
+import { whyClosed } from "./keys.js";
 import { post } from "./requests.js";
 
 const REFRESH_MS = 2000;
@@ -28,7 +28,7 @@ async function refresh(own) {
 }
 
 function noteFor(activity) {
-  if (!activity) return "Your login has expired. Reload the page to log in again.";
+  if (!activity) return "Your login has ended.";
   const missing = activity.unmeasured.length ? ` No data from group ${activity.unmeasured.join(", ")}: the leader is too old or did not respond.` : "";
   return (activity.hot_keys.length ? "Estimated from samples of the last 10 seconds." : "No key that you can read is hot.") + missing;
 }

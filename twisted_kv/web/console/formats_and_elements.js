@@ -1,20 +1,32 @@
-// Formats numbers, and makes elements whose content is always text, never markup.
+// Formats numbers, and makes elements whose content is always text, never markup or invisible characters.
 
 const SVG = "http://www.w3.org/2000/svg";
 const UNKNOWN = "–";
+// Control characters, and characters that are invisible or change the direction of the text around them.
+const CONTROLS = /([\p{Cc}\p{Cf}\p{Zl}\p{Zp}]+)/gu;
+const CONTROLS_IN_LINES = /((?:(?![\n\t])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}])+)/gu;
+const ESCAPES = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };
+
+const escape = (controls) => Array.from(controls, (each) => ESCAPES[each] ?? `\\u{${each.codePointAt(0).toString(16)}}`).join("");
+const escaped = (child) => (typeof child === "string" ? child.replace(CONTROLS_IN_LINES, escape) : child);
+
+/** Return the text as nodes, with highlighted escapes for its control characters. ``keepsLines`` keeps newlines and tabs. */
+export function visible(text, keepsLines = false) {
+  return text.split(keepsLines ? CONTROLS_IN_LINES : CONTROLS).map((part, index) => (index % 2 ? h("span", { class: "control" }, escape(part)) : part));
+}
 
 /** Return a new element. Children are elements or text; attributes that are null are left out. */
 export function h(tag, attributes = {}, ...children) {
   const made = document.createElement(tag);
-  for (const [name, value] of Object.entries(attributes)) if (value !== null) made.setAttribute(name, value);
-  made.append(...children);
+  for (const [name, value] of Object.entries(attributes)) if (value !== null) made.setAttribute(name, escaped(value));
+  made.append(...children.map(escaped));
   return made;
 }
 
 export function makeSvg(tag, attributes, ...children) {
   const made = document.createElementNS(SVG, tag);
   for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
-  made.append(...children);
+  made.append(...children.map(escaped));
   return made;
 }
 
@@ -28,7 +40,7 @@ export function setTable(container, heads, rows) {
 
 /** Set a text only if it differs: otherwise a selection would be lost, and a screen reader would start again. */
 export function setText(element, text) {
-  if (element.textContent !== text) element.textContent = text;
+  if (element.textContent !== escaped(text)) element.textContent = escaped(text);
 }
 
 export function setAttribute(element, name, value) {
@@ -49,9 +61,9 @@ export function formatRate(number) {
 
 export function formatBytes(number) {
   if (number === null || number === undefined) return UNKNOWN;
-  const units = ["B", "kB", "MB", "GB", "TB"];
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   let unit = 0;
-  while (number >= 1000 && unit < units.length - 1) [number, unit] = [number / 1000, unit + 1];
+  while (number >= 1024 && unit < units.length - 1) [number, unit] = [number / 1024, unit + 1];
   return `${unit && number < 100 ? number.toFixed(1) : Math.round(number)} ${units[unit]}`;
 }
 

@@ -1,12 +1,10 @@
 // Shows the keys with a prefix, page by page, and the value of a selected one.
 
-import { byId, formatBytes, formatDuration, formatInteger, h, setText } from "./formats_and_elements.js";
+import { byId, formatBytes, formatDuration, formatInteger, h, setText, visible } from "./formats_and_elements.js";
 import { post } from "./requests.js";
 
 const HEADS = [["name", "key"], ["num", "size"], ["num", "revision"], ["num", "expires in"], ["num wide", "lease"]];
 const KEY_BYTES_MAX = 4096;
-// Control characters, and characters that are invisible or change the direction of the text around them.
-const CONTROLS = /([\p{Cc}\p{Cf}\p{Zl}\p{Zp}]+)/u;
 let shown = { prefix: "", next: null, count: 0 };
 let requests = 0;
 let reader = null;
@@ -15,7 +13,10 @@ let fetchLogin = null;
 /** Set who is logged in, as the server says. */
 export function setLogin(login) {
   const may = login.shows_keys && login.name !== null;
-  if (reader !== login.name) clear();
+  if (reader !== login.name) {
+    clear();
+    byId("prefix").value = "";
+  }
   reader = login.name;
   byId("keys-form").hidden = !may;
   byId("keys-closed").hidden = may;
@@ -24,9 +25,10 @@ export function setLogin(login) {
 
 /** Return why the keys or the queues are not shown. */
 export function whyClosed(login, things) {
+  if (login.is_starting) return `This server cannot show ${things} yet.`;
   if (login.way_in === null) return `This server hides ${things} because it has no login and other machines can reach it.`;
   if (!login.shows_keys) return `Controllers cannot read ${things}. Use a group member's console.`;
-  return login.way_in === "press" ? `Enable access to see ${things}.` : `Log in to see ${things}.`;
+  return `${login.has_ended ? "Your login has ended. " : ""}${login.way_in === "press" ? "Enable access" : "Log in"} to see ${things}.`;
 }
 
 function clear() {
@@ -38,12 +40,6 @@ function clear() {
 /** Encode a key for a request. */
 export function encode(text) {
   return btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
-}
-
-/** Return the text as nodes; control characters are shown as escapes. */
-export function visible(text) {
-  const escape = (character) => ({ "\n": "\\n", "\r": "\\r", "\t": "\\t" })[character] ?? `\\u{${character.codePointAt(0).toString(16)}}`;
-  return text.split(CONTROLS).map((part, index) => (index % 2 ? h("span", { class: "control" }, Array.from(part, escape).join("")) : part));
 }
 
 function fail(text) {
@@ -135,7 +131,7 @@ export function describe(value) {
   if (value.size === null) return [h("p", { class: "empty" }, "This key no longer exists.")];
   const kind = value.text === undefined ? "bytes, in hexadecimal" : "text";
   const note = `${formatBytes(value.size)} of ${kind}${value.is_cut ? "; truncated" : ""}`;
-  return [h("p", { class: "soft" }, note), ...(value.size ? [h("pre", { tabindex: "0", "aria-label": "Value" }, value.text ?? value.hex)] : [])];
+  return [h("p", { class: "soft" }, note), ...(value.size ? [h("pre", { tabindex: "0", "aria-label": "Value" }, ...visible(value.text ?? value.hex, true))] : [])];
 }
 
 /** ``onError`` finds out who is logged in. */

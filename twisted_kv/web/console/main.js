@@ -15,11 +15,13 @@ import { byId, formatBytes, formatInteger, formatRate, h, setAttribute, setText 
 const TICKS_MISSED_MS = 8000;
 const SAMPLE_STALE_MS = 10000;
 const RETRY_MS = 2000;
+const LOGIN_CHECK_MS = 3000;
 const data = { quotas: [] };
 let state = "wait";
 let lastMessageAt = 0;
 let lastSampleAt = 0;
 let source = null;
+let refusal = "";
 
 function connect() {
   source?.close();
@@ -27,9 +29,17 @@ function connect() {
   source.addEventListener("picture", (event) => receive(JSON.parse(event.data)));
   source.addEventListener("tick", () => ((lastMessageAt = performance.now()), updateState()));
   source.addEventListener("error", () => {
-    setState("lost");
-    if (source.readyState === EventSource.CLOSED) setTimeout(connect, RETRY_MS);
+    if (source.readyState === EventSource.CLOSED) explainRefusal().then(() => setTimeout(connect, RETRY_MS));
+    else setState("lost");
   });
+}
+
+/** Show why the server has rejected the event stream, which an EventSource does not reveal. */
+async function explainRefusal() {
+  const answer = await fetch("events").catch(() => null);
+  if (answer?.ok) return answer.body.cancel();
+  refusal = (await answer?.text().catch(() => "")) ?? "";
+  setState(refusal && [421, 503].includes(answer.status) ? "refused" : "lost");
 }
 
 function receive(parts) {
@@ -80,7 +90,9 @@ function hasProblem(groupList) {
 
 function drawFigures(cluster, groupList) {
   const listedGroups = groupList.filter((group) => group.group !== "controller" && group.listed);
-  const sum = (name) => listedGroups.reduce((total, group) => (group[name] === null ? total : total + group[name]), 0);
+  // When the last group has left, it still has the keys.
+  const holders = listedGroups.length ? listedGroups : groupList.filter((group) => group.group !== "controller");
+  const sum = (name) => holders.reduce((total, group) => (group[name] === null ? total : total + group[name]), 0);
   const members = groupList.flatMap((group) => group.members);
   const up = members.filter((line) => line.role !== "silent").length;
   const lines = [
@@ -120,7 +132,7 @@ function drawProblems(cluster, groupList, here) {
 /** Derive from the age of the data whether it is live, stale or lost. */
 function updateState() {
   const now = performance.now();
-  if (state === "lost" && now - lastMessageAt > 500) return;
+  if (["lost", "refused"].includes(state) && now - lastMessageAt > 500) return;
   if (!data.cluster) return setState(data.trouble ? "stale" : "wait");
   if (now - lastMessageAt > TICKS_MISSED_MS) return setState("lost");
   setState(data.trouble || now - lastSampleAt > SAMPLE_STALE_MS ? "stale" : "live");
@@ -134,6 +146,7 @@ function setState(next) {
     wait: ["connecting", ""],
     live: ["live", ""],
     stale: ["stale", (data.trouble ? `This server cannot collect the cluster status: ${data.trouble}.` : "The cluster status is taking a long time to collect.") + old],
+    refused: ["waiting", `No status yet: ${refusal.trim()}.${old}`],
     lost: ["connection lost", `This server is not responding; retrying.${old}`],
   };
   setAttribute(byId("live"), "data-state", state);
@@ -164,4 +177,5 @@ function theme() {
 theme();
 actions.start();
 setInterval(updateState, 1000);
+setInterval(actions.checkLogin, LOGIN_CHECK_MS);
 connect();

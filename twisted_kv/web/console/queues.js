@@ -1,8 +1,8 @@
 // Shows the queues with their counts, and reads them again every few seconds until the user hides them.
 
 import * as failedJobs from "./failed_jobs.js";
-import { byId, formatDuration, formatInteger, h, setText } from "./formats_and_elements.js";
-import { visible, whyClosed } from "./keys.js";
+import { byId, formatDuration, formatInteger, h, setText, visible } from "./formats_and_elements.js";
+import { whyClosed } from "./keys.js";
 import { post } from "./requests.js";
 
 const STATES = ["waiting", "running", "delayed", "failed"];
@@ -35,19 +35,19 @@ function say(text) {
   byId("queues-note").hidden = !text;
 }
 
-async function refresh(own) {
+async function refresh(own, isPoll = false) {
   if (own !== shown) return;
-  const { answer, error } = await post("queues", {}).then((answer) => ({ answer }), (error) => ({ error }));
+  const { answer, error } = await post("queues", { is_poll: isPoll }).then((answer) => ({ answer }), (error) => ({ error }));
   if (own !== shown) return;
   const focused = document.activeElement.closest("#queues button")?.title;
-  byId("queues").replaceChildren(...(answer?.queues.length ? [makeTable(answer.queues)] : []));
+  byId("queues").replaceChildren(...(answer?.queues?.length ? [makeTable(answer.queues)] : []));
   [...byId("queues").querySelectorAll("button")].find((button) => button.title === focused)?.focus();
   setText(byId("queues-wrong"), error?.message ?? "");
   byId("queues-wrong").hidden = !error;
-  if (error) await fetchLogin(); // the login may have expired
+  if (!answer?.queues) await fetchLogin(); // the login may have expired
   else if (answer.has_more) say(`Showing the first ${answer.queues.length} queues. "twisted-kv queue list" lists them all.`);
   else say(answer.queues.length ? null : "There are no queues that you can read.");
-  setTimeout(refresh, REFRESH_MS, own);
+  setTimeout(refresh, REFRESH_MS, own, true);
 }
 
 function makeTable(queues) {

@@ -1,7 +1,6 @@
 // Draws the table of slow requests. Events contain no users or keys; after a login, activity.js supplies them.
 
-import { byId, formatInteger, formatMs, formatTime, formatUser, h, setTable, setText } from "./formats_and_elements.js";
-import { visible } from "./keys.js";
+import { byId, formatInteger, formatMs, formatTime, formatUser, h, setTable, setText, visible } from "./formats_and_elements.js";
 
 const HEADS = [["", "at"], ["", "group"], ["name", "request"], ["num", "took"]];
 let unnamed = [];
