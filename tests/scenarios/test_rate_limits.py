@@ -218,6 +218,38 @@ def test_a_throttled_clerk_does_not_keep_resending_its_backlog(
     assert 60 - len(errors) >= 8, "the allowance must still be used"
 
 
+def test_a_large_throttled_write_is_not_resent_shortly_before_its_deadline(
+    shared: Shared, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A request that is still being uploaded at the deadline would leave the outcome unknown."""
+    sent_at, attempt, began = [], LeaderClient.attempt, shared.cluster.now
+
+    def record(self: LeaderClient, verb: str, body: bytes, *rest: Any) -> Any:
+        sent_at.extend([shared.cluster.now - began] * (len(body) >> 19))
+        return attempt(self, verb, body, *rest)
+
+    monkeypatch.setattr(LeaderClient, "attempt", record)
+    puts = DeferredList([shared.shop.put(f"{{tag}}/{n}", "x" * (1 << 19)) for n in range(25)], consumeErrors=True)
+    assert {type(result.value) for is_done, result in shared.run(puts) if not is_done} == {Overloaded}
+    assert 5 < max(sent_at) < 8.5 and len(sent_at) < 50
+
+
+@pytest.mark.parametrize("rate", [1500, 4000])
+def test_a_large_read_that_makes_progress_names_the_rate_limit(shared: Shared, rate: int) -> None:
+    keys = [f"{{tag}}/image{number}" for number in range(30)]
+    shared.run(shared.api.put_many(dict.fromkeys(keys, "x" * 1_000_000)))
+    shared.set_rate(rate)
+    for timeout in (0.6, 0.65, 0.7):
+        with pytest.raises(Overloaded, match="rate limit"):
+            shared.run(shared.shop.get_many(keys, timeout=timeout))
+
+
+def test_idle_workers_of_a_partitioned_queue_leave_most_of_the_rate(shared: Shared) -> None:
+    shared.run(shared.api.queue("jobs", partitions=32).count())
+    queue = shared.shop.queue("jobs")
+    assert shared.seconds(lambda: queue.next(wait=0), 20) < 1
+
+
 def test_each_group_has_its_own_allowance(two_groups: Shared) -> None:
     keys = [f"key{number}" for number in range(2 * RATE)]
     assert 3.5 < two_groups.seconds(lambda: two_groups.shop.put_many(dict.fromkeys(keys, "x")), 6) < 6

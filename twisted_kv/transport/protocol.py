@@ -248,7 +248,7 @@ OPENED_LEVEL: Final = 5
 """The highest feature level of the older versions, whose clients read it from ``Outcomes.level``."""
 
 
-class Outcomes(msgspec.Struct, frozen=True, array_like=True, tag="oc"):
+class Outcomes(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="oc"):
     """The results of a request: one Outcome per operation, key or shard, in request order.
 
     Attributes:
@@ -257,6 +257,7 @@ class Outcomes(msgspec.Struct, frozen=True, array_like=True, tag="oc"):
         servers_num: a number that increases when the group learns of a new configuration or new controllers, or 0 if
             this answer omits it.
         feature_level: the group's feature level, or 0 from servers that do not send it.
+        was_throttled: whether the request has waited for its user's rate limit.
     """
 
     node: int
@@ -264,6 +265,7 @@ class Outcomes(msgspec.Struct, frozen=True, array_like=True, tag="oc"):
     level: int = 0
     servers_num: int = 0
     feature_level: int = 0
+    was_throttled: bool = False
 
 
 class PresentControllers(msgspec.Struct, frozen=True, array_like=True, tag="pc"):

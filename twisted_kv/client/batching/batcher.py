@@ -26,7 +26,9 @@ from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import (
     MAYBE_EXECUTED,
     RATE_LIMITED,
+    RATE_LIMITED_SECONDS,
     NoAnswer,
+    NotReached,
     busy_retry_after,
     failure_text,
     outcome_unknown,
@@ -43,7 +45,7 @@ from twisted_kv.state_machine.group.extents import count_many_steps
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
-from twisted_kv.transport.protocol import KV_READ, KV_WAIT, ErrorAnswer, Outcomes
+from twisted_kv.transport.protocol import KV_WAIT, ErrorAnswer, Outcomes
 
 BATCH_CALLS_MAX: Final = 128
 """Several smaller batches keep client, leader and followers busy at the same time."""
@@ -347,18 +349,24 @@ class Batcher(ABC):
     def _make_request(self, verb: str, body: bytes, calls: list[Call]) -> Request:
         """Return a request for these calls."""
 
+        def retry(some: Sequence[Call], failure: str, maybe_executed: bool) -> None:
+            if self._leader.is_throttling:  # the request that happens to be last must not hide why the time is up
+                self._retry(some, RATE_LIMITED, maybe_executed, RATE_LIMITED_SECONDS)
+            else:
+                self._retry(some, failure, maybe_executed)
+
         def on_results(outcomes: Sequence[Outcome]) -> None:
             self._on_results(calls, outcomes)
             # Calls without a result in the answer were executed too. A retry with the same IDs returns the result.
-            self._retry(calls[len(outcomes) :], "the answer was too long", maybe_executed=True)
+            if rest := calls[len(outcomes) :]:
+                retry(rest, "the answer was too long", maybe_executed=True)
 
         def on_rejected(answer: ErrorAnswer) -> None:
             self._on_rejected(calls, answer)
 
         def on_retry(answer: Any) -> None:
-            # The last attempt of a throttled read times out at the leader, which must not hide why it has waited.
-            if type(answer) is NoAnswer and verb == KV_READ and calls[0].last_failure == RATE_LIMITED:
-                self._retry(calls, RATE_LIMITED, retry_after=calls[0].retry_after)
+            if type(answer) is NoAnswer or type(answer) is NotReached:
+                retry(calls, answer.text, type(answer) is NoAnswer)
             else:
                 self._retry(calls, failure_text(answer), isinstance(answer, MAYBE_EXECUTED), busy_retry_after(answer))
 

@@ -154,7 +154,7 @@ class Call:
         retry_after: ``retry_after`` of the last answer if a server was overloaded, else None.
         redirected: whether the call has gone to another group since its last backoff.
         waits: how often it has waited for a group that can execute it.
-        work_seconds: how long its next attempt will take, if its last one was aborted. Otherwise 0.
+        work_seconds: how long its next attempt will take, if its last one was aborted or throttled. Otherwise 0.
         batch_calls_max: the maximum size of a batch that contains this call.
         estimator: queue estimator of the group for which it waits.
     """

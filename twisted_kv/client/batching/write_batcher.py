@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from math import inf
 from typing import Any, ClassVar, Final, cast
 
 from twisted.internet.interfaces import IReactorTime
@@ -24,7 +25,7 @@ from twisted_kv.client.routing.failed_attempts import (
     outcome_unknown,
 )
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import MIB
+from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import by_name
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.abort_reasons import AbortKind, parse_abort
@@ -55,6 +56,11 @@ SERIAL_CALLS_MAX: Final = 16
 THROTTLED_BYTES_MAX: Final = 1 * MIB
 """While this much waits at the leader for the user's rate limit, further writes are deferred. Each long poll resends
 its calls, so a long backlog would otherwise flood the leader."""
+UPLOAD_BYTES_MIN: Final = 32 * KIB
+UPLOAD_SHARE: Final = 1 / 8
+"""Resending a larger write than UPLOAD_BYTES_MIN is assumed to take this share of its timeout."""
+UPLOAD_POLL_SECONDS: Final = 0.75
+"""Such a write makes short polls, because it occupies one of the leader's upload slots meanwhile (transport/chunks)."""
 
 
 class WriteBatcher(Batcher):
@@ -70,8 +76,10 @@ class WriteBatcher(Batcher):
         super().__init__(router, gid, leader, clock)
         self._sessions_to_open: list[Session] = []
         self._opened_count = 0
-        # The writes that wait here for the user's rate limit, and the size of those that wait at the leader.
+        # The writes that wait here for the user's rate limit. For those that wait at the leader, the start of each
+        # one's long poll, and their total size.
         self._deferred: deque[Call] = deque()
+        self._polled: dict[Call, float] = {}
         self._throttled_bytes = 0
         # Runs after the leader had no room for a throttled write.
         self._pause = Timer(clock)
@@ -93,6 +101,8 @@ class WriteBatcher(Batcher):
                 self._lease_changes.append(call)
             elif not call.settled:
                 self._defer(call)
+        if self._bytes_in_flight >= THROTTLED_BYTES_MAX and self._leader.is_throttling and not self._lease_changes:
+            return None  # more would only be rejected, and would delay the answers to the others
         calls = [] if self._sessions_to_open else self._take_batch()
         if calls:
             return self._make_request(KV_WRITE, self._encode(calls), calls)
@@ -101,19 +111,43 @@ class WriteBatcher(Batcher):
     def _defer(self, call: Call) -> None:
         """Keep a write until there is room at the leader. It counts as waiting, so that it cannot block its session."""
         call.last_failure, call.retry_after = RATE_LIMITED, RATE_LIMITED_SECONDS
+        self._allow_for_upload(call)
         self._deferred.append(call)
         if not call.has_waited:
             call.mark_waited()
 
-    def _wait_for_rate_limit(self, calls: list[Call]) -> None:
-        if (poll := self._long_poll(calls, RATE_LIMITED, "write", self._encode, RATE_LIMITED_SECONDS)) is not None:
-            size = sum([call.size for call in calls])
-            self._throttled_bytes += size
-            poll.addCallback(lambda _: self._resume(size))
+    def _allow_for_upload(self, call: Call) -> None:
+        """Make a large throttled write give up early, because its outcome is unknown while a poll is resending it.
 
-    def _resume(self, ended_bytes: int = 0) -> None:
+        A poll takes longer if its upload has to wait for those of other clients.
+        """
+        if call.size > UPLOAD_BYTES_MIN:
+            poll_seconds = self._clock.seconds() - self._polled.get(call, inf)
+            call.work_seconds = max(call.work_seconds, UPLOAD_SHARE * call.timeout, poll_seconds)
+            call.poll_seconds_max = min(call.poll_seconds_max, UPLOAD_POLL_SECONDS)
+
+    def _wait_for_rate_limit(self, throttled: list[Call]) -> None:
+        """Let throttled writes wait at the leader. Defer those for which there is no room there, or no time."""
+        self._leader.note_throttled()
+        now, has_room, calls = self._clock.seconds(), self._throttled_bytes < THROTTLED_BYTES_MAX, list[Call]()
+        for call in throttled:
+            self._allow_for_upload(call)
+            is_late = call.work_seconds and call.is_too_late_to_retry(now)
+            if call.maybe_executed or (not is_late and (has_room or call in self._polled)):
+                calls.append(call)
+            else:
+                self._defer(call)
+        if (poll := self._long_poll(calls, RATE_LIMITED, "write", self._encode, RATE_LIMITED_SECONDS)) is not None:
+            self._throttled_bytes += sum([call.size for call in calls])
+            self._polled |= dict.fromkeys(calls, now)
+            poll.addCallback(lambda _: self._resume(calls, now))
+
+    def _resume(self, ended: Sequence[Call] = (), began: float = 0.0) -> None:
         """Queue the deferred writes for which there is room, or all of them if no long poll is left to trigger this."""
-        self._throttled_bytes -= ended_bytes
+        self._throttled_bytes -= sum([call.size for call in ended])
+        for call in ended:
+            if self._polled.get(call) == began:  # otherwise its next poll has started
+                del self._polled[call]
         calls: list[Call] = []
         room = 0 if self._pause.is_running else THROTTLED_BYTES_MAX - self._throttled_bytes
         while self._deferred and room > 0:
@@ -189,6 +223,7 @@ class WriteBatcher(Batcher):
     def _on_error(self, call: Call, outcome: ErrorOutcome) -> None:
         """Retry a call that was aborted or met an overloaded shard. Otherwise fail it."""
         if outcome == TOO_MANY_THROTTLED and not self._stopped:
+            self._leader.note_throttled()
             if not self._pause.is_running:
                 self._pause.start(RATE_LIMITED_SECONDS, self._resume)
             self._defer(call)

@@ -29,6 +29,7 @@ from twisted_kv.client.batching.pending_calls import ENTRY, READ, plain_text
 from twisted_kv.client.calls.leases import Seconds, to_ms
 from twisted_kv.client.calls.router import BulkWindow, Router
 from twisted_kv.client.calls.transactions import Delete, Put
+from twisted_kv.client.routing.failed_attempts import RATE_LIMITED, RATE_LIMITED_SECONDS
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB, MIB
@@ -44,7 +45,7 @@ from twisted_kv.errors import (
     by_name,
     reason_of,
 )
-from twisted_kv.scheduling.budget import poll_seconds, request_seconds
+from twisted_kv.scheduling.budget import poll_seconds
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import READS, Done, Read
@@ -55,7 +56,7 @@ from twisted_kv.state_machine.operations import DELETE, PUT, check_key, validate
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Batch, Value
 from twisted_kv.state_machine.transactions import steps_max
-from twisted_kv.transport.protocol import KV_READ, Busy, Outcomes
+from twisted_kv.transport.protocol import KV_READ, Outcomes
 
 ROUND_KEYS = 16_000
 """Limits how long splitting a round blocks the client's reactor. It is not Final because tests use small rounds."""
@@ -473,15 +474,9 @@ async def read_many(
     async def read(request: tuple[LeaderClient | None, Sequence[str]]) -> None:
         leader, wanted = request
         deadline = router.deadline_after(timeout)
-        throttled: KVError | None = None
         if leader is not None and leader.leader_known and not errors:
             body = READS.encode(Read(tuple(wanted), router.caller, router.cluster, as_entries))
-            began = router.clock.seconds()
             answer = await leader.attempt(KV_READ, body, router.seconds_until(deadline))
-            if isinstance(answer, Busy) and answer.is_throttled:
-                now = router.clock.seconds()
-                if request_seconds(deadline, now) <= now - began:  # the leader may hold the retry past the deadline
-                    throttled = leader.last_error(answer, False)
             outcomes = zip(wanted, answer.outcomes if isinstance(answer, Outcomes) else (), strict=False)
             values = {key: outcome.value for key, outcome in outcomes if type(outcome) is Done}
             found.update(values)
@@ -492,7 +487,9 @@ async def read_many(
                 results = await wait_for_all([router.begin(verb, key, None, None, seconds) for key in wanted])
                 found.update(zip(wanted, results, strict=True))
             except KVError as error:
-                errors.append(throttled if throttled and type(error) is Unavailable else error)
+                if type(error) is Unavailable and leader is not None and leader.is_throttling:
+                    error = Overloaded(f"the call timed out; {RATE_LIMITED}", RATE_LIMITED_SECONDS)
+                errors.append(error)
 
     for first in range(0, len(keys), ROUND_KEYS):
         count = await router.count_shards(router.deadline_after(timeout))

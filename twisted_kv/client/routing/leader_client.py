@@ -69,6 +69,8 @@ from twisted_kv.transport.protocol import (
     cluster_of,
 )
 
+THROTTLED_SECONDS: Final = 5.0
+"""For this long after a request has waited for the rate limit, that limit is taken as the cause of timeouts."""
 ADDED_ENDPOINTS_MAX: Final = 16
 """Beyond this number, added servers that are no longer listed are forgotten, oldest first.
 
@@ -149,6 +151,7 @@ class LeaderClient:
         self._retry_at = 0.0
         self._interruptions = 0
         self._closed = self._is_used = False
+        self._throttled_at = -inf
         self.monitor = LeaderMonitor(
             clock, random, network, self._answer_due, self._bytes_in_flight, self._on_route, on_failing, extra_seconds
         )
@@ -283,6 +286,15 @@ class LeaderClient:
             throttled = answer if kind is Busy and answer.is_throttled else None
             await self.sleep(self.retry_delay())
 
+    @property
+    def is_throttling(self) -> bool:
+        """Whether the leader has recently delayed a request because of the user's rate limit."""
+        return self._clock.seconds() < self._throttled_at + THROTTLED_SECONDS
+
+    def note_throttled(self) -> None:
+        """Record that the leader has delayed a request because of the user's rate limit."""
+        self._throttled_at = self._clock.seconds()
+
     def can_retry(self, deadline: float) -> bool:
         """Return whether there is time for another attempt."""
         return not self.is_retired and request_seconds(deadline, self._clock.seconds()) > self.retry_delay()
@@ -404,7 +416,9 @@ class LeaderClient:
         answer = self._read_answer(decode_answer(result, route.server.endpoint), route)
         kind = type(answer)
         if kind is Busy and answer.leads:
-            if not answer.is_throttled:  # a backoff would also delay lease renewals
+            if answer.is_throttled:  # a backoff would also delay lease renewals
+                self.note_throttled()
+            else:
                 self._on_busy(answer)
             monitor.on_executed(route, attempt.sent_at)
         elif isinstance(result, Failure) and self._clock.seconds() >= attempt.deadline:
@@ -419,6 +433,8 @@ class LeaderClient:
         elif kind is not ErrorAnswer:
             if kind is Outcomes:
                 self.feature_level = answer.feature_level
+                if answer.was_throttled:
+                    self.note_throttled()
             self._busy_answers = 0
             monitor.on_executed(route, attempt.sent_at)
         return answer

@@ -291,7 +291,7 @@ class RateLimits:
         if not self._is_leader():
             return await request.execute(request.body)
         began = self._clock.seconds()
-        if not allowance.is_available:
+        if is_throttled := not allowance.is_available:
             self._count_throttled(request.user, allowance)
             seconds = WAIT_SECONDS if request.poll is None else limit_poll(request.poll.seconds)
             if is_full := allowance.is_full:  # pause here, because a client's backoff would also delay its renewals
@@ -307,6 +307,8 @@ class RateLimits:
         else:
             unused = cost if isinstance(answer, Busy | NotLeading | WrongGroup) else 0
         allowance.charge(returned(answer) + len(encoded) // UNIT_BYTES - unused)
+        if is_throttled and type(answer) is Outcomes:
+            return ANSWERS.encode(replace(answer, was_throttled=True))
         return encoded
 
     async def _write(self, request: _LimitedRequest, allowance: Allowance, write: Write) -> bytes:

@@ -1,6 +1,7 @@
 """Computes what a request costs against its user's rate limit (rate_limits).
 
 Each key that a call names, or that a range read returns, costs 1. So does each UNIT_BYTES of a request or an answer.
+A step that only counts a range visits no keys, and costs only its bytes. Idle workers send many such steps.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ from twisted_kv.state_machine.transactions import (
     READ_STEP,
     TRANSACTION_RESULTS,
     TRANSACTION_VERBS,
+    Condition,
+    Step,
     Transaction,
 )
 
@@ -109,9 +112,14 @@ def with_small_pages(query: ScanQuery, rate: int) -> ScanQuery:
 
 def _count_keys(transaction: Any) -> int:
     try:
-        return max(1, len({part.key for part in _SMALL_TRANSACTIONS.decode(transaction).parts()}))
+        parts = _SMALL_TRANSACTIONS.decode(transaction).parts()
+        return max(1, len({part.key for part in parts if not _only_counts(part)}))
     except Malformed, RecursionError:
         return max(1, count_many_steps(transaction))
+
+
+def _only_counts(part: Condition | Step) -> bool:
+    return isinstance(part, Step) and part.verb == READ_STEP and part.end is not None and part.keys_max == 0
 
 
 def _count_entries(transaction: Transaction, succeeded: bool, results: Sequence[Any]) -> int:
