@@ -98,6 +98,21 @@ def test_a_mistake_is_explained(kv, words, text):
     assert status and text in errors
 
 
+def test_the_size_can_be_changed_alone(kv):
+    kv("quota", "set", "pages", "--prefix", "shop/cache/", "--memory", "1M", "--evict")
+    assert kv("quota", "set", "pages", "--memory", "2M")[0] == 0
+    [quota] = json.loads(kv("quota", "list", "--json")[1])["quotas"]
+    assert (quota["prefixes"], quota["memory"], quota["evict"]) == (["shop/cache/"], 2 << 20, True)
+    status, _, errors = kv("quota", "set", "pages", "--memory", "5K")
+    assert status and "deletes about 15.0 KiB of them now" in errors
+
+
+def test_no_example_makes_a_whole_redis_database_a_cache(kv):
+    """The manual keeps sessions and locks in Redis databases."""
+    caches = [line for line in kv("quota", "set", "--help")[1].splitlines() if line.endswith(" --evict")]
+    assert caches and not any("--redis-db" in line for line in caches)
+
+
 def test_an_immediate_eviction_must_be_confirmed(cluster, kv):
     kv("quota", "set", "orders", "--prefix", "shop/order/", "--memory", "1M")
     command = ("quota", "set", "pages", "--prefix", "shop/", "--evict", "--memory")

@@ -72,16 +72,20 @@ def set_quota(
     evict: bool,
     yes: bool,
 ) -> int:
-    """Create or replace a quota.
+    """Create or replace a quota, or change its size.
 
-    The quota gets only the settings given here. A key counts against the quota with the longest matching prefix, with
-    the memory that 'usage' shows. With --evict, keys are also evicted when their group is nearly full. Locks, jobs and
-    keys with a lease are never evicted. If the change would evict keys immediately, the command prompts first.
+    If keys are named, the quota gets only the settings given here. Otherwise, an existing quota keeps its keys, and a
+    cache stays a cache. A key counts against the quota with the longest matching prefix, with the memory that 'usage'
+    shows. If the change would evict keys immediately, the command prompts first.
+
+    With --evict, keys are also evicted when their group is short of memory or disk space. A Clerk's locks, jobs and
+    keys with a lease are never evicted. Any Redis key can be, so give a Redis cache a prefix or database of its own.
 
     \b
     twisted-kv quota set shop --app shop --memory 2G
     twisted-kv quota set pages --prefix shop/cache/ --memory 500M --evict
-    twisted-kv quota set django --redis-db 1 --memory 1G --evict
+    twisted-kv quota set pages --memory 1G
+    twisted-kv quota set views --redis-prefix cache: --memory 1G --evict
     """
     try:
         size = read_size(memory)
@@ -92,14 +96,17 @@ def set_quota(
     except BadRequest as error:
         raise click.UsageError(f"--app {error.text}") from None
     counted += [prefix for prefix in redis_prefixes(redis_keys, databases) if not prefix.startswith(REDIS_CHANNELS)]
-    if not counted:
-        raise click.UsageError("name the quota's keys with --app, --prefix, --redis-prefix or --redis-db")
 
     async def work(clients: CommandClients) -> int:
-        send = partial(
-            clients.admin.set_quota, name, counted, memory=size, evict=evict, timeout=options.timeout_seconds
-        )
-        return await _change(options, clients, SetQuota(Quota(name, (*sorted({*counted}),), size, evict)), send, yes)
+        admin, timeout = clients.admin, options.timeout_seconds
+        new = Quota(name, (*sorted({*counted}),), size, evict)
+        if not counted:
+            old = next((each for each in (await admin.users(timeout=timeout)).quotas if each.name == name), None)
+            if old is None:
+                raise BadRequest("name the quota's keys with --app, --prefix, --redis-prefix or --redis-db")
+            new = Quota(name, old.prefixes, size, evict or old.evict)
+        send = partial(admin.set_quota, name, new.prefixes, memory=size, evict=new.evict, timeout=timeout)
+        return await _change(options, clients, SetQuota(new), send, yes)
 
     return run_with_clients(options, work)
 
