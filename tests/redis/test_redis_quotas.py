@@ -54,6 +54,30 @@ def test_a_collection_is_evicted_whole(cluster, server, monkeypatch, database, k
     assert cluster.run(cluster.controller_clerk().quotas())[0].evictions == 20 - len(kept)
 
 
+@pytest.mark.parametrize("form", ["memo{}:{{}}", "memo{}:}}"])
+def test_collections_whose_pages_are_in_other_shards_are_evicted_whole(cluster, server, form):
+    set_quota(cluster, "cache", "redis:", 60_000, evict=True)
+    client, names = server.connect(), [*map(form.format, range(40))]
+    for name in names:
+        assert client.ask(f"RPUSH {name} {MEMBERS}") == 40
+        cluster.pass_time(0.05)
+    cluster.pass_time(2)
+    kept = {name for name in names if client.ask(f"EXISTS {name}")}
+    assert len(kept) > 5 and cluster.run(cluster.controller_clerk().quotas())[0].used <= 60_000
+    assert all(client.ask(f"LRANGE {name} 0 -1") == MEMBERS.encode().split() for name in kept)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "policy"), [("redis:a:", b"allkeys-lfu"), ("", b"allkeys-lfu"), ("a/", b"noeviction")]
+)
+def test_the_eviction_policy_shows_whether_redis_keys_can_be_evicted(cluster, server, prefix, policy):
+    set_quota(cluster, "cache", prefix, 1 << 20, evict=True)
+    server.users = cluster.run(cluster.controller_clerk().users())
+    client = server.connect()
+    assert client.ask("CONFIG GET maxmemory-policy") == [b"maxmemory-policy", policy]
+    assert b"maxmemory_policy:" + policy in client.ask("INFO memory")
+
+
 def test_a_cache_of_all_keys_keeps_the_keys_of_the_listeners(cluster):
     own = [constants.REDIS_LISTENERS, constants.REDIS_REGISTER, constants.ETCD_LISTENERS, channels.PREFIX]
     clerk, keys = cluster.clerk(), [f"{prefix}1" for prefix in (*own, waiters.PREFIX)]

@@ -65,6 +65,22 @@ def test_a_group_rejects_new_data_before_its_disk_is_full_until_keys_are_deleted
         assert volume.lowest_free_bytes > 8 * MIB
 
 
+@pytest.mark.slow
+def test_a_cache_leaves_disk_space_for_other_data():
+    with limited_cluster(groups=1) as cluster:
+        volume, clerk = Volume(cluster, cluster.groups[100][0], 32 * MIB), cluster.clerk()
+        cluster.run(cluster.controller_clerk().set_quota("pages", ["pages/"], memory=500 * MIB, evict=True))
+        for number in range(200):
+            cluster.run(clerk.put(f"pages/{number}", VALUE))
+            cluster.run(clerk.put(f"orders/{number}", "lamp"))
+            cluster.pass_time(0.1)
+        cluster.pass_time(30)
+        assert cluster.run(clerk.count("pages/")) * len(VALUE) > 5 * MIB
+        volume.other_bytes = 14 * MIB
+        cluster.pass_time(REPORT_SECONDS)
+        cluster.run(clerk.put("orders/last", "lamp"))
+
+
 @pytest.mark.long
 def test_overwrites_do_not_fill_the_disk_of_a_full_group():
     with limited_cluster(groups=1) as cluster:

@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.codec import Malformed
 from twisted_kv.constants import KIB
+from twisted_kv.errors import by_name
 from twisted_kv.replica.handlers.base import Observer
 from twisted_kv.replica.load_sampler import LoadSampler
 from twisted_kv.replica.request_contents import (
@@ -241,6 +242,8 @@ def _error_of(outcome: Any) -> str | None:
     match outcome:
         case ErrorOutcome() if is_redirect(outcome):
             return REDIRECTED
+        case ErrorOutcome("Unavailable", text):  # for older clients, a full group or quota has this name too
+            return type(by_name("Unavailable", text)).__name__
         case ErrorOutcome() | ErrorAnswer():
             return outcome.error
         case Busy():

@@ -17,10 +17,12 @@ from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.quotas import Quota
 
 NO_QUOTA: Final = 0
+RESTORE_MARKS: Final = "unfinished-restore/"
+"""While a restore runs, each group has a key with this prefix (admin/restore_marks)."""
 PROTECTED_PREFIXES: Final = (
     *[f"{kind}/{{" for kind in ("lock", "semaphore", "election", "once", "queue")],
     *[f"{{redis:{name}}}" for name in ("channels", "listeners", "paged", "waiting")],
-    *["mapreduce/", "unfinished-restore/", "{etcd-"],
+    *["mapreduce/", RESTORE_MARKS, "{etcd-"],
 )
 """The keys of coordination objects and jobs, and the store's own keys. They are never evicted."""
 

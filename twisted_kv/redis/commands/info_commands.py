@@ -33,7 +33,6 @@ SETTINGS: Final = {
     b"appendfsync": b"always",
     b"appendonly": b"yes",
     b"databases": b"%d" % DATABASES,
-    b"maxmemory-policy": b"noeviction",
     b"save": b"",
 }
 """The Redis settings that describe this store."""
@@ -63,6 +62,7 @@ async def get_settings(client: RedisClient, *texts: bytes) -> Reply:
         raise RedisError(f"ERR at most {PATTERNS_MAX} patterns")
     patterns = [Pattern(text.lower()) for text in texts]
     settings = SETTINGS | {b"maxclients": b"%d" % client.listener.connections_max}
+    settings[b"maxmemory-policy"] = _eviction_policy(client).encode()
     if any(pattern.matches(b"maxmemory") for pattern in patterns):
         settings[b"maxmemory"] = b"%d" % (await read_usage(client, None) or Usage()).capacity_bytes
     return {name: value for name, value in settings.items() if any(pattern.matches(name) for pattern in patterns)}
@@ -96,8 +96,15 @@ def _may_be_ioredis(client: RedisClient) -> bool:
     return client.names.get(b"lib-name", b"io").startswith(b"io")
 
 
+def _eviction_policy(client: RedisClient) -> str:
+    """Return the closest Redis policy. Queue libraries check it, so it reports any cache that can have Redis keys."""
+    cached = [prefix for quota in client.listener.access.users().quotas if quota.evict for prefix in quota.prefixes]
+    evicts = any(prefix.startswith(own) or own.startswith(prefix) for prefix in cached for own in PREFIXES)
+    return "allkeys-lfu" if evicts else "noeviction"
+
+
 def _of_listener(client: RedisClient) -> dict[str, dict[str, object]]:
-    listener, address = client.listener, own_address(client)
+    listener, address, policy = client.listener, own_address(client), _eviction_policy(client)
     uptime, subscribers = int(listener.clock.seconds() - listener.started_at), listener.shared.channels.subscribers
     return {
         "Server": {
@@ -116,12 +123,12 @@ def _of_listener(client: RedisClient) -> dict[str, dict[str, object]]:
             "maxclients": listener.connections_max,
             "blocked_clients": listener.shared.waiters.count,
         },
-        "Memory": {"maxmemory_policy": "noeviction", "number_of_cached_scripts": len(listener.scripts)},
+        "Memory": {"maxmemory_policy": policy, "number_of_cached_scripts": len(listener.scripts)},
         "Persistence": {"loading": 0},
         "Stats": {
             "total_connections_received": listener.accepted,
             "total_commands_processed": listener.commands,
-            "evicted_keys": 0,
+            **({"evicted_keys": 0} if policy == "noeviction" else {}),  # ``twisted-kv quota list`` has the number
             "pubsub_channels": len(subscribers[PLAIN]),
             "pubsub_patterns": len(subscribers[PATTERN]),
         },

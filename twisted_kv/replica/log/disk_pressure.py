@@ -68,9 +68,18 @@ class DiskPressure(Periodic):
         """Raise Overloaded if the leader must not log a client's write of this size yet."""
         if size > SMALL_BYTES:
             self._check_window()
+            if self._machine.quotas.caches and self._needs_space_back():
+                raise Overloaded("writes wait until the disk space of evicted keys is reclaimed", BURST_SECONDS)
         if self._memory.disk_spare_bytes < 0 and self._is_behind():
             self._check_rate(size)
         self._admitted_bytes = max(self._admitted_bytes, self._retention.applied_bytes) + size
+
+    def _needs_space_back(self) -> bool:
+        """Return whether an urgent compaction is due. A busy cache would make the group full before that has ended."""
+        if (spare_bytes := self._disk.spare_bytes) is None:
+            return False
+        least = max(OBSOLETE_BYTES_MIN, spare_bytes, self._disk.reading.file_bytes // URGENT_DIVISOR + 1)
+        return self._obsolete_bytes() >= least and self._checkpoints().log_bytes_max != NEVER
 
     def _check_window(self) -> None:
         """Raise Overloaded if too much data has been accepted but not yet written to the data file.

@@ -15,18 +15,21 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.constants import KIB, REDIS_PAGE_MARK, REDIS_PREFIXES
+from twisted_kv.interfaces import LeaderCall
+from twisted_kv.redis_values.stored_keys import from_stored
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.work_queue import never
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.quota_ledger import QuotaLedger
+from twisted_kv.replica.tasks.orphan_pages import OrphanPages
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
 from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done
-from twisted_kv.state_machine.group.evictions import can_evict
+from twisted_kv.state_machine.group.evictions import can_evict, collection_of
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_ranges import end_of_prefix
-from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.quota_meters import charge_of, total_size
@@ -55,6 +58,8 @@ class _Round:
         chosen: the keys that were chosen.
         collection: the Redis collection whose pages are being chosen, or "".
         last_page: the last of those pages so far.
+        suspects: the collections whose pages may have outlived them.
+        has_checked: whether suspects have been checked.
     """
 
     def __init__(self, id_: int, left: int) -> None:
@@ -62,11 +67,17 @@ class _Round:
         self.left = left
         self.chosen: set[str] = set()
         self.collection = self.last_page = ""
+        self.suspects: dict[str, None] = {}
+        self.has_checked = False
 
 
 def _nothing_evicted(failure: Failure) -> Done:
     failure.trap(*REPEATED_ERRORS)
     return Done(())
+
+
+def _has_pages(key: str, table: KeyTable) -> bool:
+    return not has_whole_tag(key) and bool(from_stored(key, table.get(key) or "").pages)
 
 
 class CacheEviction:
@@ -77,13 +88,20 @@ class CacheEviction:
     """
 
     def __init__(
-        self, parts: MemberParts, replica: Replica, machine: GroupMachine, ledger: QuotaLedger, recency: Recency
+        self,
+        parts: MemberParts,
+        replica: Replica,
+        machine: GroupMachine,
+        ledger: QuotaLedger,
+        recency: Recency,
+        ask: LeaderCall,
     ) -> None:
         self._parts = parts
         self._replica = replica
         self._machine = machine
         self._ledger = ledger
         self._recency = recency
+        self._orphans = OrphanPages(replica, machine, ask, parts.extra_seconds)
         self._goals: dict[int, int] = {}
         # The size that each cache had in this group at the last tick, without its share of the excess.
         self._shares: dict[int, int] = {}
@@ -175,19 +193,28 @@ class CacheEviction:
         round_, evicted = _Round(id_, excess), 0
         while quota is not None:
             commands = await self._replica.run(self._choose_commands(round_), never)
-            logged = [
-                self._replica.submit(GROUP_COMMANDS.encode(each)).addErrback(_nothing_evicted) for each in commands
-            ]
-            keys = [key for reply in await gather(logged) for key in reply.value]
-            self._ledger.evictions[quota.name] += sum([REDIS_PAGE_MARK not in key for key in keys])
+            keys = await self._submit(commands)
+            self._ledger.evictions[quota.name] += sum([collection_of(key) == key for key in keys])
             evicted += len(keys)
-            if not (round_.collection and keys):
+            has_only_looked = bool(round_.suspects) and not (commands or round_.has_checked)
+            if round_.suspects:
+                orphans = await self._orphans.find(round_.suspects)
+                round_.suspects, round_.has_checked = {}, True
+                if pages := await self._submit([command for command, _ in orphans]):
+                    evicted += len(pages)
+                    round_.left -= sum([size for _, size in orphans]) if has_only_looked else 0
+            if not (has_only_looked or (round_.collection and keys)):
                 break
         if round_.chosen:
             self._victim_bytes[id_] = (excess - round_.left) // len(round_.chosen)
         if excess > 0:
             (self.stuck.discard if evicted else self.stuck.add)(id_)
         return evicted > 0 and round_.left > 0
+
+    async def _submit(self, commands: list[EvictKeys]) -> list[str]:
+        """Log some commands, and return the keys that they have evicted."""
+        logged = [self._replica.submit(GROUP_COMMANDS.encode(each)).addErrback(_nothing_evicted) for each in commands]
+        return [key for reply in await gather(logged) for key in reply.value]
 
     # ── choosing keys ──────────────────────────────────────────────────────────────────────────────
 
@@ -230,6 +257,8 @@ class CacheEviction:
         order = machine.shard_table.order_of(served, count)
         yield from order.sort()
         stalest = [] if round_.collection else (yield from self._sample(round_, order))
+        if round_.suspects and not (round_.has_checked or round_.chosen):  # orphan pages go before any live key
+            return command
         keys_left, characters_left = COMMAND_KEYS_MAX, COMMAND_CHARACTERS_MAX
         for key, shard, table in self._victims(round_, stalest, order, served):
             record = table.records[key]
@@ -242,7 +271,10 @@ class CacheEviction:
         return command
 
     def _sample(self, round_: _Round, order: KeyOrder) -> Work[list[str]]:
-        """Return random keys of a cache, the stalest first. A page stands for its Redis collection."""
+        """Return random keys of a cache, the stalest first. A page stands for its Redis collection.
+
+        A collection that is not in this group becomes a suspect instead.
+        """
         ranges = [*self._machine.quotas.evictable_ranges(round_.id)]
         spans = [range(first := order.position(start), first + order.count(start, end)) for start, end in ranges]
         ends = [*accumulate(map(len, spans))]
@@ -252,8 +284,11 @@ class CacheEviction:
         wanted = min(COMMAND_KEYS_MAX, 1 + round_.left * ends[-1] // max(1, self._own_size(round_.id)))
         random, staleness = self._parts.random, dict[str, float]()
         for span in random.choices(spans, cum_weights=ends, k=max(SAMPLES_MIN, SAMPLES_PER_KEY * wanted)):
-            key = order.key_at(span[int(random.random() * len(span))]).partition(REDIS_PAGE_MARK)[0]
-            if key not in round_.chosen:
+            key = collection_of(drawn := order.key_at(span[int(random.random() * len(span))]))
+            if key != drawn and not order.count(key, key + "\0"):
+                if not round_.has_checked:
+                    round_.suspects[key] = None
+            elif key not in round_.chosen:
                 staleness[key] = self._recency.staleness(key)
             yield KEY_WORK
         return sorted(staleness, key=staleness.__getitem__, reverse=True)
@@ -274,9 +309,12 @@ class CacheEviction:
         def pages() -> Iterator[tuple[str, int, KeyTable]]:
             prefix, home = round_.collection + REDIS_PAGE_MARK, shard_of(round_.collection, count)
             for page in located(order.range(round_.last_page + "\0", end_of_prefix(prefix))):
-                if page[1] == home:  # the listeners' sweepers delete the few others
-                    round_.last_page = page[0]
+                round_.last_page = page[0]
+                if page[1] == home:
                     yield page
+                else:  # it must stay unless the collection is really evicted
+                    round_.suspects = {round_.collection: None} | round_.suspects
+                    round_.left -= charge_of(page[0], page[2].records[page[0]])
             round_.collection = ""
 
         if round_.collection:
@@ -290,3 +328,5 @@ class CacheEviction:
             yield victim
             if round_.collection:
                 yield from pages()
+                if round_.last_page == key + REDIS_PAGE_MARK and _has_pages(key, victim[2]):
+                    round_.left = 0  # its pages are in other groups, whose reports will show how much this has freed

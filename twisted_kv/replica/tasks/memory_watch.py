@@ -43,6 +43,12 @@ DISK_RESERVE_BYTES: Final = 4 * MIB
 """The reserve of a small group that is short of disk space. It is well within the margin that the disks keep free."""
 CACHE_MARGIN_DIVISOR: Final = 16
 """Caches are evicted to keep the capacity divided by this free, so that they shrink before the group is full."""
+CACHE_DISK_SHARE: Final = 0.4
+"""Caches are evicted to keep the data within this share of its disk space. Compaction needs the rest."""
+DISK_KEY_BYTES: Final = 32
+"""The disk space that a key needs besides its name and value."""
+RECLAIM_SECONDS: Final = 10.0
+"""Caches shrink further each time a group has lacked disk space for this long."""
 REPORTED_SHARDS_MAX: Final = 256
 LOG_SECONDS: Final = 60.0
 """A group at its limit can become full several times a second. The warning is logged at most this often."""
@@ -72,6 +78,7 @@ class MemoryWatch:
         self._capacity_when_near: Capacity | None = None
         self._is_watching = self._is_logging = False
         self._logged_full_at = -LOG_SECONDS
+        self._has_disk_at = parts.clock.seconds()
         self._has_logged_full = self._has_logged_refusal = False
         # The memory that each admitted copy will need when complete, and whether each waiting copy is short of disk
         # space.
@@ -106,7 +113,7 @@ class MemoryWatch:
     def on_role_change(self) -> None:
         """Discard the space reserved for incoming shards, and the capacity figures, from the previous leadership."""
         self._memory.demanded_bytes, self._memory.group = 0, self._memory.own
-        self._memory.disk_spare_bytes = UNLIMITED
+        self._memory.disk_spare_bytes, self._has_disk_at = UNLIMITED, self._parts.clock.seconds()
         if self._replica.soft_state.leader:
             self._memory.refused_bytes = 0
         self._expected, self._waiting, self._capacity_when_near = {}, {}, None
@@ -204,6 +211,7 @@ class MemoryWatch:
         elif not self._memory.can_hold(demanded):
             self._replica.transfer_leadership()
         self._keep_margin(planned)
+        self._keep_disk_margin()
 
     def _keep_margin(self, planned_bytes: int) -> None:
         """Evict from the caches if the group is nearly full.
@@ -217,6 +225,25 @@ class MemoryWatch:
             capacity = max(capacity, before)
         self._capacity_when_near = capacity if is_near else None
         if (excess := planned_bytes - capacity.data_bytes + capacity.data_bytes // CACHE_MARGIN_DIVISOR) > 0:
+            self._evict(excess)
+
+    def _keep_disk_margin(self) -> None:
+        """Evict from the caches if the data would outgrow its share of the disk.
+
+        The disk gets its space back only some time after an eviction. The size of the data is therefore compared with
+        the sum of the spare space and the data file, which does not depend on that delay.
+        """
+        spare_bytes, now = self._memory.disk_spare_bytes, self._parts.clock.seconds()
+        if spare_bytes >= 0:
+            self._has_disk_at = now
+        if spare_bytes == UNLIMITED or not self._machine.quotas.caches:
+            return
+        tables = [copy.unchecked.keys for copy in self._machine.copies]
+        stored = sum([keys.bytes + keys.history.bytes + DISK_KEY_BYTES * len(keys) for keys in tables])
+        excess = stored - int(CACHE_DISK_SHARE * (spare_bytes + self._disk.reading.file_bytes))
+        if now > self._has_disk_at + RECLAIM_SECONDS:  # the estimate is too low
+            self._has_disk_at, excess = now, max(excess, -spare_bytes, stored // CACHE_MARGIN_DIVISOR)
+        if excess > 0:
             self._evict(excess)
 
     def _wanted_state(self, planned_bytes: int) -> SetFull:

@@ -66,7 +66,7 @@ class QuotaWatch:
         self._ledger = ledger
         self._meter = GroupMeter()
         self._exchange = UsageExchange(parts, machine, ledger, ask, self._on_answered)
-        self.eviction = CacheEviction(parts, replica, machine, ledger, self._meter.recency)
+        self.eviction = CacheEviction(parts, replica, machine, ledger, self._meter.recency, ask)
         self._ticks = Periodic(parts.clock, TICK_SECONDS, self._tick)
         self._next_count, self._next_send = Timer(parts.clock), Timer(parts.clock)
         self._sent_at = self._saves_at = 0.0
@@ -144,7 +144,9 @@ class QuotaWatch:
         """Decide with the current local usage, and exchange reports as soon as that is allowed."""
         meter = self._meter
         meter.is_due = False
-        meter.recency.tick()
+        # Only the leader sees reads. Ranking the keys by the writes in the log would evict the popular ones first.
+        if self._replica.is_leader and self._replica.status().up_to_date:
+            meter.recency.tick()
         meter.allowances = {id_: self._step(quota) for id_, quota in meter.index.by_id.items()}
         if self._is_deciding() and not self._next_send.is_running:
             gap = max(GAP_SECONDS_MIN, GAP_SECONDS_PER_GROUP * len(self._machine.configuration.members))

@@ -281,6 +281,8 @@ class ClientRequests:
             visible = None if users.has_all_permissions(query.caller) else users.readable(query.caller)
             page = read_range(query, self.shard_table, shards, visible)
         for each in (page, *(page.others or ())):
+            if each.values and not query.length_max:
+                self._note_reads(each.keys)
             yield len(each.keys) * KEY_WORK + (0 if each.rest is None else ROWS_CHUNK_BYTES)
         readable = users.readable_in_pages(query.caller)
         if readable is None:
@@ -301,9 +303,9 @@ class ClientRequests:
         if not all(users.may_read(caller, key) for key in keys):
             self._on_event(AccessDenied(caller, "read", 1))
             return ErrorOutcome("NotAuthorized", missing_right_text(caller, "read this key"))
-        if self.group_state.quotas.caches:
-            self._note_reads(keys)
         if query.is_cross_shard:
+            if query.versions:  # the steps are not executed if nothing has changed
+                self._note_reads(keys)
             self.shard_table.count_reads(shards_of(keys, len(configuration.shards)))
             return (yield from self.cross_shard.read(transaction, caller, query.versions))
         copy.contents.reads += len(keys)
@@ -314,6 +316,9 @@ class ClientRequests:
         return effect.outcome
 
     def _note_reads(self, keys: Sequence[str]) -> None:
+        """Record that a client has read these keys, which makes a cache keep them longer."""
+        if not self.group_state.quotas.caches:
+            return
         for key, shard in zip(keys, shards_of(keys, len(self.group_state.applied.configuration.shards)), strict=True):
             if (copy := self.shard_table.serving.get(shard)) is not None:
                 copy.unchecked.keys.note_read(key)
@@ -331,6 +336,8 @@ class ClientRequests:
             return LOCKED
         page = yield from read_at(query, copy.contents.keys)
         self.shard_table.count_page([shard], len(page.entries))
+        if self.group_state.quotas.caches and not query.lacks_values:
+            self._note_reads([entry.key for entry in page.entries])
         return page
 
     def watch(self, query: ReadChanges) -> Work[ChangesPage]:

@@ -258,6 +258,7 @@ class _Execution:
             result = yield from self._lease(step.lease)
         elif step.end is None and step.verb == READ_STEP:
             result = self._entry(step.key, step.lacks_values)
+            self._keys.note_read(step.key)
         elif step.end is None:
             old = self._entry(step.key) if step.tells_old else None
             result = yield from self._change(step)
@@ -285,6 +286,8 @@ class _Execution:
             counted = self._result_bytes
             if (entry := self._entry(key, lacks_values)) is not None:
                 entries.add(entry)
+                if not lacks_values:
+                    self._keys.note_read(key)
             yield 3 * KEY_WORK + self._result_bytes - counted
         return entries.as_list()
 
@@ -429,7 +432,9 @@ class _Execution:
     def _holds(self, condition: Condition) -> Work[bool]:
         """Return whether a condition holds. This must be called before any step is executed."""
         keys: Iterable[str] = (condition.key,)
-        if condition.end is not None:
+        if condition.end is None:
+            self._keys.note_read(condition.key)
+        else:
             keys = yield from self._range(condition.key, condition.end)
             count = self._keys.order.count(condition.key, condition.end)
             yield STEP_WORK

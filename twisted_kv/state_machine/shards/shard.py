@@ -276,6 +276,8 @@ class Shard:
         if new is not old or (new is not None and type(outcome) is Done):
             self._record_change(key, old, new)
             self.keys.change(key, new, keeps_ttl=not rules.ends_ttl)
+        else:
+            self.keys.note_read(key)
         return outcome
 
     def _write_bulk(self, operation: Operation, limits: GrowthLimits | None) -> Work[Outcome]:
