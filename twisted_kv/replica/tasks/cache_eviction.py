@@ -16,7 +16,6 @@ from twisted.python.failure import Failure
 
 from twisted_kv.constants import KIB, REDIS_PAGE_MARK, REDIS_PREFIXES
 from twisted_kv.interfaces import LeaderCall
-from twisted_kv.redis_values.stored_keys import from_stored
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.work_queue import never
 from twisted_kv.replica.member_parts import MemberParts
@@ -76,8 +75,9 @@ def _nothing_evicted(failure: Failure) -> Done:
     return Done(())
 
 
-def _has_pages(key: str, table: KeyTable) -> bool:
-    return not has_whole_tag(key) and bool(from_stored(key, table.get(key) or "").pages)
+def _has_stray_braces(key: str) -> bool:
+    """Return whether the pages of a Redis key would be in other shards (redis_values/stored_keys)."""
+    return not has_whole_tag(key) and ("{" in key or "}" in key)
 
 
 class CacheEviction:
@@ -328,5 +328,5 @@ class CacheEviction:
             yield victim
             if round_.collection:
                 yield from pages()
-                if round_.last_page == key + REDIS_PAGE_MARK and _has_pages(key, victim[2]):
-                    round_.left = 0  # its pages are in other groups, whose reports will show how much this has freed
+                if round_.has_checked and round_.last_page == key + REDIS_PAGE_MARK and _has_stray_braces(key):
+                    round_.left = 0  # it may have pages in other groups, whose reports will show what was freed
