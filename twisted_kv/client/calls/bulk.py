@@ -27,6 +27,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, plain_text
 from twisted_kv.client.calls.leases import Seconds, to_ms
+from twisted_kv.client.calls.lock_blocks import is_fenced, transact
 from twisted_kv.client.calls.router import BulkWindow, Router
 from twisted_kv.client.calls.transactions import Delete, Put
 from twisted_kv.client.routing.failed_attempts import RATE_LIMITED, RATE_LIMITED_SECONDS
@@ -51,7 +52,7 @@ from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.state_machine.feature_level import BULK_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
-from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.operations import DELETE, PUT, check_key, validate_write
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Batch, Value
@@ -120,6 +121,7 @@ class BulkWriter:
         self._router = router
         self._timeout = timeout
         self._single = single
+        self._is_fenced = is_fenced(router)
         self._ttls: Mapping[str, Seconds] = {}
         self._outage: KVError | None = None
         self._window_bytes = BYTES_IN_FLIGHT
@@ -202,6 +204,10 @@ class BulkWriter:
         return self._router.deadline_after(self._timeout) - self._router.clock.seconds()
 
     def _divide(self, changes: Changes, count: int, in_order: bool) -> list[Lane]:
+        if self._is_fenced and self._single is None:  # each piece is a transaction, which can have several shards
+            ordered = {key: value for own in _by_shard(changes, count).values() for key, value in own.items()}
+            pieces = [*_in_parts(ordered, PIECE_KEYS, PIECE_BYTES)]
+            return [[(shard_of(next(iter(piece)), count), piece)] for piece in pieces]
         lanes: list[Lane] = []
         singles: Changes = {} if self._single is None else changes
         for shard, own in _by_shard(changes, count).items() if self._single is None else ():
@@ -259,11 +265,12 @@ class BulkWriter:
         for shard, piece in lane:
             began = self._router.clock.seconds()
             # Each answer from a group reports its feature level.
-            if shard is not None and not _level_of(self._router, shard):
+            if shard is not None and not self._is_fenced and not _level_of(self._router, shard):
                 first = next(iter(piece))
                 await self._write_singly({first: piece[first]})
                 piece = dict(islice(piece.items(), 1, None))
-            is_short_way = shard is not None and len(piece) > 1 and _level_of(self._router, shard) >= BULK_LEVEL
+            is_short_way = shard is not None and len(piece) > 1
+            is_short_way = is_short_way and (self._is_fenced or _level_of(self._router, shard or 0) >= BULK_LEVEL)
             if not (is_short_way and self._outage is None and await self._write_together(piece)):
                 await self._write_singly(piece)
             self._resize_window(began, size, bytes_in_flight)
@@ -288,14 +295,10 @@ class BulkWriter:
 
         Return False if the operation was rejected and the keys must be written one by one instead.
         """
-        ttls = self._ttls
-        ttls_ms = [to_ms(ttls[key]) if key in ttls else 0 for key in piece] if ttls else []
         try:
-            encoded = BULK_WRITES.encode(BulkWrite(piece, tuple(ttls_ms) if any(ttls_ms) else ()))
+            deleted = await (self._transact(piece) if self._is_fenced else self._write_bulk(piece))
         except Malformed:  # a string is not valid Unicode
             return False
-        try:
-            deleted = await self._router.write_bulk(next(iter(piece)), encoded, len(piece), self._timeout)
         except KVError as error:
             if isinstance(error, BadRequest | NotAuthorized | GroupFull) or reason_of(error) is Reason.OLD_SERVERS:
                 return False
@@ -305,6 +308,17 @@ class BulkWriter:
             self.written += len(piece)
             self.deleted += deleted
         return True
+
+    def _write_bulk(self, piece: Changes) -> Deferred[int]:
+        ttls = self._ttls
+        ttls_ms = [to_ms(ttls[key]) if key in ttls else 0 for key in piece] if ttls else []
+        encoded = BULK_WRITES.encode(BulkWrite(piece, tuple(ttls_ms) if any(ttls_ms) else ()))
+        return self._router.write_bulk(next(iter(piece)), encoded, len(piece), self._timeout)
+
+    def _transact(self, piece: Changes) -> Deferred[int]:
+        """Write keys in a transaction, which can depend on a lock. Fire with the number of keys that it deleted."""
+        steps = [Delete(key) if value is None else Put(key, value, self._ttls.get(key)) for key, value in piece.items()]
+        return transact(self._router, (), steps, (), self._timeout).addCallback(lambda done: done.results.count(True))
 
     async def _write_singly(self, piece: Changes) -> None:
         if self._outage is not None:  # each additional call would wait for its own timeout
@@ -327,8 +341,8 @@ class BulkWriter:
         return result
 
     def _begin(self, key: str, value: Value | None) -> Deferred[Any]:
-        if value is not None and key in self._ttls:
-            return self._router.transact((), (Put(key, value, self._ttls[key]),), (), self._timeout)
+        if self._is_fenced or (value is not None and key in self._ttls):
+            return self._transact({key: value}).addCallback(bool)
         return self._router.begin(DELETE if value is None else PUT, key, value, None, self._timeout)
 
     def _fail(self, keys: Iterable[str], error: KVError) -> None:
