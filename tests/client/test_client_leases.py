@@ -322,3 +322,18 @@ def test_a_put_does_not_wait_longer_for_the_lease_of_another_one_than_its_timeou
     assert ended[0].check(Unavailable) and not patient.called
     patient.addErrback(lambda _: None)
     patient.cancel()
+
+
+@pytest.mark.parametrize("error", [None, ValueError])
+def test_a_revocation_that_is_not_confirmed_is_reported_but_hides_no_other_error(error: Any) -> None:
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=2) as cluster:
+
+        async def work() -> None:
+            async with (clerk := cluster.clerk()).lease(ttl=100) as lease:
+                await clerk.put("worker/1", "here", lease=lease)
+                cluster.kill(cluster.leader(*cluster.groups))
+                if error:
+                    raise error
+
+        with pytest.raises(error or OutcomeUnknown):
+            cluster.run(work())

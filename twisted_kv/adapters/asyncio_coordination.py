@@ -166,14 +166,14 @@ class Lease:
         return LossFuture(self.wrapped.lost)
 
     async def revoke(self) -> None:
-        """Revoke the lease and delete its keys."""
+        """Revoke the lease and delete its keys. Raises OutcomeUnknown if the servers do not confirm that."""
         await to_future(self.wrapped.revoke())
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.revoke()
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        await (self.revoke() if kind is None else to_future(self.wrapped.revoke_quietly()))
 
 
 class NewLease(Coroutine[Any, Any, Lease]):
@@ -205,8 +205,8 @@ class NewLease(Coroutine[Any, Any, Lease]):
         self._entered = await self._making
         return self._entered
 
-    async def __aexit__(self, *_: object) -> None:
-        await self._entered.revoke()
+    async def __aexit__(self, *error: object) -> None:
+        await self._entered.__aexit__(*error)
 
 
 class LockProperties:

@@ -173,14 +173,17 @@ class Lease(OfClient):
         return self._wrapped.is_lost
 
     def revoke(self) -> None:
-        """Revoke the lease and delete its keys."""
+        """Revoke the lease and delete its keys. Raises OutcomeUnknown if the servers do not confirm that."""
         self._do(self._wrapped.revoke)
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.revoke()
+    def __exit__(self, kind: object, *_: object) -> None:
+        if kind is None:
+            self.revoke()
+        else:
+            self._do(self._wrapped.revoke_quietly)
 
 
 class Lock(OfClient, LockProperties):

@@ -22,7 +22,7 @@ from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, SUSPECT_SECONDS
 from twisted_kv.client.shared_work import SharedWork
 from twisted_kv.constants import PING_AFTER_SECONDS, PING_SECONDS
-from twisted_kv.errors import BadRequest, KVError, LeaseLost, Reason, WrongType, reason_of
+from twisted_kv.errors import BadRequest, KVError, LeaseLost, OutcomeUnknown, Reason, WrongType, reason_of
 from twisted_kv.scheduling.tasks import Occurrence, Timer
 from twisted_kv.scheduling.twisted_internals import has_callbacks
 from twisted_kv.state_machine.configuration import shard_of
@@ -134,7 +134,7 @@ class Lease:
         self.number = number
         self.ttl = in_seconds(ttl)
         self.is_dropped: Callable[[], bool] = lambda: False
-        self._is_lost = self._is_ended = False
+        self._is_lost = self._is_ended = self._may_have_keys = False
         self._ttl_ms = to_ms(ttl)
         self._router = router
         self._clock = clock
@@ -178,16 +178,26 @@ class Lease:
     async def __aenter__(self) -> Lease:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.revoke()
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        await (self.revoke() if kind is None else self.revoke_quietly())
+
+    def revoke_quietly(self) -> Deferred[None]:
+        """Like ``revoke``, but never fail, so as not to hide the exception that has ended a ``with`` block."""
+        return self.end(self._router.default_timeout())
 
     def revoke(self) -> Deferred[None]:
         """Revoke the lease and delete its keys. Canceling does not stop the revocation; call again to wait for it.
 
-        Fires within the Clerk's timeout. If necessary, the revocation continues in the background until the lease
-        expires.
+        Fails with OutcomeUnknown if the servers do not confirm the deletion within the Clerk's timeout. The revocation
+        then continues in the background until the lease expires. A lost lease is not waited for.
         """
-        return self.end(self._router.default_timeout())
+        return self.revoke_quietly().addCallback(self._check_revoked)
+
+    def _check_revoked(self, _: None) -> None:
+        if self._may_have_keys:
+            raise OutcomeUnknown(
+                "the servers have not confirmed the revocation; the lease's keys expire with the lease"
+            )
 
     def end(self, wait_seconds: float = inf) -> Deferred[None]:
         """Revoke the lease, and wait at most ``wait_seconds`` for the servers."""
@@ -214,7 +224,7 @@ class Lease:
         """End the lease because its Clerk is closing: report it as lost to the program, and delete its keys."""
         if self._revoked is None and not self.is_lost:
             self.close()
-            self._revoked = self._delete_keys()
+            self._revoked = self._delete_keys().addCallback(lambda _: None)
         return self.end()
 
     async def include(self, key: str, deadline: float) -> None:
@@ -369,16 +379,18 @@ class Lease:
         deleted = self._delete_keys()
         # Do not wait for a lost lease. Its shard is often unresponsive, and the keys expire there anyway.
         if not self._is_lost:
-            await deleted
+            self._may_have_keys = True
+            self._may_have_keys = not await deleted
 
-    def _delete_keys(self) -> Deferred[None]:
+    def _delete_keys(self) -> Deferred[bool]:
+        """Revoke the lease in all its shards. Fire with whether all have confirmed it."""
         parts, self._parts = self._parts, {}
         if not parts:
-            return succeed(None)
+            return succeed(True)
         change = LeaseChange("revoke", self.number)
         timeout = min(self.ttl, CALL_SECONDS_MAX)
         requests = [self._router.change_lease(part.key, change, timeout) for part in parts.values()]
-        return DeferredList(requests, consumeErrors=True).addCallback(lambda _: None)
+        return DeferredList(requests, consumeErrors=True).addCallback(lambda ended: all(ok for ok, _ in ended))
 
 
 def _ignore_timeout(failure: Failure) -> None:

@@ -190,7 +190,7 @@ class LeaseClient(ClerkOwner):
         if self._is_undisturbed and lease.is_lost:
             self.violations.append(f"lease {lease.number} is lost without any fault")
         if chance(self._random, REVOKED_SHARE):
-            await lease.revoke()
+            await lease.revoke_quietly()
         await clerk.close()
 
     async def _put(self, clerk: Clerk, key: str, lease: Lease) -> bool:
