@@ -20,8 +20,9 @@ def test_a_client_can_be_given_to_another_process(node: str) -> None:
 
 
 def test_controllers_come_from_the_environment(node: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TWISTED_KV_CONTROLLERS", f" {node}, tcp:127.0.0.1:1,")
-    for clerk in (Clerk(), Clerk(f"{node}, tcp:127.0.0.1:1"), Clerk([f" {node}"])):
+    alias = node.replace("127.0.0.1", "localhost")
+    monkeypatch.setenv("TWISTED_KV_CONTROLLERS", f" {node}, {alias},")
+    for clerk in (Clerk(), Clerk(f"{node}, {alias}"), Clerk([f" {node}"])):
         with clerk:
             assert clerk.get("absent", None) is None
     monkeypatch.delenv("TWISTED_KV_CONTROLLERS")

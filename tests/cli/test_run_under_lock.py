@@ -29,12 +29,8 @@ class FakeLock:
         self.releasing: list[Deferred[None]] = []
         self.on_release: Callable[[], None] | None = None
 
-    async def __aenter__(self) -> FakeLock:
+    async def acquire(self) -> None:
         self.steps.append("held")
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.release()
 
     def release(self) -> Deferred[None]:
         from twisted.internet import reactor

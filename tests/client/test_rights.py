@@ -157,3 +157,41 @@ def test_a_live_dictionary_is_not_empty_for_lack_of_a_right(cluster: SimulatedCl
         cluster.run(read("config/"))
     assert cluster.run(read("shop/")) == {"shop/a": "1"} and cluster.run(read("shop/c")) == {}
     cluster.run(cluster.clerk().delete_prefix("shop/"))
+
+
+async def listed(found: Any) -> list[Any]:
+    return [each async for each in found]
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda clerk, prefix: clerk.count(prefix),
+        lambda clerk, prefix: listed(clerk.keys(prefix)),
+        lambda clerk, prefix: listed(clerk.items(start=prefix, end=prefix + "z", reverse=True)),
+        lambda clerk, prefix: clerk.watch(prefix).__aenter__(),
+        lambda clerk, prefix: clerk.live_dict(prefix).complete,
+    ],
+)
+def test_a_wholly_forbidden_range_does_not_look_empty(cluster: SimulatedCluster, web: Any, read: Any) -> None:
+    for prefix in ("shop/b", "drop/", "{tag}/"):
+        with pytest.raises(NotAuthorized, match="may not read any"):
+            cluster.run(read(web, prefix))
+    for prefix in ("shop/", "shop/a/none/"):
+        cluster.run(read(web, prefix))
+    cluster.run(web.close())
+
+
+@pytest.mark.slow
+def test_a_scan_that_loses_its_permission_does_not_end_early() -> None:
+    with SimulatedCluster(groups=1, members=1, controllers=1, shards=2) as cluster:
+        admin, clerk = cluster.controller_clerk(), plain_clerk(cluster)
+        cluster.run(clerk.put_many({f"shop/{number}": "" for number in range(1500)}))
+        cluster.run(admin.set_user("web", reads=["shop/"]))
+        cluster.pass_time(2)
+        clerk.router.caller = "user:web"
+        cluster.run((keys := clerk.keys("shop/")).__anext__())
+        cluster.run(admin.set_user("web", reads=["other/"]))
+        cluster.pass_time(2)
+        with pytest.raises(NotAuthorized):
+            cluster.run(listed(keys))

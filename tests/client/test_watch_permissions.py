@@ -112,13 +112,10 @@ def test_a_watch_raises_and_can_continue_with_a_resync(store: Store) -> None:
     assert state_after(store.drain(watch)) == KEYS | {"app/a/0": "2"}
 
 
-def test_a_watch_that_never_had_a_permission_is_silent_until_it_gets_one(store: Store) -> None:
+def test_a_watch_without_any_permission_does_not_start(store: Store) -> None:
     store.grant("other/")
-    watch = store.watch()
-    store.run(store.admin.put("app/a/0", "1"))
-    assert store.drain(watch) == []
-    store.grant("app/")
-    assert state_after(store.drain(watch)) == KEYS
+    with pytest.raises(NotAuthorized, match="may not read any"):
+        store.watch()
 
 
 @pytest.mark.parametrize(("before", "after"), [("app/a/", "app/"), ("app/", "app/a/"), ("app/a/", "app/b/")])
@@ -211,7 +208,8 @@ def test_unchanged_permissions_cause_no_resync(
         watch = store.watch()
         monkeypatch.undo()
     else:
-        position = store.watch("" if origin == "wider watch" else "app/").position
+        is_wider = origin == "wider watch" or granted == "other/"  # a watch of only forbidden keys does not start
+        position = store.watch("" if is_wider else "app/").position
         watch = store.watch(after=position if origin == "wider watch" else as_in_older_versions(position))
     for value in "23":
         store.run(store.admin.put("app/a/0", value))

@@ -11,7 +11,7 @@ from django.core.checks import run_checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 
-from twisted_kv.constants import CONTROLLERS_VARIABLE, TESTING_VARIABLE
+from twisted_kv.constants import CONTROLLERS_VARIABLE
 from twisted_kv.django import get_clerk
 from twisted_kv.settings.client_environment import CredentialsFile
 
@@ -21,7 +21,7 @@ OURS = {"BACKEND": "twisted_kv.django.Cache"}
 @pytest.fixture
 def outside_tests(monkeypatch, store) -> None:
     """Make the settings count, and leave no usable store in the environment."""
-    monkeypatch.delenv(TESTING_VARIABLE)
+    monkeypatch.setattr("twisted_kv.settings.connection.find_test_stores", list)
     monkeypatch.setenv(CONTROLLERS_VARIABLE, "unix:/none")
 
 

@@ -15,7 +15,6 @@ from twisted.internet.interfaces import IReactorTime
 from twisted_kv.client.calls.bulk import BulkWriter, checked_changes, read_many
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.leases import AnyLease, Seconds, to_ms
-from twisted_kv.client.calls.lock_blocks import is_fenced
 from twisted_kv.client.calls.optimistic import (
     Tx,
     TxFunction,
@@ -44,7 +43,7 @@ from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.client.typed_clerk import TypedClerk
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, KVError, NotAuthorized, WrongType, by_name
+from twisted_kv.errors import BadRequest, KVError, WrongType, by_name
 from twisted_kv.interfaces import INetwork, Random
 from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.operations import DELETE, PUT, check_key
@@ -313,14 +312,14 @@ class Clerk(KeyCalls):
             if ttl is not None or lease is not None:  # ``put`` then accepts these types, too
                 values = values | {key: bytes(each) for key, each in values.items() if isinstance(each, _BUFFERS)}
             values = await checked_changes(self._router, values, PUT, timeout)
-        single = put if lease is not None or self._overrides("put") or is_fenced(self._router) else None
+        single = put if lease is not None or self._overrides("put") else None
         await BulkWriter(self._router, timeout, single).write_all(values, ttl)
 
     async def _delete_many(self, given: Iterable[str], timeout: float | None) -> int:
         keys: dict[str, Any] = dict.fromkeys(listed_keys(given))
         if self._overrides_keep_arguments or not self._overrides("delete"):
             keys = await checked_changes(self._router, keys, DELETE, timeout)
-        single = partial(self.delete, timeout=timeout) if self._overrides("delete") or is_fenced(self._router) else None
+        single = partial(self.delete, timeout=timeout) if self._overrides("delete") else None
         return await BulkWriter(self._router, timeout, single).write_all(keys)
 
     async def _get_together(self, keys: list[str], timeout: float | None) -> dict[str, Any]:
@@ -490,16 +489,9 @@ class Clerk(KeyCalls):
 
         ``async with clerk.live_dict("config/") as settings`` enters its block once all existing keys are loaded. It
         fails with Unavailable if no server responds within the Clerk's timeout, and with NotAuthorized if the
-        dictionary would be empty and the user does not have permission to read the prefix.
+        user does not have permission to read any key with the prefix.
         """
-        return LiveDict(self.watch(prefix, after=""), self.timeout, partial(self._check_readable, prefix))
-
-    async def _check_readable(self, prefix: str) -> None:
-        if prefix and self._router.may_lack_permissions:
-            try:
-                await Clerk.exists(self, prefix)
-            except NotAuthorized as error:
-                raise NotAuthorized(f"the keys that begin with {prefix!r} cannot be read: {error.text}") from None
+        return LiveDict(self.watch(prefix, after=""), self.timeout)
 
     def leader(self, name: str, *, timeout: float | None = None) -> Deferred[Any]:
         """Fire with the value that the leader published in the election ``name``, or None if there is no leader."""

@@ -16,10 +16,11 @@ import msgspec
 from msgspec.structs import replace
 
 from twisted_kv.constants import KIB, WIRE_PART_BYTES
-from twisted_kv.errors import BadRequest, WrongType
+from twisted_kv.errors import BadRequest, NotAuthorized, WrongType
 from twisted_kv.state_machine.commands import KeyRange, RangePage
 from twisted_kv.state_machine.key_ranges import end_of_prefix, rest_after
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
+from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
 
 PAGE_KEYS: Final = 1000
@@ -68,12 +69,15 @@ class KeyScan:
 
     Attributes:
         request: the request for the next page, or None at the end of the scan.
+        needs_permission: whether ``take`` raises NotAuthorized if the user may not read any key of the range.
 
     Raises:
         BadRequest, WrongType: an argument is invalid.
     """
 
     request: PageRequest | None
+    needs_permission = True
+    _permissions: frozenset[int] = frozenset()
 
     def __init__(
         self, what: What, prefix: str, start: str | None, end: str | None, reverse: bool, limit: int | None
@@ -93,6 +97,10 @@ class KeyScan:
     def take(self, page: RangePage) -> Iterable[Any]:
         """Return the keys or items of the requested page, and advance ``request`` to the next page."""
         assert self.request is not None
+        # The rest of a scan may be unreadable without any change in the permissions.
+        if page.is_forbidden and self.needs_permission and not self._permissions.issuperset(page.permissions):
+            raise forbidden_range(self.request.prefix)
+        self._permissions = frozenset(page.permissions)
         if self._left is not None:
             self._left -= page.count
         request = self.request
@@ -106,6 +114,12 @@ class KeyScan:
 
     def _page_keys(self, keys_max: int) -> int:
         return keys_max if self._left is None else min(keys_max, self._left)
+
+
+def forbidden_range(prefix: str) -> NotAuthorized:
+    """Return the error for a scan or watch of keys that the user may not read, which would otherwise look empty."""
+    which = f"that starts with {quote(prefix)}" if prefix else "in this range"
+    return NotAuthorized(f"the user may not read any key {which}; an administrator can grant it")
 
 
 def _bound(text: Any) -> str:
@@ -146,7 +160,9 @@ def merge_pages(pages: Sequence[RangePage], request: PageRequest) -> RangePage:
     keys = tuple([key for key, _ in items])
     values = tuple([value for _, value in items]) if request.what != "keys" else ()
     permissions = tuple([each for page in pages for each in page.permissions])
-    return RangePage(keys, values, len(keys), rest, permissions=permissions)
+    return RangePage(
+        keys, values, len(keys), rest, permissions=permissions, is_forbidden=any(page.is_forbidden for page in pages)
+    )
 
 
 def _widest(rests: Sequence[KeyRange], reverse: bool) -> KeyRange:

@@ -19,7 +19,7 @@ from twisted_kv.client.batching.batcher import KEY_LOCKED
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.batching.pending_calls import refusal_error
 from twisted_kv.client.calls.follower_pages import FollowerPages
-from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, merge_pages
+from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, forbidden_range, merge_pages
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Closed, KVError, NoSuchShard, Overloaded, Unavailable, by_name
 from twisted_kv.scheduling.budget import poll_seconds
@@ -140,6 +140,8 @@ class RangeReader:
             while page := await self._after_locks(
                 leader, query, await self._batcher.read(leader, query, deadline), deadline
             ):
+                if page.is_forbidden and not count:
+                    raise forbidden_range(request.prefix)
                 count += page.count
                 if page.missing:
                     # The count is not broken down by shard, so start again without the missing shards.

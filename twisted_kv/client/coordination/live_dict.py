@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
+from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any, Final, Self, cast
 from weakref import WeakKeyDictionary
 
@@ -115,8 +115,6 @@ class LiveDict(LiveMapping[V]):
     Args:
         watch: a watch that starts with the existing keys.
         seconds: the timeout for starting the watch, and for an unresponsive leader while the initial keys are read.
-        check_right: a function that raises NotAuthorized if the user does not have permission to read the prefix. A
-            watch alone would silently omit those keys.
 
     All changes in one revision of a shard appear together, even if they arrive in several responses.
 
@@ -125,11 +123,8 @@ class LiveDict(LiveMapping[V]):
     NotAuthorized until it is granted again.
     """
 
-    def __init__(
-        self, watch: KeyWatch, seconds: float, check_right: Callable[[], Awaitable[None]] | None = None
-    ) -> None:
+    def __init__(self, watch: KeyWatch, seconds: float) -> None:
         self._watch = watch
-        self._check_right = check_right
         self._seconds = seconds
         self._present = PresentValues()
         # Unpublished state: all keys of a resync in progress, and later changes by shard and revision.
@@ -204,13 +199,6 @@ class LiveDict(LiveMapping[V]):
             await self._watch.wait_until_started(self._seconds)
             await self._wait_for_pages()
         self._check(None)
-        if self._check_right is not None and not self._present:
-            try:
-                await self._check_right()
-            except NotAuthorized as error:
-                self._end(error)
-                self._watch.close()
-                raise
 
     async def _wait_for_pages(self) -> None:
         if self._is_complete or self._error is not None:

@@ -22,7 +22,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
-from twisted_kv.client.calls.key_scans import KeyScan, shards_of_prefix
+from twisted_kv.client.calls.key_scans import KeyScan, forbidden_range, shards_of_prefix
 from twisted_kv.client.calls.leases import Seconds, in_seconds
 from twisted_kv.client.calls.long_calls import silence_limit
 from twisted_kv.client.coordination.shard_changes import next_changes
@@ -468,6 +468,8 @@ class KeyWatch:
         # process could not resume from them.
         if new := [shard for shard in watched if shard not in known]:
             await self._ask_groups(new, self._find_positions)
+            if not (self._is_started or known) and self.permissions.is_blind:
+                raise forbidden_range(self._prefix)
             known = self._gather_positions()
         if not self._is_started:
             self._end_start(None)
@@ -576,7 +578,9 @@ class KeyWatch:
                 return
 
     def _new_scan(self) -> KeyScan:
-        return KeyScan("entries", self._prefix, *self._start_and_end, False, None)
+        scan = KeyScan("entries", self._prefix, *self._start_and_end, False, None)
+        scan.needs_permission = False  # ``permissions`` reports a revocation, after which the watch can continue
+        return scan
 
 
 def _receiver(watch: ref[KeyWatch], shards: tuple[int, ...]) -> Receive:

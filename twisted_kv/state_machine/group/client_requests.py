@@ -27,6 +27,7 @@ from twisted_kv.state_machine.commands import (
     KeyRange,
     Open,
     Operation,
+    OtherRange,
     Outcome,
     PageAt,
     RangePage,
@@ -57,7 +58,7 @@ from twisted_kv.state_machine.keys.recorded_ranges import ranges_by_shard
 from twisted_kv.state_machine.keys.records import entry_of
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS, PUT, WRITE_BULK
-from twisted_kv.state_machine.readable_ranges import fingerprint
+from twisted_kv.state_machine.readable_ranges import NO_KEYS, fingerprint, readable_part
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied
@@ -288,8 +289,13 @@ class ClientRequests:
         if readable is None:
             return page
         permissions = (fingerprint(readable),)
-        others = page.others and tuple([replace(other, permissions=permissions) for other in page.others])
-        return replace(page, others=others, permissions=permissions)
+
+        def marked(each: RangePage, asked: ReadRange | OtherRange) -> RangePage:
+            is_forbidden = not each.count and readable_part(readable, (asked.start, asked.end)) == NO_KEYS
+            return replace(each, permissions=permissions, is_forbidden=is_forbidden)
+
+        others = page.others and tuple(map(marked, page.others, query.others, strict=False))
+        return replace(marked(page, query), others=others)
 
     def read_steps(self, query: ReadSteps) -> Work[Outcome]:
         """Execute a transaction that only reads."""
