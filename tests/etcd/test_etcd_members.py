@@ -95,6 +95,20 @@ def test_the_list_outlasts_an_outage_and_a_deletion(cluster: SimulatedCluster) -
     assert listed(cluster, first) == URLS
 
 
+def test_scans_and_counts_omit_the_listeners_own_keys(cluster: SimulatedCluster) -> None:
+    start(cluster, ONE)
+    clerk, data = cluster.clerk(), ["a", "{etcd-listeners", "{etcd:default}a", "{redis:1}a", "~"]
+
+    async def keys(prefix: str = "", **options: Any) -> list[str]:
+        return [key async for key in clerk.keys(prefix, **options)]
+
+    assert cluster.run(clerk.count()) == 0
+    cluster.run(clerk.put_many(dict.fromkeys([*data, "{redis:listeners}a", "{redis:waiting}a"], "")))
+    assert cluster.run(keys()) == cluster.run(keys(reverse=True))[::-1] == data
+    assert [cluster.run(clerk.count(prefix)) for prefix in ("", "{", "{redis:", ETCD_LISTENERS)] == [5, 3, 1, 1]
+    assert cluster.run(keys("{redis:waiting}")) == ["{redis:waiting}a"]
+
+
 def test_a_copied_key_is_not_a_member(cluster: SimulatedCluster) -> None:
     """A program that copies all keys to another cluster must not send that cluster's clients to this one."""
     first, stopped, clerk = start(cluster, ONE), start(cluster, TWO), cluster.clerk()

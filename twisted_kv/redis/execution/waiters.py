@@ -5,7 +5,7 @@ the key reports other listeners' writes. Each listener also announces when its c
 member for each client that has waited longer elsewhere. An announcement only delays a pop, so a lost or stale one
 affects the order but not the data.
 
-Between listeners, the order holds for clients that arrive more than about 0.2 s apart, as far as the wall clocks agree.
+Between listeners, the order holds for clients that arrive more than about 0.2 s apart.
 The clients of a listener that has died delay the others for up to 3 s.
 """
 
@@ -31,8 +31,9 @@ from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import NO_ARRAY, RedisError, Reply
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ShardPosition
 from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.keys.listener_keys import REDIS_WAITERS
 
-PREFIX: Final = "{redis:waiting}"
+PREFIX: Final = REDIS_WAITERS
 TICK_SECONDS: Final = 0.05
 RENEWAL_MS: Final = 1000
 ANNOUNCEMENT_MS: Final = 3000

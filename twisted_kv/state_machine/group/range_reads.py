@@ -24,6 +24,7 @@ from twisted_kv.state_machine.key_ranges import end_of_prefix, rest_after
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.key_table import KeyTable
+from twisted_kv.state_machine.keys.listener_keys import without_listener_keys
 from twisted_kv.state_machine.keys.records import entry_of, line_length, value_in
 from twisted_kv.state_machine.packed_records import unpack
 from twisted_kv.state_machine.shards.memory_need import memory_need
@@ -68,6 +69,7 @@ def read_occupied(query: ReadRange, copies: ShardTable, shards: int) -> RangePag
     If there are more than ``keys_max`` keys, or a transaction has locked one, all shards are reported as missing.
     """
     reader = _ShardReader(query.shards, copies, shards, None)
+    reader.omits_listeners = False
     page = reader.page(msgspec.structs.replace(query, what="keys"), query.bytes_max)
     if page.rest is not None:
         return RangePage((), (), 0, None, query.shards)
@@ -139,6 +141,7 @@ class _ShardReader:
 
     Attributes:
         keys, characters: how many keys were read for the last page, including skipped ones, and their size.
+        omits_listeners: whether the listeners' own keys are left out (state_machine/keys/listener_keys).
     """
 
     def __init__(
@@ -155,6 +158,7 @@ class _ShardReader:
         self._is_sorted = self._order is not None and self._order.advance()
         self._locks = [locks for shard in served if (locks := serving[shard].contents.keys.locks).rows]
         self._visible = visible
+        self.omits_listeners = True
         self._has_other_shards = 1 < len(served) < len(serving)
         self.keys = self.characters = 0
 
@@ -176,15 +180,18 @@ class _ShardReader:
         self.keys = self.characters = 0
         if self._order is None or not self._is_sorted:
             return RangePage((), (), 0, None if self._order is None else bounds, self._missing)
+        ranges = without_listener_keys(*bounds) if self.omits_listeners else [bounds]
         if what == "count" and self._visible is None and not self._has_other_shards:
-            return RangePage((), (), self._order.count(*bounds), None, self._missing)
+            return RangePage((), (), sum([self._order.count(*each) for each in ranges]), None, self._missing)
         count = PAGE_KEYS_MAX if what == "count" else max(1, min(query.keys_max, PAGE_KEYS_MAX))
-        if self._visible is None:
+        if self._visible is None and len(ranges) == 1:
             names, last = self._next_names(self._order.range(*bounds, query.reverse), count)
         else:  # unreadable keys are never visited, since ``rest`` reveals the last visited key
-            parts = [self._order.range(start, end, query.reverse) for start, end in _within(self._visible, *bounds)]
+            if self._visible is not None:
+                ranges = [part for each in ranges for part in _within(self._visible, *each)]
+            parts = [self._order.range(start, end, query.reverse) for start, end in ranges]
             names, last = self._next_names(chain.from_iterable(parts[::-1] if query.reverse else parts), count)
-            self.keys += len(parts)
+            self.keys += 0 if self._visible is None else len(parts)
         values: list[Any] = []
         if what == "items" or what == "entries":
             values = self._values(names, bytes_max, what == "entries", length_max)
