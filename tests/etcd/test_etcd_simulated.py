@@ -13,13 +13,15 @@ from tests.support.fake_access import fake_access
 from tests.support.limited_cluster import CAPACITY, VALUE, limited_cluster
 from twisted_kv.access.etcd_tokens import EtcdTokens
 from twisted_kv.errors import GroupFull
-from twisted_kv.etcd.errors import translated
+from twisted_kv.etcd.errors import EtcdError, translated
 from twisted_kv.etcd.gateway import Asked, Gateway
 from twisted_kv.etcd.members import MemberList
 from twisted_kv.etcd.messages import Fields
 from twisted_kv.etcd.space import Space
 from twisted_kv.etcd.store import EtcdStore
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.quotas import Quota
+from twisted_kv.state_machine.users import Users
 from twisted_kv.testing import SimulatedCluster
 
 SHARDS = 4
@@ -48,6 +50,40 @@ def test_an_exhausted_quota_exceeds_its_space(cluster: SimulatedCluster) -> None
         for number in range(100):
             cluster.run(put(Asked(Fields({"key": b64(f"key {number}"), "value": b64(VALUE)}))))
     assert str(translated(refused.value)) == "etcdserver: mvcc: database space exceeded"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("damage", ["changed", "missing", "added"])
+def test_the_hash_reveals_a_corrupt_follower(damage: str) -> None:
+    with SimulatedCluster(groups=1, shards=1) as cluster:
+        clerk, prefix = cluster.clerk(), Space("default").prefix
+        cluster.run(clerk.put_many({f"{prefix}{number:03}": "right" for number in range(250)}))
+        hash_keys = listener(cluster, "only").calls["/v3/maintenance/hashkv"]
+        revision = cluster.run(hash_keys(Asked(Fields({}))))["header"]["revision"]
+        cluster.run(clerk.put(f"{prefix}001", "newer"))
+        cluster.run(clerk.delete(f"{prefix}002"))
+        assert cluster.run(hash_keys(Asked(Fields({"revision": revision}))))["hash"]
+        members = [cluster._open_cluster.running(name).member for name in cluster.groups[100]]
+        follower = next(member for member in members if not member.replica.is_leader)
+        keys = follower.parts.machine.shard_table.serving[0].contents.keys
+        key, record = f"{prefix}200", keys.record(f"{prefix}200")
+        damaged, wrong = {"changed": (key, record + "!"), "missing": (key, None), "added": (key + "a", record)}[damage]
+        keys.store(damaged, wrong)
+        with pytest.raises(EtcdError, match="corrupt cluster"):
+            cluster.run(hash_keys(Asked(Fields({}))))
+        keys.store(damaged, record if damaged == key else None)
+
+
+@pytest.mark.slow
+def test_the_status_reports_the_smaller_of_quota_and_capacity() -> None:
+    with limited_cluster(groups=1) as cluster:
+        cluster.limit()
+        gateway = listener(cluster, "only")
+        status = gateway.public_calls["/v3/maintenance/status"]
+        assert int(cluster.run(status(Asked(Fields({}))))["dbSizeQuota"]) == CAPACITY
+        quotas = Quota("all", ("",), 5000), Quota("etcd", ("{etcd",), 9000), Quota("other", ("{etcd:other}",), 2000)
+        gateway._access.users = lambda: Users(quotas=quotas)
+        assert int(cluster.run(status(Asked(Fields({}))))["dbSizeQuota"]) == 9000
 
 
 @pytest.mark.slow

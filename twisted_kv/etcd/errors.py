@@ -20,7 +20,7 @@ from twisted_kv.errors import (
 )
 
 OK, CANCELLED, UNKNOWN, INVALID, DEADLINE, NOT_FOUND, DENIED, EXHAUSTED = 0, 1, 2, 3, 4, 5, 7, 8
-REFUSED, OUT_OF_RANGE, UNIMPLEMENTED, INTERNAL, UNAVAILABLE, UNAUTHENTICATED = 9, 11, 12, 13, 14, 16
+REFUSED, OUT_OF_RANGE, UNIMPLEMENTED, INTERNAL, UNAVAILABLE, DATA_LOSS, UNAUTHENTICATED = 9, 11, 12, 13, 14, 15, 16
 """The gRPC status codes."""
 
 _STATUSES: Final[Mapping[int, int]] = {
@@ -35,6 +35,7 @@ _STATUSES: Final[Mapping[int, int]] = {
     UNIMPLEMENTED: 501,
     INTERNAL: 500,
     UNAVAILABLE: 503,
+    DATA_LOSS: 500,
     UNAUTHENTICATED: 401,
 }
 """The HTTP status for each gRPC code."""
@@ -54,6 +55,7 @@ FUTURE_REVISION: Final = (OUT_OF_RANGE, "etcdserver: mvcc: required revision is 
 NO_LEASE: Final = (NOT_FOUND, "etcdserver: requested lease not found")
 LEASE_EXISTS: Final = (REFUSED, "etcdserver: lease already exists")
 TTL_TOO_LARGE: Final = (OUT_OF_RANGE, "etcdserver: too large lease TTL")
+CORRUPT: Final = (DATA_LOSS, "etcdserver: corrupt cluster")
 NO_LEADER: Final = (UNAVAILABLE, "etcdserver: no leader")
 TIMED_OUT: Final = (UNAVAILABLE, "etcdserver: request timed out")
 STOPPED: Final = (UNAVAILABLE, "etcdserver: server stopped")

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
+from twisted.logger import Logger
 
 from twisted_kv.access.control import Login
 from twisted_kv.access.etcd_tokens import EtcdTokens
@@ -22,6 +23,7 @@ from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded, Re
 from twisted_kv.etcd import large_results, operations
 from twisted_kv.etcd.errors import (
     COMPACTED,
+    CORRUPT,
     FUTURE_REVISION,
     INVALID,
     INVALID_TOKEN,
@@ -53,6 +55,7 @@ from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import ReadAt
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
+from twisted_kv.state_machine.quotas import MEMORY_MAX
 from twisted_kv.state_machine.transactions import (
     LEVEL_0_STEPS_MAX,
     READ_LEASE,
@@ -81,6 +84,8 @@ HASHED_KEYS: Final = 100
 """The number of keys read at a time for a checksum."""
 NO_LOGIN: Final = Login(ANONYMOUS)
 """The login of a call that needs no authentication."""
+
+_log: Final = Logger()
 
 
 class Asked(NamedTuple):
@@ -375,13 +380,15 @@ class Gateway:
         return {"header": self._header(self._store.known_revision), "members": members}
 
     async def _status(self, asked: Asked) -> dict[str, Any]:
-        space = await self._store.describe()
+        reads: list[Coroutine[Any, Any, Any]] = [self._store.describe(), self._store.read_limit(self._access.users())]
+        space, limit = await gather([*map(Deferred.fromCoroutine, reads)])
         revision = self._store.known_revision
         header = self._header(revision)
         size = max(1, 0 if space is None else space.bytes)  # etcdctl divides by it
         state = {"errors": [NO_LEADER[1]]} if space is None else {"leader": header["member_id"]}
         versions = {"version": VERSION, "storageVersion": CLUSTER_VERSION}
-        return message(header=header, dbSize=size, dbSizeInUse=size, raftIndex=revision, **versions, **state)
+        sizes = {"dbSize": size, "dbSizeInUse": size, "dbSizeQuota": limit or MEMORY_MAX}
+        return message(header=header, **sizes, raftIndex=revision, **versions, **state)
 
     async def _health(self, _: Asked) -> dict[str, Any]:
         try:
@@ -412,9 +419,10 @@ class Gateway:
         return {"header": await self._known_header()}
 
     async def _hash(self, asked: Asked, names_revision: bool) -> dict[str, Any]:
-        """Return a checksum of all keys at a revision."""
+        """Return a checksum of all keys at a revision. Fail if a replica has other data."""
         space, wanted = self._store.space, max(0, asked.fields.number("revision"))
         start, revision, checksum = space.prefix, wanted, 0
+        replicas = self._store.check_replicas()
         while True:
             try:
                 found = await read_pages(self._store, asked.caller, ReadAt(start, space.end, revision, HASHED_KEYS))
@@ -426,10 +434,18 @@ class Gateway:
                 continue
             for entry in found.entries:
                 checksum = zlib.crc32(to_json(key_value(space.key_of(entry.key), entry)), checksum)
-            if len(found.entries) < HASHED_KEYS:
+            is_last = len(found.entries) < HASHED_KEYS
+            end = space.end if is_last else f"{found.entries[-1].key}\0"
+            if endpoint := await replicas.find_differing((start, end), found.entries, found.revision):
+                text = (
+                    "The server {endpoint} and its leader have different etcd keys; compare them with twisted-kv hash"
+                )
+                _log.error(text, event="etcd_replicas_differ", endpoint=endpoint)
+                raise EtcdError(*CORRUPT)
+            if is_last:
                 hashed = message(hash=checksum, hash_revision=found.revision if names_revision else 0)
                 return {"header": self._header(found.present)} | hashed
-            start, revision = f"{found.entries[-1].key}\0", found.revision
+            start, revision = end, found.revision
 
     async def _call_with_header(
         self, call: Callable[[str, Fields], Awaitable[dict[str, Any]]], asked: Asked

@@ -69,7 +69,7 @@ _MESSAGES: Final = {
     "Member": "ID:uint64 name:string peerURLs:*string clientURLs:*string",
     "Members": "header:Header members:*Member",
     "Status": "header:Header version:string dbSize leader:uint64 raftIndex:uint64 errors:*string=8 dbSizeInUse=9 "
-    "storageVersion:string=11",
+    "storageVersion:string=11 dbSizeQuota=12",
     "Alarm": "action:GET|ACTIVATE|DEACTIVATE",
     "Hash": "header:Header hash:uint32 compact_revision hash_revision",
     "Health": "status:UNKNOWN|SERVING|NOT_SERVING",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ from twisted_kv.etcd.history_keeper import HistoryKeeper
 from twisted_kv.etcd.leader_probe import NO_LEADER_SECONDS, PROBE_SECONDS, LeaderProbe
 from twisted_kv.etcd.older_reads import read_from_older_server
 from twisted_kv.etcd.operations import EtcdOperation
+from twisted_kv.etcd.replica_check import ReplicaCheck
 from twisted_kv.etcd.space import Space
 from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, PageAt, ReadAt, ShardPosition
@@ -149,6 +151,23 @@ class EtcdStore:
             return await reading.addTimeout(NO_LEADER_SECONDS, self.clock)
         except TimeoutError, Unavailable:
             return None
+
+    async def read_limit(self, users: Users) -> int:
+        """Return the memory that the space's quota and its group allow, or 0 if that is unlimited or unknown."""
+        prefix = self.space.prefix
+        covering = [
+            (len(each), quota.memory) for quota in users.quotas for each in quota.prefixes if prefix.startswith(each)
+        ]
+        limits = [max(covering)[1]] if covering else []
+        if not self.leader.is_lost:
+            with suppress(Unavailable, BadRequest):  # an older leader does not report it
+                usage = await self._clerk_of(INTERNAL).router.read_usage(prefix, NO_LEADER_SECONDS)
+                limits.append(usage.capacity_bytes)
+        return min(filter(None, limits), default=0)
+
+    def check_replicas(self) -> ReplicaCheck:
+        """Start a comparison of the space's replicas."""
+        return ReplicaCheck(self._clerk_of(INTERNAL))
 
     async def read_revision(self, caller: str = INTERNAL, bounds: KeyRange | None = None) -> int:
         """Return the current revision. With ``bounds``, the caller must have permission to read that range."""
