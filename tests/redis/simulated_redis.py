@@ -14,6 +14,7 @@ from twisted_kv.access.control import Login
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.redis.connection import RedisFactory
 from twisted_kv.redis.execution.background import ListenerTasks
+from twisted_kv.redis.execution.group_clock import GroupClock
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.state import RedisListener
 from twisted_kv.redis.store import RedisStore
@@ -89,7 +90,13 @@ class Connection:
 class SimulatedRedis:
     """The listener of one server."""
 
-    def __init__(self, cluster: SimulatedCluster, name: str = "redis", has_tls: bool = False) -> None:
+    def __init__(
+        self,
+        cluster: SimulatedCluster,
+        name: str = "redis",
+        has_tls: bool = False,
+        group_clock: GroupClock | None = None,
+    ) -> None:
         self.cluster, self.name = cluster, name
         self.now = NOW
         self.users = Users()
@@ -97,10 +104,10 @@ class SimulatedRedis:
         self.stores: dict[str, RedisStore] = {}
         self._host = cluster.clerk(name)
         access = fake_access(cluster.clock, lambda: self.users, has_tls)
+        now = group_clock.now if group_clock else lambda: self.now
         self.shared = SharedParts(
-            ListenerTasks(
-                self._host.router.clock, lambda: self.now, lambda: self._make_clerk("", "own"), self._run_in_thread
-            )
+            ListenerTasks(self._host.router.clock, now, lambda: self._make_clerk("", "own"), self._run_in_thread),
+            group_clock,
         )
         self.factory = RedisFactory(RedisListener(access, self.store_of, cluster.clock, self.shared))
 

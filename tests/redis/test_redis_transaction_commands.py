@@ -46,6 +46,26 @@ def test_watch(server: SimulatedRedis, client: Connection, change: str, is_notic
     assert client.ask_all("MULTI", "EXEC")[-1] == [], "EXEC ends the watch"
 
 
+@pytest.mark.parametrize("is_pipelined", [False, True])
+@pytest.mark.parametrize("changes", [("SET a 1", "DEL a"), ("RPUSH a 1", "LPOP a"), ("INCR a", "RENAME a b")])
+def test_a_watched_key_is_created_and_deleted(server, client, changes, is_pipelined):
+    other = server.connect(1)
+    client.ask("WATCH a")
+    other.ask_all(*changes) if is_pipelined else [*map(other.ask, changes)]
+    assert client.ask_all("MULTI", "SET done 1", "EXEC")[-1] == "no array"
+
+
+@pytest.mark.slow
+def test_deletions_of_other_keys_do_not_end_a_watch(server, client):
+    other = server.connect(1)
+    client.ask("WATCH a")
+    for first in range(0, 4000, 200):
+        keys = range(first, first + 200)
+        other.ask(["MSET", *[word for key in keys for word in (key, 1)]])
+        other.ask(["DEL", *keys])
+    assert client.ask_all("MULTI", "SET done 1", "EXEC")[-1] == ["OK"]
+
+
 def test_a_change_in_the_same_transaction_of_the_store_is_noticed(server: SimulatedRedis, client: Connection) -> None:
     other, busy = server.connect(1), server.connect(1)
     client.ask_all("WATCH a", "MULTI", "SET done 1")

@@ -8,10 +8,12 @@ that wait for the store are cancelled when their client has given up.
 
 A client may also close its connection right after its commands. They are still executed, unless they must wait for more
 than a second. A flush, a divided command that has begun, and a script that has worked for a second are always finished.
+A pop is undone if its reply cannot be delivered (redis/execution/returned_pops).
 """
 
 from __future__ import annotations
 
+import socket
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -60,6 +62,8 @@ UNATTENDED_SECONDS: Final = 1.0
 
 Such a client still wants its commands to be executed.
 """
+RESET_SECONDS: Final = 0.2
+"""A client that has closed its whole connection is assumed to reject a reply within this time."""
 DRAIN_SECONDS: Final = 5.0
 """A stopping listener waits this long for commands that have already started."""
 DRAIN_POLL_SECONDS: Final = 0.02
@@ -83,7 +87,7 @@ class RedisConnection(Protocol):
         self._listener = connections.listener
         self._parser = RequestParser()
         self._requests: deque[Request] = deque()
-        self._has_received = self.is_serving = self._is_lost = False
+        self._has_received = self.is_serving = self._is_lost = self._drops_replies = False
         self._is_reading = True
         self._unread_bytes = 0
         self._serving: Deferred[None] | None = None
@@ -181,7 +185,7 @@ class RedisConnection(Protocol):
 
     def cut(self) -> None:
         """Abort the connection, and execute no more commands."""
-        self.client.is_leaving = True
+        self.client.is_leaving = self._drops_replies = True
         self._connections.remove(self)
         self._write = self.transport.write  # this drops the errors of the commands cancelled below
         if self.client.is_blocked and self._serving is not None:
@@ -232,6 +236,7 @@ class RedisConnection(Protocol):
             self._giving_up.cancel()
             self._giving_up = None
         if self.client.is_leaving or self.client.has_ended:
+            self.client.unsent_pops.give_back()
             self._leave()
         self._count_size()
 
@@ -273,7 +278,7 @@ class RedisConnection(Protocol):
             if type(reply) is bytes:  # as ``encode``, without a call
                 part = b"$%d\r\n%b\r\n" % (len(reply), reply)
             elif _is_unknown(reply):
-                self._write(b"".join(parts))
+                await self._send_parts(parts, is_last=True)
                 raise reply
             elif type(reply) is not str and type(reply) is not int and is_long(reply):
                 part = await self._listener.shared.background.run_in_thread(partial(encode, reply, protocol))
@@ -286,15 +291,29 @@ class RedisConnection(Protocol):
                 parts, size = [], 0
         await self._send_parts(parts)
 
-    async def _send_parts(self, parts: list[bytes]) -> None:
+    async def _send_parts(self, parts: list[bytes], is_last: bool = False) -> None:
         if not self._is_lost:
             # The replies to further requests go into the same packet.
             (self.transport.write if self._requests else self._write)(b"".join(parts))
-            if self._writable is not None:
+            if self.client.unsent_pops.committed and not self._drops_replies:
+                await self._confirm_pops()
+            if self._writable is not None and not is_last:
                 size = sum(map(len, parts))
                 parts.clear()
                 with self._connections.count_unread(self, size):
                     await self._writable
+
+    async def _confirm_pops(self) -> None:
+        """Forget the pops whose replies were just written, unless the client rejects them.
+
+        A client that has ended its input may be gone, or may still be reading. Only the first resets the connection.
+        """
+        unsent = self.client.unsent_pops
+        pops, unsent.committed = unsent.committed, []
+        if self.client.has_ended:
+            await deferLater(self._listener.clock, RESET_SECONDS)
+            if self._is_lost or _is_reset(self.transport):
+                unsent.committed, self._drops_replies = pops, True
 
     def _leave(self) -> None:
         self.client.is_leaving = True
@@ -333,6 +352,12 @@ class RedisConnection(Protocol):
         if is_reading != self._is_reading:
             self._is_reading = is_reading
             (self.transport.resumeProducing if is_reading else self.transport.pauseProducing)()
+
+
+def _is_reset(transport: Any) -> bool:
+    """Return whether the peer has reset a connection. The reactor notices that only while it reads or writes."""
+    handle = getattr(transport, "socket", None)
+    return handle is not None and bool(handle.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
 
 
 def _is_unknown(reply: Reply) -> bool:
@@ -433,6 +458,10 @@ class RedisFactory(Factory):
         """
         leaving = ensureDeferred(self.listener.listeners.leave())
         await self._finish_all()
+        clock = self.listener.clock
+        deadline = clock.seconds() + DRAIN_SECONDS
+        while self.listener.shared.returned_pops.unfinished and clock.seconds() < deadline:
+            await deferLater(clock, DRAIN_POLL_SECONDS)
         await leaving
 
     async def _finish_all(self) -> None:

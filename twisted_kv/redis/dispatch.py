@@ -27,6 +27,7 @@ from twisted_kv.redis.commands.stream_info import XINFO_ARITIES
 from twisted_kv.redis.commands.string_commands import put_all
 from twisted_kv.redis.commands.table import DATA_COMMANDS, NESTED_COMMANDS, check_arity, make_job, unknown_command
 from twisted_kv.redis.execution.jobs import Blocked, Command, QueuedCommand
+from twisted_kv.redis.execution.returned_pops import POP_COMMANDS
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import OK, RedisError, Reply, shown, translated, wrong_arity
 from twisted_kv.redis.requests import LIMITS, Request
@@ -64,7 +65,7 @@ async def execute_next(client: RedisClient, requests: deque[Request]) -> list[Re
             return await _execute_others(client, requests)
         with client.using_store() as store:
             if command.can_block and not _is_plain_xread(requests[0]):
-                return await _execute_blocking(client, store, make_job(command, requests.popleft(), client))
+                return await _execute_blocking(client, store, _job_of(command, name, requests.popleft(), client))
             if keys := _take_gets(client, requests):
                 return await store.get_all(keys)
             is_shared = sum(map(len, chain.from_iterable(islice(requests, TOGETHER_MAX)))) <= SHARED_BYTES_MAX
@@ -146,16 +147,21 @@ def _merge_sets(client: RedisClient, requests: deque[Request]) -> QueuedCommand 
 def _take_jobs(client: RedisClient, requests: deque[Request]) -> list[QueuedCommand]:
     jobs: list[QueuedCommand] = []
     keys = 0
-    while requests and keys < TOGETHER_MAX and (command := COMMANDS.get(requests[0][0].lower())) is not None:
+    while requests and keys < TOGETHER_MAX and (command := COMMANDS.get(name := requests[0][0].lower())) is not None:
         if command.can_block and jobs:
             break
         try:
-            job = make_job(command, requests.popleft(), client)
+            job = _job_of(command, name, requests.popleft(), client)
         except RedisError as error:
             job = _constant(error)
         jobs.append(job)
         keys += len(job.keys)
     return jobs
+
+
+def _job_of(command: Command, name: bytes, request: Request, client: RedisClient) -> QueuedCommand:
+    job = make_job(command, request, client)
+    return client.unsent_pops.track(job) if name in POP_COMMANDS and not client.replies_to_skip else job
 
 
 def _constant(reply: Reply) -> QueuedCommand:

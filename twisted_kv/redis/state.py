@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -15,14 +15,15 @@ from twisted_kv.redis.cursors import Cursors
 from twisted_kv.redis.execution.channels import SWITCH_CHANNEL
 from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.redis.execution.listeners import ListenerAddress, Listeners
+from twisted_kv.redis.execution.returned_pops import UnsentPops
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.view import Version
+from twisted_kv.redis.execution.view import Pop, Version
 from twisted_kv.redis.execution.waiters import Waiter
 from twisted_kv.redis.lua.processes import LoadedScripts, LuaProcesses
 from twisted_kv.redis.replies import RedisError, Reply
 from twisted_kv.redis.store import RedisStore
 from twisted_kv.redis_values.stored_keys import PREFIXES
-from twisted_kv.state_machine.users import Users
+from twisted_kv.state_machine.users import INTERNAL, Users
 
 
 @dataclass
@@ -54,6 +55,10 @@ class RedisListener:
         self.lua = LuaProcesses(self.clock)
         self.listeners = Listeners(self.shared.background)
         self.started_at = self.clock.seconds()
+
+    def undo_pops(self, pops: Sequence[Pop]) -> None:
+        """Put members back as the server, because their client may have lost its permissions."""
+        self.shared.returned_pops.undo(lambda: self.store_of(INTERNAL), pops)
 
     def close(self) -> Deferred[None]:
         """Stop the listener's background tasks and Lua processes."""
@@ -100,9 +105,10 @@ class RedisClient:
         login: its current login, or None if it must authenticate.
         protocol: the version of RESP.
         names: its name, and its library's name and version.
-        watched: stored key → revision at WATCH.
+        watched: stored key → version at WATCH.
         subscriptions: kind (redis/execution/channels) → channels or patterns.
         named_master: the master name that it last asked for, and the address that it was last given.
+        unsent_pops: its pops whose replies have not been sent.
         is_blocked: whether a blocking command is under way.
         waiter: that command's waiter, if it has found nothing.
         written_keys: the keys that the waiting command needs permission to write.
@@ -137,6 +143,10 @@ class RedisClient:
     is_cut_last: bool = False
     has_ended: bool = False
     is_leaving: bool = False
+    unsent_pops: UnsentPops = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.unsent_pops = UnsentPops(self.listener.undo_pops)
 
     @property
     def caller(self) -> str:

@@ -27,7 +27,7 @@ from twisted_kv.redis.execution.jobs import QueuedCommand
 from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.recent_writes import RecentWrites
 from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.execution.view import BATCH_KEYS, KEYS_MAX, Version, View
+from twisted_kv.redis.execution.view import BATCH_KEYS, KEYS_MAX, Version, View, revision_of
 from twisted_kv.redis.older_servers import DIVIDED_SECONDS, OLD_MSET_BYTES_MAX, cross_shard_error
 from twisted_kv.redis.replies import OK, RedisError, Reply
 from twisted_kv.state_machine.key_shards import shards_of
@@ -55,6 +55,7 @@ class RedisStore:
         self._shared = shared
         self._clock = shared.background.clock
         self._now = shared.background.now
+        self._group_clock = shared.group_clock
         self._reader = KeyReader(clerk, shared)
         self._queues: dict[QueueName, CommandQueue] = {}
         self._anchors = Anchors(self._clock, self._count_waiting)
@@ -86,6 +87,8 @@ class RedisStore:
 
     async def get_all(self, keys: Sequence[str]) -> list[Reply]:
         """Return the replies to a GET of each key. This is a faster equivalent of ``execute``."""
+        if not self._group_clock.is_set:
+            await self._group_clock.wait(self._shared.background)
         values = await self._reader.read_strings(keys, self._now())
         return values or await self.execute([QueuedCommand(string_commands.get, (key,), (key,)) for key in keys])
 
@@ -102,6 +105,8 @@ class RedisStore:
         queue: CommandQueue | None = None
         needed: _Needed = {}
         if keys := [key for job in jobs for key in job.keys]:
+            if not self._group_clock.is_set:
+                await self._group_clock.wait(self._shared.background)
             self._shards = await self._reader.count_shards()
             needed = self._find_needed(keys)
             queue = await self._queue_for(keys, needed, is_shared)
@@ -113,6 +118,12 @@ class RedisStore:
 
     async def read_revisions(self, keys: Sequence[str]) -> dict[str, Version]:
         """Return key → revision, 0 for an absent key."""
+        return {key: revision_of(version) for key, version in (await self.read_versions(keys)).items()}
+
+    async def read_versions(self, keys: Sequence[str]) -> dict[str, Version]:
+        """Return the version of each key."""
+        if not self._group_clock.is_set:
+            await self._group_clock.wait(self._shared.background)
         return (await self._reader.read_revisions(keys, self._now()))[0]
 
     async def delete_prefixes(self, prefixes: Sequence[str]) -> None:
@@ -134,6 +145,8 @@ class RedisStore:
         self, prefix: str, start: str | None, count: int, with_expired: bool = False
     ) -> tuple[dict[str, str], str | None]:
         """Return a page of keys and the next ``start``, like ``KeyReader.scan``."""
+        if not self._group_clock.is_set:
+            await self._group_clock.wait(self._shared.background)
         return await self._reader.scan(prefix, start, count, 0 if with_expired else self._now())
 
     # Called by queues and waiters.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred, succeed
@@ -12,8 +13,10 @@ from twisted.logger import Logger
 
 from twisted_kv.access.client_cache import ClientCache
 from twisted_kv.access.control import AccessControl
+from twisted_kv.adapters.steady_clock import seconds_since_boot
 from twisted_kv.redis.connection import RedisFactory
 from twisted_kv.redis.execution.background import ListenerTasks
+from twisted_kv.redis.execution.group_clock import ASK_SECONDS, GroupClock
 from twisted_kv.redis.execution.listeners import ListenerAddress
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.state import RedisListener
@@ -43,10 +46,10 @@ class RedisSetup:
         self._reactor = reactor
         self._security = network.security
         self._clients = ServerClients(reactor, network, lambda: ())
-        tasks = ListenerTasks(
-            reactor, lambda: time.time_ns() // 1_000_000, lambda: self._clients.clerk(INTERNAL), self._run_in_thread
-        )
-        self._shared = SharedParts(tasks)
+        self._network = network
+        clock = GroupClock(lambda: int(1000 * seconds_since_boot()), lambda: time.time_ns() // 1_000_000)
+        tasks = ListenerTasks(reactor, clock.now, lambda: self._clients.clerk(INTERNAL), self._run_in_thread)
+        self._shared = SharedParts(tasks, clock)
         self._stores = ClientCache(self._make_store, lambda store: store.user_count > 0)
         self.listener = RedisListener(access, self._stores.client, reactor, self._shared)
         self._factory = RedisFactory(self.listener, connections_max(settings))
@@ -57,6 +60,7 @@ class RedisSetup:
 
     def connect(self, clients: ServerClients, own_endpoint: str | None) -> None:
         self._clients = clients
+        self._shared.group_clock.follow(self._shared.background, partial(self._ask_time, own_endpoint))
         if clients.member is not None:
             self._shared.read_at_once = clients.member.read_at_once
         if own_endpoint is not None and hasattr(bound := self._port.getHost(), "port"):
@@ -83,6 +87,10 @@ class RedisSetup:
         host = await advertised_host(self._reactor, name, interface)
         if self._port is not None and host:
             self.listener.listeners.enter(ListenerAddress(host, port))
+
+    def _ask_time(self, own_endpoint: str | None, endpoint: str) -> Deferred[float]:
+        is_own = self._clients.member is not None and own_endpoint in (None, endpoint)
+        return succeed(time.time()) if is_own else self._network.ask(endpoint, "time", timeout=ASK_SECONDS)
 
     def _run_in_thread(self, work: Callable[[], Any]) -> Deferred[Any]:
         return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), work)

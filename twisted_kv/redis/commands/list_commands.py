@@ -196,6 +196,7 @@ def _pop(view: View, key: str, is_right: bool, count: int) -> list[bytes]:
     values = members.pop(is_right, count)
     if values:
         members.save()
+        view.note_pop(key, members.item, lambda later: push(is_right, later, key, *values[::-1]))
     return values
 
 

@@ -56,7 +56,8 @@ def spop(view: View, key: str, *words: bytes) -> Reply:
     count = at_least(0, words[0], NOT_POSITIVE) if words else 1
     container = Container(view, key, SET)
     members = container.sample(count)[0]
-    container.remove(members)
+    if container.remove(members):
+        view.note_pop(key, container.item, lambda later: sadd(later, key, *members))
     return Shaped("set", members) if words else members[0] if members else None
 
 

@@ -362,8 +362,16 @@ def blocking_pop(is_highest: bool, view: View, *words: Any) -> Reply:
 def _pop(view: View, key: str, is_highest: bool, count: int) -> list[list[Reply]]:
     zset = SortedSet(view, key)
     scored = zset.between(max(0, len(zset) - count), len(zset))[::-1] if is_highest else zset.between(0, count)
-    zset.remove([member for member, _ in scored])
+    if zset.remove([member for member, _ in scored]):
+        view.note_pop(key, zset.item, partial(_put_back, key, dict(scored)))
     return [[*pair] for pair in scored]
+
+
+def _put_back(key: str, scores: Mapping[bytes, float], view: View) -> None:
+    """A member that was added again meanwhile keeps its new score."""
+    zset = SortedSet(view, key)
+    present = zset.scores([*scores])
+    zset.change({member: scores[member] for member, score in zip(scores, present, strict=True) if score is None})
 
 
 # ── several keys ───────────────────────────────────────────────────────────────────────────────────

@@ -1,7 +1,7 @@
 """MULTI, EXEC and WATCH (https://redis.io/docs/latest/develop/using-commands/transactions/).
 
-The queued commands become one job, so they are atomic. WATCH reads the revisions of its keys, and this job compares
-them.
+The queued commands become one job, so they are atomic. WATCH reads the versions of its keys, and this job compares
+them. The version of an absent key changes if it is created and deleted again, and also if its leader changes.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ async def watch(client: RedisClient, *keys: bytes) -> Reply:
         raise RedisError(f"ERR a connection can watch {KEYS_MAX} keys")
     if new:
         with client.using_store() as store:
-            client.watched |= await store.read_revisions(new)
+            client.watched |= await store.read_versions(new)
     return OK
 
 

@@ -221,7 +221,8 @@ class CommandBatch:
         if view.is_snapshot or len(view.used) < 2 or await self._reader.are_unchanged(view.used):
             return True
         # A key has changed or is locked, or its server is too old to confirm versions.
-        revisions, is_snapshot = await self._reader.read_revisions([*view.used], view.now)
+        versions, is_snapshot = await self._reader.read_revisions([*view.used], view.now)
+        revisions = {key: revision_of(version) for key, version in versions.items()}
         if revisions != {key: revision_of(version) for key, version in view.used.items()}:
             return False
         # All keys had their revisions between the two reads, but one that is absent may have existed meanwhile.

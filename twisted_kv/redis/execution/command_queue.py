@@ -23,6 +23,7 @@ from twisted_kv.redis.execution.batches import CommandBatch
 from twisted_kv.redis.execution.jobs import Divisible, QueuedCommand
 from twisted_kv.redis.execution.key_reader import KeyReader
 from twisted_kv.redis.execution.recent_writes import RecentWrites
+from twisted_kv.redis.execution.returned_pops import on_committed
 from twisted_kv.redis.execution.shared import SharedParts
 from twisted_kv.redis.execution.view import BATCH_KEYS, View
 from twisted_kv.redis.execution.waiters import IUserStore
@@ -181,12 +182,16 @@ class CommandQueue:
     def withdraw_cancelled(self) -> None:
         """Withdraw a write that is still waiting for a leader, if any of its clients has left.
 
-        A write that may have been executed is sent again to learn its outcome, unless nobody waits for that.
+        A write that may have been executed is sent again to learn its outcome, unless nobody waits for that and it
+        has no pops to undo.
         """
         batch = self._batch
         if batch is None or batch.committing is None or not self._is_given_up():
             return
-        if all(replies.is_cancelled for _, replies, _ in self._jobs) and not batch.view.served:
+        if batch.view.pops:
+            self._shared.returned_pops.unfinished.add(batch)
+            batch.withdraw()
+        elif all(replies.is_cancelled for _, replies, _ in self._jobs) and not batch.view.served:
             batch.committing.cancel()
         else:
             batch.withdraw()
@@ -232,9 +237,11 @@ class CommandQueue:
         else:
             if results is not None:
                 self._on_succeeded(batch, results)
+        self._shared.returned_pops.unfinished.discard(batch)
 
     def _on_succeeded(self, batch: CommandBatch, results: list[Reply]) -> None:
         view = batch.view
+        on_committed(view)
         if self._jobs:  # only the last client can have further jobs
             self._jobs[-1][1].finish_anyway()
         if results and isinstance(results[0], Divisible):

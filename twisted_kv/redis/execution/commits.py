@@ -222,6 +222,9 @@ class ViewChanges:
                 self.steps.append(Step(DELETE, key))  # state_machine/keys/older_listeners
             ttl_ms = item.deadline and item.deadline - view.now + 1
             self._put(key, stored, ttl_ms if ttl_ms <= TTL_MS_MAX else 0)
+        elif old is None and key in view.transient and not any(key in each.blocked.keys for each in view.served):
+            # This ends a WATCH. It is omitted for a member that goes straight to a waiter, which then needs no write.
+            self.steps += [Step(PUT, key, ""), Step(DELETE, key)]
         elif old is not None or key not in view.used:
             self.steps.append(Step(DELETE, key))
 

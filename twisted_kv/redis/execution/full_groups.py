@@ -15,6 +15,7 @@ from typing import Any
 
 from twisted_kv.errors import GroupFull
 from twisted_kv.redis.execution.jobs import QueuedCommand, run_all
+from twisted_kv.redis.execution.returned_pops import undo_pop
 from twisted_kv.redis.execution.view import View
 from twisted_kv.redis.replies import Reply, translated
 from twisted_kv.redis_values.stored_keys import Item
@@ -33,7 +34,9 @@ async def run_without_growth(
         (reply,) = await run_all(view, [job])
         changed = [key for key, item in view.changes.items() if key not in before or before[key] is not item]
         refusals = {key: refusal for key in changed if (refusal := refusal_for(key)) is not None}
-        if _adds_data([(_former(view, before, key), view.changes[key]) for key in refusals]):
+        if job.run is not undo_pop and _adds_data(
+            [(_former(view, before, key), view.changes[key]) for key in refusals]
+        ):
             view.changes, view.filled, reply = before, {}, translated(next(iter(refusals.values())))
             del view.messages[message_count:]
         elif view.filled and on_filled is not None:

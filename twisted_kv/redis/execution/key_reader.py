@@ -43,6 +43,7 @@ class KeyReader:
         self._clerk = clerk
         self._background = shared.background
         self._clock = shared.background.clock
+        self._group_clock = shared.group_clock
         self._cache = shared.pages
         self._values = ShardReads(clerk, shared, False, self.begin_iteration)
         self._entries = ShardReads(clerk, shared, True, self.begin_iteration)
@@ -76,27 +77,39 @@ class KeyReader:
     async def read_keys(self, keys: Sequence[str], now: int) -> tuple[Found, bool]:
         while True:
             read, is_snapshot = await self._entries.read(keys)
-            entries = await wait_for_all([self._clerk.entry(key) for key in keys]) if read is None else read
+            entries = await self._read_singly(keys) if read is None else read
             found: Found = {}
             expired: dict[str, int] = {}
             for key, entry in zip(keys, entries, strict=True):
                 if entry is None or type(entry) is int:
                     found[key] = entry or 0, None
                     continue
-                found[key] = entry.revision, (item := from_stored(key, entry.value))
+                item = from_stored(key, entry.value)
+                if item.deadline and self._group_clock.is_in_doubt and entry.ttl is not None:
+                    item = replace(
+                        item, deadline=self._group_clock.corrected(item.deadline, int(1000 * entry.ttl), now)
+                    )
+                found[key] = entry.revision, item
                 if item.has_expired(now):
                     expired[key] = entry.revision
             if not expired:
                 return found, len(keys) == 1 or (read is not None and is_snapshot)
             await self._delete_if_unchanged(expired)
 
+    async def _read_singly(self, keys: Sequence[str]) -> list[Any]:
+        """Read keys with the Clerk, which retries, and return the results in the form of ``ShardReads.read``."""
+        entries = dict(zip(keys, await wait_for_all([self._clerk.entry(key) for key in keys]), strict=True))
+        if absent := [key for key, entry in entries.items() if entry is None]:  # WATCH needs their versions
+            entries.update(zip(absent, (await self._entries.read(absent))[0] or (), strict=False))
+        return [entries[key] for key in keys]
+
     async def read_revisions(self, keys: Sequence[str], now: int) -> tuple[dict[str, Version], bool]:
-        """As ``read_keys``, for any number of keys, but return only their revisions, which are 0 for absent keys."""
+        """As ``read_keys``, for any number of keys, but return only their versions."""
         revisions: dict[str, Version] = {}
         is_snapshot = True
         for first in range(0, len(keys), BATCH_KEYS):
             found, is_snapshot = await self.read_keys(keys[first : first + BATCH_KEYS], now)
-            revisions |= {key: 0 if item is None else revision for key, (revision, item) in found.items()}
+            revisions |= {key: version for key, (version, _) in found.items()}
         return revisions, is_snapshot and len(keys) <= BATCH_KEYS
 
     async def are_unchanged(self, versions: Mapping[str, Any]) -> bool:
@@ -133,7 +146,9 @@ class KeyReader:
         if state is None or state.value is None:
             return None if state is None else (0, None)
         item = from_stored(key, state.value)
-        return None if item.has_expired(now) else (state.value, item)
+        return (
+            None if item.has_expired(now) or (item.deadline and self._group_clock.is_in_doubt) else (state.value, item)
+        )
 
     def cached_page(self, key: str) -> TreeNode | None:
         return self._cache.get(key)

@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from twisted_kv.redis.execution.background import ListenerTasks
 from twisted_kv.redis.execution.caches import KEY_BYTES_MAX, PAGE_BYTES_MAX, KeyState, SizedCache
 from twisted_kv.redis.execution.channels import Channels
+from twisted_kv.redis.execution.group_clock import GroupClock
+from twisted_kv.redis.execution.returned_pops import ReturnedPops
 from twisted_kv.redis.execution.sweeper import Sweeper
 from twisted_kv.redis.execution.waiters import Waiters
 from twisted_kv.redis_values.tree import TreeNode
@@ -16,15 +18,20 @@ from twisted_kv.state_machine.commands import Outcome, Read
 class SharedParts:
     """The parts that all connections of a listener share. They end when ``background`` is closed.
 
+    Args:
+        group_clock: the source of ``background.now``, if that does not simply follow one clock.
+
     Attributes:
         read_at_once: the method of that name of the replica in this process (replica/member), if there is one.
     """
 
-    def __init__(self, background: ListenerTasks) -> None:
+    def __init__(self, background: ListenerTasks, group_clock: GroupClock | None = None) -> None:
         self.background = background
+        self.group_clock = group_clock or GroupClock(background.now, background.now)
         self.read_at_once: Callable[[Read], Sequence[Outcome] | None] = lambda query: None
         self.pages = SizedCache[TreeNode](PAGE_BYTES_MAX)  # a user reaches a page only through its key
         self.keys = SizedCache[KeyState](KEY_BYTES_MAX)
         self.sweeper = Sweeper(background)
         self.channels = Channels(background)
         self.waiters = Waiters(background)
+        self.returned_pops = ReturnedPops(background)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from twisted_kv.constants import MIB
 from twisted_kv.errors import BadRequest, ValueTooLarge
@@ -31,8 +31,8 @@ AHEAD_BYTES_MAX: Final = HANDLED_BYTES_MAX // 4
 """Read-ahead stops after this many bytes of pages."""
 COLLECTION_KEY_BYTES_MAX: Final = 2000
 """The maximum length of a collection's stored key, which each page's key contains twice."""
-CHANGED: Final = -1
-"""The revision reported for a key that a command has changed in this view."""
+CHANGED: Final = b""
+"""The version reported for a key that a command has changed in this view."""
 
 Version = int | bytes
 """The revision of a key, or at most 0 if it is absent (``KeyTable.version_of``).
@@ -50,6 +50,19 @@ Message = tuple[str, bytes, bytes]
 def revision_of(version: Version) -> Version:
     """Return a version in the form that conditions use, where every absent key has the revision 0."""
     return max(version, 0) if isinstance(version, int) else version
+
+
+class Pop(NamedTuple):
+    """Members that a command has taken from a collection (redis/execution/returned_pops).
+
+    Attributes:
+        deadline: when the collection was to expire.
+        put_back: adds the members again.
+    """
+
+    key: str
+    deadline: int
+    put_back: Callable[[View], object]
 
 
 class Outdated(Exception):
@@ -99,9 +112,11 @@ class View:
         guessed: the keys that were guessed, and may be outdated.
         used: the version of each key whose stored state the commands depend on.
         changes: each changed key's new value, or None if it was deleted.
+        transient: the keys that were stored and then deleted.
         messages: what the commands have published.
         filled: the keys in which a collection was stored, for which clients may be waiting.
         served: the waiting clients that get a reply if the changes are written (redis/execution/waiters).
+        pops: the pops that can be undone, each with its client's UnsentPops (redis/execution/returned_pops).
         seed: the seed for a command's next random choice.
         is_snapshot: whether the keys that were read form a consistent snapshot.
         is_trial: whether commands run on it speculatively, only to find the keys and pages that they need.
@@ -120,9 +135,12 @@ class View:
         self.guessed: set[str] = set()
         self.used: dict[str, Version] = {}
         self.changes: dict[str, Item | None] = {}
+        self.transient: set[str] = set()
         self.messages: list[Message] = []
         self.filled: dict[str, None] = {}
         self.served: list[Any] = []
+        self.pops: list[tuple[Any, Pop]] = []
+        self._last_pop: Pop | None = None
         self.seed = random.getrandbits(64)
         self.is_snapshot = True
         self.is_trial = self.is_abandoned = False
@@ -192,10 +210,11 @@ class View:
         return self.get(key, STRING)
 
     def revision(self, key: str) -> Version:
-        """Return the revision of a key, 0 if it is absent, or CHANGED. ``require_read`` must come first."""
+        """Return the version of a key, or CHANGED. ``require_read`` must come first."""
         if key in self.changes:
             return CHANGED
-        return 0 if self.get(key) is None else self.used[key]
+        self.get(key)
+        return self.used[key]
 
     def has_page(self, key: str) -> bool:
         """Return whether a page is loaded or cached. If it is neither, schedule it for the next ``load``."""
@@ -231,7 +250,18 @@ class View:
 
     def delete(self, key: str) -> None:
         """Delete a key."""
+        if self.changes.get(key) is not None:
+            self.transient.add(key)
         self.changes[key] = None
+
+    def note_pop(self, key: str, old: Item | None, put_back: Callable[[View], object]) -> None:
+        """Record that the running command has popped members. ``old`` is the collection before that."""
+        self._last_pop = Pop(key, 0 if old is None else old.deadline, put_back)
+
+    def take_pop(self) -> Pop | None:
+        """Return the latest pop since the previous call, if there is one."""
+        pop, self._last_pop = self._last_pop, None
+        return pop
 
     async def load(self) -> None:
         """Read the keys and pages that commands need. Raises BadRequest if a limit is exceeded or a page is lost."""
