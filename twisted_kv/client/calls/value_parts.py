@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import datetime
 from enum import Enum
 from types import NoneType
 from typing import Any, Final
@@ -109,7 +108,7 @@ def _parts_of(value: Any) -> dict[str, Any] | None:
 
 def _plain(key: Any) -> Any:
     """Return a key in a form that equal keys share, such as a string and a member of a StrEnum."""
-    if isinstance(key, datetime) and key.tzinfo is not None:
+    if _is_instant(key):
         return key.isoformat()
     return str.__str__(key) if isinstance(key, str) else int(key) if isinstance(key, int) else key
 
@@ -128,7 +127,7 @@ def _is_same_leaf(given: Any, read: Any) -> bool:
         return not any(find_difference(each, partners[each]) for each in given)
     if given == read or (given != given and read != read):  # NaN
         return True
-    if isinstance(given, datetime) and given.tzinfo is not None and read.tzinfo is not None:
+    if _is_instant(given) and _is_instant(read):
         return not given - read  # around a change of daylight saving time, == is always false between zones
     is_plain_object = not _has_equality(type(given)) and hasattr(given, "__dict__")
     return is_plain_object and find_difference(vars(given), vars(read)) is None
@@ -136,3 +135,8 @@ def _is_same_leaf(given: Any, read: Any) -> bool:
 
 def _has_equality(cls: Any) -> bool:
     return cls.__eq__ is not object.__eq__ or issubclass(cls, Enum | NoneType)
+
+
+def _is_instant(value: Any) -> bool:
+    """Return whether a value is a datetime with a time zone."""
+    return hasattr(value, "astimezone") and value.tzinfo is not None
