@@ -146,7 +146,8 @@ class RedisClient:
     unsent_pops: UnsentPops = field(init=False)
 
     def __post_init__(self) -> None:
-        self.unsent_pops = UnsentPops(self.listener.undo_pops)
+        # In a script's process, a client has no listener.
+        self.unsent_pops = UnsentPops(lambda pops: self.listener.undo_pops(pops))
 
     @property
     def caller(self) -> str:
