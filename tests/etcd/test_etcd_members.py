@@ -109,6 +109,16 @@ def test_scans_and_counts_omit_the_listeners_own_keys(cluster: SimulatedCluster)
     assert cluster.run(keys("{redis:waiting}")) == ["{redis:waiting}a"]
 
 
+def test_a_live_dictionary_of_all_keys_omits_them_too(cluster: SimulatedCluster) -> None:
+    clerk = cluster.clerk()
+    everything, own = clerk.live_dict(""), clerk.live_dict(ETCD_LISTENERS)
+    cluster.pass_time(2)
+    start(cluster, ONE)
+    cluster.run(clerk.put("a", "1"))
+    cluster.pass_time(2)
+    assert (everything.copy(), len(own)) == ({"a": "1"}, 1)
+
+
 def test_a_copied_key_is_not_a_member(cluster: SimulatedCluster) -> None:
     """A program that copies all keys to another cluster must not send that cluster's clients to this one."""
     first, stopped, clerk = start(cluster, ONE), start(cluster, TWO), cluster.clerk()

@@ -4,7 +4,7 @@ Each listener of a cluster keeps a key with its URL under a lease. Clients that 
 with this list, so omitting a usable URL costs them their failover, while an unusable one costs only a failed connection
 attempt. Therefore the last list that was read is used during an outage, and ambiguous cases list more URLs.
 
-These keys start with ``{etcd-listeners}``, and a ``kv-node`` has none. Scans of wider ranges omit them
+These keys start with ``{etcd-listeners}``, and a ``kv-node`` has none. Reads of wider ranges omit them
 (state_machine/keys/listener_keys), and so do dumps and backups, because they have a lease.
 """
 

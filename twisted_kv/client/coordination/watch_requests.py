@@ -27,6 +27,7 @@ from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_ranges import merge_ranges, range_of
+from twisted_kv.state_machine.keys.listener_keys import is_omitted
 from twisted_kv.state_machine.keys.range_index import RangeIndex
 from twisted_kv.state_machine.readable_ranges import ANY, is_expected
 
@@ -350,7 +351,8 @@ class _Request:
         changed: dict[KeyRange, list[ShardChange]] = {}
         for change in page.changes:
             for bounds in self._index.items_at(change.key):
-                changed.setdefault(bounds, []).append(change)
+                if not is_omitted(change.key, bounds):
+                    changed.setdefault(bounds, []).append(change)
         now = self._owner.clock.seconds()
         is_due = now - self._answered_all_at > WATCH_POLL_SECONDS or _is_within_revision(asked)
         is_unexpected = not is_expected(self.expectation, page.readable, self._waiting)

@@ -30,3 +30,12 @@ def without_listener_keys(start: str, end: str | None) -> list[KeyRange]:
             parts.append((start, max(start, low)))
             start = high if end is None else min(high, end)
     return [*parts, (start, end)]
+
+
+def is_omitted(key: str, bounds: KeyRange) -> bool:
+    """Return whether a watch on a range leaves out one of its keys.
+
+    >>> is_omitted("{etcd-listeners}a", ("", None)), is_omitted("{etcd-listeners}a", _RANGES[0])
+    (True, False)
+    """
+    return key.startswith(_PREFIXES) and len(without_listener_keys(*bounds)) > 1
