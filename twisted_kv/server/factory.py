@@ -48,6 +48,7 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.users import OutdatedUsers, Users
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory, read_disk_space
 from twisted_kv.storage.disk_executor import choose_disks, disk_for_long_work
+from twisted_kv.storage.disk_quota import BtrfsQuota
 from twisted_kv.transport.dispatcher import Authenticate
 from twisted_kv.transport.listener import ConnectionLimits
 from twisted_kv.transport.network import PBNetwork
@@ -218,7 +219,7 @@ def _open_parts(
             is_spare=settings.is_spare,
             replace_seconds=settings.replace_seconds,
             memory=GroupMemory(memory.read if settings.gid else None, reactor.seconds),
-            disk_space=DiskSpace(partial(read_disk_space, directory.path)),
+            disk_space=DiskSpace(partial(read_disk_space, directory.path, BtrfsQuota(directory.path))),
         )
     except StartRefused:
         directory.close()

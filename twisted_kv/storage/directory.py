@@ -32,6 +32,7 @@ from twisted_kv.storage.ballast import Ballast
 from twisted_kv.storage.conversion import convert_directory, enable_shrinking
 from twisted_kv.storage.data_store import DataStore
 from twisted_kv.storage.disk_executor import PROBE_FILE
+from twisted_kv.storage.disk_quota import BtrfsQuota
 from twisted_kv.storage.log_store import LogStore
 from twisted_kv.storage.nested_stores import NODE_PARTS, holds_replica
 from twisted_kv.storage.older_members import convert_members, has_old_members
@@ -147,13 +148,16 @@ class ReplicaDirectory:
         self._resources.close()
 
 
-def read_disk_space(directory: str) -> DiskReading:
-    """Measure the disk that contains a replica's directory.
+def read_disk_space(directory: str, quota: BtrfsQuota | None = None) -> DiskReading:
+    """Measure the disk that contains a replica's directory. A quota with less free space counts as the disk.
 
     Raises:
         OSError: the directory or its data file is gone.
     """
-    return DiskReading(*disk_bytes(directory), os.path.getsize(os.path.join(directory, DATA.file)))
+    disk = disk_bytes(directory)
+    return DiskReading(
+        *min(disk, (quota and quota.measure()) or disk), os.path.getsize(os.path.join(directory, DATA.file))
+    )
 
 
 def open_directory(

@@ -25,7 +25,8 @@ class Damaged(StartRefused):
 def is_disk_full(error: BaseException) -> bool:
     """Return whether an error means that the disk is full. A replica keeps running after such an error.
 
-    An exhausted disk quota is recognised only in an OSError, because SQLite reports it like any other failed write.
+    An exhausted disk quota is recognised only in an OSError, because SQLite reports it like any other failed write
+    (storage/disk_quota).
 
     >>> is_disk_full(OSError(errno.ENOSPC, "No space left on device")), is_disk_full(OSError(errno.EIO, "I/O error"))
     (True, False)

@@ -25,6 +25,7 @@ from twisted_kv.errors import MOVE_AWAY_ADVICE, REPLACE_DIRECTORY_ADVICE, StartR
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.storage import wal
 from twisted_kv.storage.disk_executor import sync_data
+from twisted_kv.storage.disk_quota import is_quota_exceeded
 from twisted_kv.storage.errors import Damaged, error_code, is_disk_full, is_index_full
 from twisted_kv.storage.schema import Kind, migrate
 
@@ -125,7 +126,7 @@ class SqliteFile:
             yield self.connection
         except BaseException as error:
             self.roll_back()
-            if is_disk_full(error):
+            if self._is_full(error):
                 self.checkpoint_wal("TRUNCATE")  # frees the space that the attempt took
                 if is_index_full(error) and not self._wal_is_empty():
                     raise
@@ -159,7 +160,7 @@ class SqliteFile:
         try:
             self.connection.execute(f"PRAGMA wal_checkpoint({how})")
         except sqlite3.OperationalError as error:
-            if not is_disk_full(error):
+            if not self._is_full(error):
                 raise
 
     def shrink_wal(self) -> None:
@@ -219,6 +220,9 @@ class SqliteFile:
             os.close(self._wal)
             self._wal = None
         self.connection.close()
+
+    def _is_full(self, error: BaseException) -> bool:
+        return is_disk_full(error) or is_quota_exceeded(error, os.path.dirname(self.path))
 
     def _set_pragmas(self, synchronous: str) -> None:
         execute = self.connection.execute
