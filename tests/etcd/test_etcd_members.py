@@ -119,6 +119,14 @@ def test_a_live_dictionary_of_all_keys_omits_them_too(cluster: SimulatedCluster)
     assert (everything.copy(), len(own)) == ({"a": "1"}, 1)
 
 
+def test_a_watch_of_all_keys_passes_them_without_a_change(cluster: SimulatedCluster) -> None:
+    watch = cluster.clerk().watch("")
+    assert cluster.run(watch.next(wait=1)) is None
+    waiting = watch.next(wait=3)
+    start(cluster, ONE)
+    assert cluster.run(waiting) is None
+
+
 def test_a_copied_key_is_not_a_member(cluster: SimulatedCluster) -> None:
     """A program that copies all keys to another cluster must not send that cluster's clients to this one."""
     first, stopped, clerk = start(cluster, ONE), start(cluster, TWO), cluster.clerk()

@@ -351,8 +351,9 @@ class _Request:
         changed: dict[KeyRange, list[ShardChange]] = {}
         for change in page.changes:
             for bounds in self._index.items_at(change.key):
+                some = changed.setdefault(bounds, [])  # the watch's position must pass an omitted change, too
                 if not is_omitted(change.key, bounds):
-                    changed.setdefault(bounds, []).append(change)
+                    some.append(change)
         now = self._owner.clock.seconds()
         is_due = now - self._answered_all_at > WATCH_POLL_SECONDS or _is_within_revision(asked)
         is_unexpected = not is_expected(self.expectation, page.readable, self._waiting)
