@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from twisted_kv.real_store import RealStore
 
 _FIXTURES: Final = frozenset({"kv_store", "shared_kv_store"})
+_IMPORTS: Final = pytest.StashKey[ExitStack]()
+"""Is closed when the tests have been imported."""
 _SPARE: Final = pytest.StashKey[ExitStack]()
 """Runs a spare store for the code around the fixtures, which would otherwise reach the real store."""
 
@@ -35,12 +37,14 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
             _start_spare(early_config)
 
     starters.append(start)
-    early_config.add_cleanup(starters.clear)
+    early_config.stash[_IMPORTS] = imports = ExitStack()
+    imports.callback(starters.remove, start)
+    early_config.add_cleanup(imports.close)
 
 
-def pytest_collection_finish() -> None:
+def pytest_collection_finish(session: pytest.Session) -> None:
     """End the imports. Tests without the fixtures may be meant to reach the real store."""
-    starters.clear()
+    session.config.stash.get(_IMPORTS, ExitStack()).close()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -57,7 +61,7 @@ def _start_spare(config: pytest.Config) -> None:
 
     if _SPARE not in config.stash:
         config.add_cleanup(config.stash.setdefault(_SPARE, ExitStack()).close)
-        config.add_cleanup(starters.clear)  # runs first, so that no client starts the store again
+        config.add_cleanup(config.stash.get(_IMPORTS, ExitStack()).close)  # first, or a client would start it again
     if not own_defaults:
         config.stash[_SPARE].enter_context(RealStore())
 

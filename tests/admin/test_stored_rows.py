@@ -81,7 +81,7 @@ def test_keys_with_their_ends_can_be_loaded(tmp_path):
     with closing(open_reader(str(tmp_path / DATA.file))) as connection:
         described = [*describe_rows(connection, "", "keys")]
     printed = [json.dumps({name: json_safe(value) for name, value in row.items()}) for row in described]
-    assert [tuple(entry[1:]) for entry in EntryReader(printed)] == [
+    assert [tuple(entry[1:5]) for entry in EntryReader(printed)] == [
         ("counter", "counter", 2.5, False),
         ("lock", "lock", None, True),
         ("raw", b"\xff", None, False),

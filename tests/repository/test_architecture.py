@@ -97,9 +97,23 @@ ENTRY_POINTS = (
 )
 
 
-OF_PYTHON = {"_replace", "_asdict", "_fields", "_exit", "_getframe", "_xoptions", "_get_running_loop"}
+OF_PYTHON = {
+    "_replace",
+    "_asdict",
+    "_fields",
+    "_exit",
+    "_getframe",
+    "_xoptions",
+    "_get_running_loop",
+    "_set_running_loop",
+}
 """Documented names that begin with an underscore."""
-OF_SORTEDCONTAINERS = {"twisted_kv.state_machine.large_dict": {"_lists"}}
+OF_LIBRARIES = {
+    "twisted_kv.state_machine.large_dict": {"_lists"},
+    "twisted_kv.settings.default_store": {"_config"},
+    "twisted_kv.django.connection": {"_TestState"},
+}
+"""Private names of sortedcontainers, multiprocessing and Django. Each has a test that fails if it changes."""
 
 
 def module_name(path: Path) -> str:
@@ -316,7 +330,7 @@ def test_no_package_uses_a_private_name_of_another_one() -> None:
         known[package_of(module)] |= source_of(module).defined
     foreign = {module: source_of(module).private_uses - known[package_of(module)] for module in MODULES}
     del foreign["twisted_kv.scheduling.twisted_internals"]
-    assert {module: names for module, names in foreign.items() if names} == OF_SORTEDCONTAINERS
+    assert {module: names for module, names in foreign.items() if names} == OF_LIBRARIES
 
 
 def test_former_names_only_import() -> None:

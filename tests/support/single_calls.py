@@ -30,7 +30,7 @@ class SingleCalls:
             return succeed((key, self._clerk.data[key], 1, 1, 1))
         return self._clerk.put(key, value, timeout=timeout)
 
-    def transact(self, when, then, otherwise, timeout):
+    def transact(self, when, then, otherwise, timeout, turn=0):
         (put,) = then
         return self._clerk.put(put.key, put.value, ttl=put.ttl, timeout=timeout)
 

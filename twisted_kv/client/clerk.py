@@ -432,7 +432,8 @@ class Clerk(KeyCalls):
     ) -> Lock:
         """Return a lock whose holder is the leader: ``async with clerk.election("scheduler", "node-7") as term``.
 
-        Other clients can read the leader's ``value`` with ``leader``. The other arguments work as for ``lock``.
+        Other clients can read the leader's ``value`` with ``leader``. ``name``, ``ttl``, ``wait``, ``timeout`` and
+        ``fence`` work as for ``lock``.
         """
         return Lock(self, self._watch_requests, queue_prefix("election", name), ttl, wait, value, 1, timeout, fence)
 

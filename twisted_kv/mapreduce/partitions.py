@@ -39,13 +39,13 @@ class ClerkArguments:
     """The arguments of a Clerk. As a node of Dask's graph, it gives all tasks of a worker the same connections."""
 
     def __init__(self, controllers: Endpoints | None, credentials: Credentials | None, timeout: float) -> None:
-        # Workers have another environment.
+        # Workers have another environment, and perhaps another test store, so the store is chosen here.
         self._controllers, found = client_settings(controllers, credentials).find_store()
         self._credentials = found and credentials
         self._timeout = timeout
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return ClerkArguments, (self._controllers, self._credentials, self._timeout)
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "_clerk"}
 
     @property
     def outage_seconds(self) -> float:
@@ -54,7 +54,7 @@ class ClerkArguments:
 
     def connect(self) -> Clerk:
         """Return a new Clerk."""
-        return Clerk(self._controllers, credentials=self._credentials, timeout=self._timeout)
+        return Clerk(self._controllers, credentials=self._credentials, timeout=self._timeout, test_store=False)
 
     @cached_property
     def _clerk(self) -> Clerk:

@@ -25,15 +25,11 @@ _starting: Final = threading.RLock()
 
 def find_test_stores() -> list[str]:
     """Return the endpoints of all test stores, with the default last, or nothing if clients use their real store."""
-    if not own_defaults and (starters or _is_django_testing()):
+    if starters and not own_defaults:
         with _starting:
-            for start in starters:
+            for start in [*starters]:
                 start()
-            if _is_django_testing() and not _published():
-                from twisted_kv.real_store import start_until_exit
-
-                start_until_exit()
-    return _published()
+    return listed_test_stores()
 
 
 @contextmanager
@@ -58,7 +54,8 @@ def _publish() -> None:
         os.environ[TEST_STORES_VARIABLE] = ",".join(listed)
 
 
-def _published() -> list[str]:
+def listed_test_stores() -> list[str]:
+    """Like ``find_test_stores``, but start none."""
     module = sys.modules.get("multiprocessing.process")
     return _INHERITED if module is None else _process_settings(module).get(TEST_STORES_VARIABLE, _INHERITED)
 
@@ -67,8 +64,3 @@ def _process_settings(module: Any) -> dict[str, list[str]]:
     """Return what ``multiprocessing`` copies to each child. Its fork server passes on an outdated environment."""
     settings: dict[str, list[str]] = module.current_process()._config
     return settings
-
-
-def _is_django_testing() -> bool:
-    """Return whether a test runner has called Django's ``setup_test_environment``, which sends no signal."""
-    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")

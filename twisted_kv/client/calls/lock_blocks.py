@@ -21,13 +21,15 @@ from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import AnyStep, Get, Is, Transacted, encode_transaction
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, LeaseLost
+from twisted_kv.errors import BadRequest, LeaseLost, Unavailable
 from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.keys.transaction_checks import CROSS_SHARD
 from twisted_kv.state_machine.transactions import READ_STEP, Condition, Step, Transaction
 
 OPEN_BLOCKS: Final[ContextVar[tuple[LockBlock, ...]]] = ContextVar("twisted_kv.lock_blocks", default=())
 """The blocks that the running code has entered, or has inherited from the code that started its task."""
+
+_REJECTED: Final = "a write in its block was rejected"
 
 Conditions = Sequence[Is | Condition]
 
@@ -45,6 +47,10 @@ class Fence(NamedTuple):
     key: str
     token: int
     lost: str
+
+
+class LeaderLeaseLost(LeaseLost, Unavailable):
+    """The LeaseLost of an election. Losing one is routine, so a candidate retries as it does after an outage."""
 
 
 class LockBlock:
@@ -100,7 +106,12 @@ class LockBlock:
     def raise_if_lost(self) -> None:
         """Raise LeaseLost if the lock was not held throughout the block."""
         if self.is_lost:
-            raise LeaseLost(f"{self.fence.lost}: it was lost during the block, so another client may have held it")
+            raise self.error("it was lost during the block, so another client may have held it")
+
+    def error(self, consequence: str) -> LeaseLost:
+        """Return the error that reports the loss of the lock."""
+        kind = LeaderLeaseLost if self.fence.key.startswith("election/") else LeaseLost
+        return kind(f"{self.fence.lost}: {consequence}")
 
 
 class Fences:
@@ -120,7 +131,7 @@ class Fences:
         """Delay the release of the locks during a write. Raises LeaseLost if one is known not to be held."""
         for block in self._blocks:
             if block.is_released or block.is_lost:
-                raise _rejected(block)
+                raise block.error(_REJECTED)
         for block in self._blocks:
             block.writes += 1
         try:
@@ -137,7 +148,7 @@ class Fences:
             if not _holds(condition, entry):
                 if block.lease is not None:
                     block.lease.close()
-                raise _rejected(block)
+                raise block.error(_REJECTED)
 
     def check_results(self, results: Sequence[Any]) -> None:
         """Like ``check``, given the results of the steps in ``reads``."""
@@ -209,10 +220,6 @@ def unfenced[T](call: Callable[[], T]) -> T:
     """Make a call as if outside all blocks. A worker's claim on a job, for example, is a fence of its own."""
     with OPEN_BLOCKS.set(()):
         return call()
-
-
-def _rejected(block: LockBlock) -> LeaseLost:
-    return LeaseLost(f"{block.fence.lost}, so a write in its block was rejected")
 
 
 def _only_gets(steps: Sequence[AnyStep]) -> bool:

@@ -186,7 +186,7 @@ class Lock(NotAwaitable):
         self._value = value
         self._holders_max = holders_max
         self._timeout = timeout
-        self._guard: Deferred[None] | None = None
+        self.guard: Deferred[None] | None = None  # watches the holder's key
         self._loss = Loss()
         # Fires if the lock is released while ``acquire`` is waiting.
         self._ending: Deferred[None] | None = None
@@ -265,9 +265,9 @@ class Lock(NotAwaitable):
     def _release(self) -> Deferred[None]:
         if self._block is not None:
             self._block.forget_lease()
-        if self._guard is not None:
-            self._guard.cancel()
-            self._guard = None
+        if self.guard is not None:
+            self.guard.cancel()
+            self.guard = None
         self._released, self.lease, self.token = self.lease or self._released, None, 0
         if self._ending is not None:
             self._ending.callback(None)
@@ -322,7 +322,7 @@ class Lock(NotAwaitable):
             self._block.hold(self._lock_fence(), lease)
         else:
             self._block = None
-        guard = self._guard = ensureDeferred(self._wait_for_deletion(lease, token, revision))
+        guard = self.guard = ensureDeferred(self._wait_for_deletion(lease, token, revision))
         guard.addCallbacks(lambda _: lease.close(), lambda failure: failure.trap(CancelledError, KVError))
         lease.lost.addCallback(self._on_lost, lease, guard)
 

@@ -22,9 +22,9 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.client.routing.failed_attempts import deadline_error, decode_answer, is_silence
+from twisted_kv.client.routing.failed_attempts import NotReached, deadline_error, decode_answer, is_silence
 from twisted_kv.constants import NO_CLUSTER
-from twisted_kv.errors import Unavailable
+from twisted_kv.errors import Reason, Unavailable, reason_in
 from twisted_kv.interfaces import INetwork, LeaderCall, connections_of
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
@@ -165,13 +165,17 @@ async def _ask(
     return answers, first_at
 
 
+def _is_no_controller(answer: Any) -> bool:
+    return isinstance(answer, NotReached) and reason_in(answer.text) is Reason.UNKNOWN_NAME
+
+
 def _check_minority(answers: Mapping[str, Any], cluster: str, count: int) -> None:
     """Raise Unavailable if the ``count`` servers that have named their cluster may belong to another store."""
-    silent = [endpoint for endpoint, answer in answers.items() if not cluster_of(answer)]
+    silent = [endpoint for endpoint, answer in answers.items() if not (cluster_of(answer) or _is_no_controller(answer))]
     known = {
         endpoint for answer in answers.values() if isinstance(answer, WrongCluster) for endpoint in answer.endpoints
     }
-    if not count or not known.isdisjoint(silent):
+    if not count or count > len(silent) or not known.isdisjoint(silent):
         return
     if len(known) < 2 or not all(endpoint.startswith("tls:") for endpoint in answers):
         raise Unavailable(

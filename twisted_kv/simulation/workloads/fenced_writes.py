@@ -115,7 +115,7 @@ class FencedWriter:
         seconds = lock.ttl + between(self._random, *PAUSED_SECONDS)
         lock.lease.renewal_timer.stop()
         lock.lease.ttl += seconds
-        lock._guard.cancel()
+        lock.guard.cancel()
         await deferLater(self._clock, seconds)
 
     async def _transact(self, clerk: Clerk, lease: Lease, write: Any, token: int, tokens: list[int]) -> bool | None:
