@@ -98,10 +98,11 @@ EXPECTED = {
     f" query time items watch join leave move readdress old_passwords has_password status loads activity {WRITING}",
     CallerRole.GROUP: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
     " ctl_query ctl_next ctl_claim ctl_end_epoch shard_pull shard_drop shard_lock shard_finish shard_ask shard_usage"
-    " who who_waits status loads activity",
-    CallerRole.CONTROLLER: "ctl_query ctl_enroll ctl_change adm_members adm_load who status loads",
+    " who who_waits time status loads activity",
+    CallerRole.CONTROLLER: "ctl_query ctl_enroll ctl_change adm_members adm_load who time status loads",
     CallerRole.HOST: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers host_report host_enroll"
-    " ctl_query ctl_enroll ctl_change ctl_users ctl_audit adm_members adm_hosts adm_load who status loads activity",
+    " ctl_query ctl_enroll ctl_change ctl_users ctl_audit adm_members adm_hosts adm_load who status loads activity"
+    " time",
 }
 
 

@@ -120,7 +120,7 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
         )
     },
     **dict.fromkeys(("get", "entry", "transact", "items", "watch", *OPERATION_NAMES.values(), "query"), _CLIENTS),
-    "time": _CLIENTS,
+    "time": _ALL,  # Redis listeners ask, too
     **dict.fromkeys(("join", "leave", "move", "readdress", "old_passwords", "has_password"), _ADMINS),
     # A server's console collects these from all other servers.
     **dict.fromkeys(("status", "loads"), _ADMINS | SERVERS),

@@ -51,6 +51,7 @@ from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import FROM_NOW_ON, RangePage, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.state_machine.keys.listener_keys import is_omitted
 from twisted_kv.state_machine.readable_ranges import is_expected
 
 PAGE_SECONDS: Final = 10.0
@@ -570,7 +571,7 @@ class KeyWatch:
             if self.permissions.update([each.shard for each in page.positions], page.readable) or page.lost:
                 self._is_outdated = True
                 return
-            present.add(page.changes)
+            present.add([change for change in page.changes if not is_omitted(change.key, self._bounds)])
             positions = [*page.positions]
             self._unwatched = {**self._unwatched, **{position.shard: position for position in positions}}
             self._missing = (*self._missing, *page.missing)
