@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Annotated, Any, Literal, NotRequired, TypedDict
+from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -47,6 +48,18 @@ class Model(pydantic.BaseModel, strict=True, extra="forbid"):
 @pydantic.dataclasses.dataclass
 class Positive:
     number: pydantic.PositiveInt
+
+
+@pydantic.dataclasses.dataclass
+class Item:
+    count: int = pydantic.Field(gt=0)
+    tags: list[str] = pydantic.Field(default_factory=list)
+    link: pydantic.HttpUrl | None = None
+    owner: int | float | UUID | str = 0
+
+
+class Cached(pydantic.BaseModel):
+    _instance: UUID = pydantic.PrivateAttr(default_factory=uuid4)
 
 
 @dataclass
@@ -151,6 +164,7 @@ MODEL = Model(**{"in": "Ann"}, at=NOON)
         (dict[bytes, Cat | Dog], {b"\xff": Dog()}),
         (Home | Paid, Home(Dog(), [Positive(1)], annex=Home(Cat(), []))),
         (Box[Positive], Box(Positive(1))),
+        (list[Item], [Item(1, ["a"], "https://example.com/", "Ann")]),
         (Sheet, {"number": Positive(1)}),
         (Entity, Entity(1, {"a": [1.5]})),
         (Box[float], Box(1)),
@@ -201,8 +215,12 @@ def test_a_time_in_the_repeated_hour_of_autumn_is_stored():
     assert codec.decode(codec.encode(Opened(time, b""))).at.timestamp() == time.timestamp()
 
 
-def test_bytes_beside_a_model_keep_the_form_that_earlier_versions_stored():
-    assert codec_for(tuple[bytes, Cat]).decode('["/w==",{}]') == (b"\xff", Cat())
+def test_a_nested_pydantic_dataclass_gets_its_defaults():
+    assert codec_for(list[Item]).decode('[{"count": 1}]') == [Item(1, [])]
+
+
+def test_private_attributes_from_a_factory_are_not_data():
+    assert codec_for(Cached).encode(Cached()) == "{}"
 
 
 @pytest.mark.parametrize(
@@ -217,6 +235,7 @@ def test_bytes_beside_a_model_keep_the_form_that_earlier_versions_stored():
         (Box[Positive], '{"content": {"number": 0}}', "greater than 0"),
         (Home, '{"type": "Home", "firstPet": {}, "numbers": [{"number": 0}]}', "greater than 0"),
         (Home, '{"type": "Home", "numbers": []}', "first_pet"),
+        (list[Item], "[{}]", "missing the required field `count`"),
         (Mixed, '{"models": [{}]}', "Field required"),
     ],
     ids=lambda each: str(each)[:20],

@@ -1,17 +1,18 @@
 """Chooses the library, msgspec or pydantic, that converts each part of a type to JSON and back.
 
-pydantic converts its models and dataclasses with everything in them, and unions and containers of these. msgspec
-converts the rest, and calls pydantic for the models that it meets. It would treat a pydantic dataclass as a plain one,
-and it rejects unions of models. A type with such a part is therefore decoded as a *stand-in*: the same type, in which
-that part is a class that msgspec does not know.
+The choice is part of the stored format, because the libraries write bytes and durations differently and only pydantic
+runs serializers and validators. pydantic converts each model with everything in it, and a pydantic dataclass that is
+the whole value. msgspec converts the rest, including nested pydantic dataclasses, which pydantic then only checks.
+
+msgspec rejects some types that pydantic can decode, such as a union of models. A type with such a part is decoded as a
+*stand-in*: the same type, in which that part is a class that msgspec does not know, and therefore passes to a hook.
 """
 
 from __future__ import annotations
 
-import copy
 import dataclasses
-import types
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAliasType, Union, get_args, get_origin
 
@@ -22,34 +23,30 @@ from twisted_kv.client.calls.value_parts import Dump, field_names, find_rejected
 from twisted_kv.state_machine.rows import Value
 
 TYPES_MAX: Final = 256
-_SAME_IN_BOTH: Final = (str, int, float, bool, None, types.NoneType, ...)
-"""Types whose JSON does not depend on the library. That of bytes, for example, does."""
+
+Load = Callable[[Value], Any]
 
 
 class Converter(NamedTuple):
     """The functions that convert the values of a type to JSON and back. They can raise any exception."""
 
     dump: Dump
-    load: Callable[[Value], Any]
+    load: Load
 
 
-@lru_cache(TYPES_MAX)
 def converter_for(kind: Any) -> Converter:
     """Return the Converter of a type. Raises TypeError or NameError if its library rejects it."""
-    if _belongs_to_pydantic(kind):
+    if isinstance(kind, type) and _is_of_pydantic(kind):
         return _pydantic_converter(kind)
-    if not _needs_stand_in(kind):
-        return Converter(_dump_any, msgspec.json.Decoder(kind, dec_hook=_load_nested).decode)
-    decode = msgspec.json.Decoder(_stand_in(kind), dec_hook=_load_nested).decode
-
-    def load(stored: Value) -> Any:
-        value = decode(stored)
-        return value._build() if isinstance(value, _Fields) else value
-
-    return Converter(_dump_mixed, load)
+    parts = [*filter(_is_of_pydantic, types_in(kind, enters_models=False))]
+    if not parts:
+        return Converter(_dump_plain, msgspec.json.Decoder(kind, dec_hook=_reject).decode)
+    load = _loader(kind)
+    has_dataclasses = any(dataclasses.is_dataclass(_origin(part)) for part in parts)
+    return Converter(_dump_mixed, (lambda stored: _checked(load(stored))) if has_dataclasses else load)
 
 
-def types_in(kind: Any, enters_pydantic: bool = True, enters_records: bool = True) -> Iterator[Any]:
+def types_in(kind: Any, enters_models: bool = True) -> Iterator[Any]:
     """Yield a type, and once each the types of its elements, members and fields, at any depth."""
     seen, waiting = [], [kind]
     while waiting:
@@ -57,10 +54,10 @@ def types_in(kind: Any, enters_pydantic: bool = True, enters_records: bool = Tru
             continue
         seen.append(each)
         yield each
-        if _is_of_pydantic(each):
-            waiting += [field.annotation for field in _origin(each).__pydantic_fields__.values() if enters_pydantic]
+        if _is_model(_origin(each)):
+            waiting += [field.annotation for field in _origin(each).__pydantic_fields__.values() if enters_models]
         elif _has_fields(each):
-            waiting += _field_types(each).values() if enters_records else ()
+            waiting += _field_types(each).values()
         elif (inner := _unwrapped(each)) is not each:
             waiting.append(inner)
         elif get_origin(each) is not Literal:
@@ -69,13 +66,17 @@ def types_in(kind: Any, enters_pydantic: bool = True, enters_records: bool = Tru
 
 def path_of_rejected(kind: Any, value: Any) -> str:
     """Return the path below ``$`` of the part of a value that its library cannot convert, or "" if it is unknown."""
-    dump = _dump_any_by_pydantic if _belongs_to_pydantic(kind) else _dump_mixed
-    return find_rejected(value, dump, lambda part: _dump_any_by_pydantic if _is_of_pydantic(type(part)) else None)
+    dump = _dump_any_by_pydantic if isinstance(kind, type) and _is_of_pydantic(kind) else converter_for(kind).dump
+    return find_rejected(value, dump, lambda part: _dump_any_by_pydantic if _is_model(type(part)) else None)
 
 
 def _is_of_pydantic(kind: Any) -> bool:
     """Return whether a type is a pydantic model or dataclass."""
     return isinstance(_origin(kind), type) and hasattr(_origin(kind), "__pydantic_validator__")
+
+
+def _is_model(cls: Any) -> bool:
+    return _is_of_pydantic(cls) and not dataclasses.is_dataclass(cls)
 
 
 def _origin(kind: Any) -> Any:
@@ -104,28 +105,30 @@ def _field_types(kind: Any) -> dict[str, Any]:
     return {name: hints.get(name, Any) for name in names}
 
 
+def _reject(kind: Any, _: object = None) -> Any:
+    raise TypeError(f"JSON has no form for {kind.__name__}")
+
+
+_dump_plain: Final = msgspec.json.Encoder(enc_hook=lambda value: _reject(type(value))).encode
+
+
 # ── pydantic ───────────────────────────────────────────────────────────────────────────────────────
 
 
-def _belongs_to_pydantic(kind: Any) -> bool:
-    parts = [*types_in(kind, enters_pydantic=False, enters_records=False)]
-    marks = [mark for part in parts if get_origin(part) is Annotated for mark in part.__metadata__]
-    has_marks = any(type(mark).__module__.startswith(("pydantic", "annotated_types")) for mark in marks)
-    if not has_marks and not any(map(_is_of_pydantic, parts)):
-        return False
-    while (inner := _unwrapped(kind)) is not kind:
-        kind = inner
-    if get_origin(kind) is Union and any(_is_of_pydantic(_unwrapped(member)) for member in get_args(kind)):
-        return True
-    leaves = [part for part in parts if _has_fields(part) or not (get_args(part) or _unwrapped(part) is not part)]
-    return all(_is_of_pydantic(leaf) or leaf in _SAME_IN_BOTH for leaf in leaves)
+@lru_cache(TYPES_MAX)
+def _adapter_of(kind: Any) -> Any:
+    from pydantic import PydanticSchemaGenerationError, TypeAdapter
+
+    try:
+        return TypeAdapter(kind)
+    except PydanticSchemaGenerationError:
+        raise TypeError(f"JSON has no form for {getattr(kind, '__name__', kind)}") from None
 
 
+@lru_cache(TYPES_MAX)
 def _pydantic_converter(kind: Any) -> Converter:
     """Fields are stored by name, because the aliases for reading and writing can differ."""
-    from pydantic import TypeAdapter
-
-    adapter = TypeAdapter(kind)
+    adapter = _adapter_of(kind)
     by_alias = not any(_has_ambiguous_alias(_origin(each)) for each in types_in(kind) if _is_of_pydantic(each))
     return Converter(
         lambda value: adapter.dump_json(value, by_alias=False, round_trip=True, warnings="error"),
@@ -151,22 +154,55 @@ def _dump_any_by_pydantic(value: Any) -> bytes:
 
 def _dump_nested(value: Any) -> msgspec.Raw:
     kind: Any = type(value)
-    if not _is_of_pydantic(kind):
-        raise TypeError(f"JSON has no form for {kind.__name__}")
-    return msgspec.Raw(converter_for(kind).dump(value))
+    return msgspec.Raw(_pydantic_converter(kind).dump(value))
 
 
 def _load_nested(kind: Any, parsed: Any) -> Any:
-    if not isinstance(kind, _Opaque) and not _is_of_pydantic(kind):
-        raise TypeError(f"JSON has no form for {kind.__name__}")
+    load = _loader(kind.real) if isinstance(kind, _Opaque) else _pydantic_converter(kind).load
     try:
-        return converter_for(kind.real if isinstance(kind, _Opaque) else kind).load(msgspec.json.encode(parsed))
+        return load(msgspec.json.encode(parsed))
     except msgspec.ValidationError as error:  # msgspec adds the outer path only to other errors
         raise ValueError(str(error)) from None
 
 
-_dump_any: Final = msgspec.json.Encoder(enc_hook=_dump_nested).encode
-"""Returns the JSON of a value, whatever its declared type is."""
+_dump_mixed: Final = msgspec.json.Encoder(enc_hook=_dump_nested).encode
+
+
+def _checked(value: Any) -> Any:
+    """Return a value after checking the pydantic dataclasses that msgspec has decoded in it."""
+    if isinstance(value, list | tuple | set | frozenset | dict):
+        for each in value.values() if isinstance(value, dict) else value:
+            _checked(each)
+    elif not isinstance(value, str | int | float | None) and is_record(cls := type(value)) and not _is_model(cls):
+        fields = {name: _checked(getattr(value, name)) for name in field_names(cls)}
+        if _is_of_pydantic(cls):
+            _check_dataclass(value, fields)
+    return value
+
+
+def _check_dataclass(record: Any, fields: dict[str, Any]) -> None:
+    """Validate a pydantic dataclass, and fill in the defaults that are given with ``Field``.
+
+    The other fields were stored after their validation, so they keep their values.
+    """
+    from pydantic import ValidationError
+    from pydantic.fields import FieldInfo
+
+    kind: Any = type(record)
+    adapter, declared = _adapter_of(kind), kind.__pydantic_fields__
+    for name in [name for name, each in fields.items() if isinstance(each, FieldInfo)]:
+        if declared[name].is_required():
+            raise ValueError(f"{kind.__name__} is missing the required field `{name}`")
+        fields[name] = declared[name].get_default(call_default_factory=True, validated_data=fields)
+        object.__setattr__(record, name, fields[name])
+    options = {"strict": False, "by_alias": False, "by_name": True}
+    try:
+        with suppress(AttributeError, TypeError):  # a validator may expect only unconverted input
+            adapter.validate_python(
+                {name: each for name, each in fields.items() if declared[name].init is not False}, **options
+            )
+    except ValidationError:  # some types, such as Json, accept only their serialized form
+        adapter.validate_python(adapter.dump_python(record, by_alias=False, round_trip=True, warnings=False), **options)
 
 
 # ── stand-ins ──────────────────────────────────────────────────────────────────────────────────────
@@ -187,28 +223,50 @@ class _Fields(msgspec.Struct):
     def _build(self) -> Any:
         cls = self._real  # type: ignore[attr-defined]
         found = {name: value for name, value in msgspec.structs.asdict(self).items() if value is not msgspec.UNSET}
-        later = (
-            [each.name for each in dataclasses.fields(cls) if not each.init] if dataclasses.is_dataclass(cls) else []
-        )
-        record = cls(**{name: value for name, value in found.items() if name not in later})
-        for name in found.keys() & later:
-            object.__setattr__(record, name, found[name])
+        if not dataclasses.is_dataclass(cls):
+            return cls(**found)
+        record = object.__new__(cls)  # type: ignore[arg-type]  # as in msgspec, __init__ is not called
+        for field in dataclasses.fields(cls):
+            if field.name in found or field.default is not dataclasses.MISSING:
+                object.__setattr__(record, field.name, found.get(field.name, field.default))
+            elif field.default_factory is not dataclasses.MISSING:
+                object.__setattr__(record, field.name, field.default_factory())
+            else:
+                raise ValueError(f"Object missing required field `{field.name}`")
+        if hasattr(record, "__post_init__"):
+            record.__post_init__()
         return record
 
 
-def _needs_stand_in(kind: Any) -> bool:
-    for part in types_in(kind, enters_pydantic=False):
-        if _is_of_pydantic(part) and dataclasses.is_dataclass(_origin(part)):
-            return True
-        members = [each for each in get_args(part) if each is not types.NoneType] if get_origin(part) is Union else []
-        if len(members) > 1 and any(_is_of_pydantic(_unwrapped(member)) for member in members):
-            return True
+@lru_cache(TYPES_MAX)
+def _loader(kind: Any) -> Load:
+    """Return the function that decodes what ``_dump_mixed`` has written."""
+    if not _is_rejected(kind):
+        return msgspec.json.Decoder(kind, dec_hook=_load_nested).decode
+    if not _is_rejected(stand_in := _stand_in(kind)):
+        decode = _loader(stand_in)
+        return lambda stored: value._build() if isinstance(value := decode(stored), _Fields) else value
+    choose = _pydantic_converter(kind).load
+    members = {_origin(each): each for each in [*types_in(kind)][::-1] if dataclasses.is_dataclass(_origin(each))}
+
+    def load(stored: Value) -> Any:
+        value = choose(stored)  # of a dataclass in a union, pydantic only finds the class
+        return _loader(members[type(value)])(stored) if type(value) in members else value
+
+    return load
+
+
+def _is_rejected(kind: Any) -> bool:
+    try:
+        msgspec.json.Decoder(kind)
+    except TypeError:
+        return True
     return False
 
 
 def _stand_in(kind: Any) -> Any:
-    """Return a type with the same JSON, whose elements and fields are opaque if they need a stand-in themselves."""
-    if not _needs_stand_in(kind):
+    """Return a type with the same JSON, whose elements and fields are opaque if msgspec rejects them."""
+    if not _is_rejected(kind) or get_origin(kind) is Literal:
         return kind
     if get_origin(kind) is Annotated:
         return Annotated[_stand_in(_unwrapped(kind)), *kind.__metadata__]
@@ -217,15 +275,16 @@ def _stand_in(kind: Any) -> Any:
     if get_origin(kind) is Union:
         return Union[*map(_stand_in, get_args(kind))]
     if not _has_fields(kind):
-        return _origin(kind)[*map(_opaque, get_args(kind))]
+        return _origin(kind)[*map(_opaque, get_args(kind))] if get_args(kind) else kind
     cls, hints = _origin(kind), _field_types(kind)
     options: dict[str, Any] = {"array_like": issubclass(cls, tuple)}
     if issubclass(cls, msgspec.Struct):
         names = ("tag", "tag_field", "array_like", "forbid_unknown_fields")
         options = {name: getattr(cls.__struct_config__, name) for name in names}
         options["rename"] = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
-    fields = [(name, _opaque(hint), msgspec.UNSET) for name, hint in hints.items()]
-    return msgspec.defstruct(cls.__name__, fields, bases=(_Fields,), namespace={"_real": cls}, **options)
+    required = dict.fromkeys(getattr(cls, "__required_keys__", ()), msgspec.NODEFAULT)
+    fields = [(name, _opaque(hint), required.get(name, msgspec.UNSET)) for name, hint in hints.items()]
+    return msgspec.defstruct(cls.__name__, fields, bases=(_Fields,), namespace={"_real": cls}, kw_only=True, **options)
 
 
 def _opaque(kind: Any) -> Any:
@@ -233,28 +292,4 @@ def _opaque(kind: Any) -> Any:
         return _opaque(get_args(kind)[0])
     if get_origin(kind) is Union and msgspec.UnsetType in get_args(kind):
         return _opaque(Union[*[each for each in get_args(kind) if each is not msgspec.UnsetType]])
-    return _Opaque("Opaque", (), {"real": kind}) if _needs_stand_in(kind) else kind
-
-
-def _dump_mixed(value: Any) -> bytes:
-    return _dump_any(_with_raw_parts(value))
-
-
-def _with_raw_parts(value: Any) -> Any:
-    """Return a copy of a value in which pydantic has converted its objects to JSON."""
-    cls = type(value)
-    if cls in _SAME_IN_BOTH:
-        return value
-    if hasattr(cls, "__pydantic_validator__"):
-        return _dump_nested(value)
-    if isinstance(value, list | tuple | set | frozenset):
-        return [*map(_with_raw_parts, value)]
-    if isinstance(value, dict):
-        return {key: _with_raw_parts(each) for key, each in value.items()}
-    if not is_record(cls):
-        return value
-    record: Any = copy.copy(value)
-    assign: Any = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
-    for name in field_names(cls):
-        assign(record, name, _with_raw_parts(getattr(value, name)))
-    return record
+    return _Opaque("Opaque", (), {"real": kind}) if kind is not ... and _is_rejected(kind) else kind

@@ -63,7 +63,7 @@ def find_difference(given: Any, read: Any) -> tuple[str, str] | None:
         if _is_same_leaf(given, read):
             return None
         if hasattr(given, "get_secret_value"):
-            return "", "is a secret that would be stored as asterisks; give it a field_serializer"
+            return "", "is a secret that would be stored as asterisks; give it a field_serializer in a model"
         return "", "would be read back with another value; it must not be excluded, or be changed by each validation"
     others = _parts_of(read) or {}
     for step, part in parts.items():
@@ -117,7 +117,8 @@ def _attributes_of(record: Any) -> Iterator[tuple[str, Any]]:
     yield from ((name, getattr(record, name)) for name in field_names(type(record)) if hasattr(record, name))
     yield from (getattr(record, "__pydantic_extra__", None) or {}).items()
     for name, each in (getattr(record, "__pydantic_private__", None) or {}).items():
-        if _has_equality(type(each)):  # a lock or a connection is not data
+        # A lock or a connection is not data, and neither is what each instance makes anew, such as a cache.
+        if _has_equality(type(each)) and not getattr(record.__private_attributes__.get(name), "default_factory", None):
             yield name, each
 
 
