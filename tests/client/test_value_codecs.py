@@ -2,6 +2,7 @@
 
 import math
 import pickle
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -56,6 +57,12 @@ class Item:
     tags: list[str] = pydantic.Field(default_factory=list)
     link: pydantic.HttpUrl | None = None
     owner: int | float | UUID | str = 0
+
+
+@dataclass
+class Tagged:
+    tags: Sequence[str] = ()
+    others: Sequence[int] | None = (1,)
 
 
 class Cached(pydantic.BaseModel):
@@ -217,6 +224,10 @@ def test_a_time_in_the_repeated_hour_of_autumn_is_stored():
 
 def test_a_nested_pydantic_dataclass_gets_its_defaults():
     assert codec_for(list[Item]).decode('[{"count": 1}]') == [Item(1, [])]
+
+
+def test_a_sequence_may_be_a_tuple():
+    assert codec_for(Tagged).encode(Tagged()) == '{"tags":[],"others":[1]}'
 
 
 def test_private_attributes_from_a_factory_are_not_data():

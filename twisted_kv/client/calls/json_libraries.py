@@ -11,18 +11,17 @@ msgspec rejects some types that pydantic can decode, such as a union of models. 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache, partial
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAliasType, Union, get_args, get_origin
 
 import msgspec
 from msgspec._utils import get_class_annotations  # type: ignore[attr-defined]
 
-from twisted_kv.client.calls.value_parts import Dump, field_names, find_rejected, is_record
+from twisted_kv.client.calls.value_parts import TYPES_MAX, Dump, field_names, find_rejected, is_record
 from twisted_kv.state_machine.rows import Value
 
-TYPES_MAX: Final = 256
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 
 Load = Callable[[Value], Any]
 
@@ -170,39 +169,64 @@ _dump_mixed: Final = msgspec.json.Encoder(enc_hook=_dump_nested).encode
 
 def _checked(value: Any) -> Any:
     """Return a value after checking the pydantic dataclasses that msgspec has decoded in it."""
-    if isinstance(value, list | tuple | set | frozenset | dict):
-        for each in value.values() if isinstance(value, dict) else value:
-            _checked(each)
-    elif not isinstance(value, str | int | float | None) and is_record(cls := type(value)) and not _is_model(cls):
-        fields = {name: _checked(getattr(value, name)) for name in field_names(cls)}
-        if _is_of_pydantic(cls):
-            _check_dataclass(value, fields)
+    cls: Any = type(value)
+    if (check := _check_for(cls)) is not None:
+        check(value)
     return value
 
 
-def _check_dataclass(record: Any, fields: dict[str, Any]) -> None:
-    """Validate a pydantic dataclass, and fill in the defaults that are given with ``Field``.
+@lru_cache(TYPES_MAX)
+def _check_for(cls: Any) -> Callable[[Any], object] | None:
+    """Return the function that checks an object of a class, or None if it cannot contain a pydantic dataclass."""
+    if issubclass(cls, list | tuple | set | frozenset):
+        return _check_all
+    if issubclass(cls, dict):
+        return lambda value: _check_all(value.values())
+    if not is_record(cls) or _is_model(cls):
+        return None
+    names = field_names(cls)
+    if _is_of_pydantic(cls):
+        return _dataclass_check(cls)
+    return lambda value: _check_all([getattr(value, name) for name in names])
+
+
+def _check_all(values: Iterable[Any]) -> None:
+    for each in values:
+        if type(each) not in _SCALARS:
+            _checked(each)
+
+
+def _dataclass_check(cls: Any) -> Callable[[Any], None]:
+    """Return a function that validates a pydantic dataclass, and fills in the defaults that are given with ``Field``.
 
     The other fields were stored after their validation, so they keep their values.
     """
     from pydantic import ValidationError
     from pydantic.fields import FieldInfo
 
-    kind: Any = type(record)
-    adapter, declared = _adapter_of(kind), kind.__pydantic_fields__
-    for name in [name for name, each in fields.items() if isinstance(each, FieldInfo)]:
-        if declared[name].is_required():
-            raise ValueError(f"{kind.__name__} is missing the required field `{name}`")
-        fields[name] = declared[name].get_default(call_default_factory=True, validated_data=fields)
-        object.__setattr__(record, name, fields[name])
-    options = {"strict": False, "by_alias": False, "by_name": True}
-    try:
-        with suppress(AttributeError, TypeError):  # a validator may expect only unconverted input
-            adapter.validate_python(
-                {name: each for name, each in fields.items() if declared[name].init is not False}, **options
-            )
-    except ValidationError:  # some types, such as Json, accept only their serialized form
-        adapter.validate_python(adapter.dump_python(record, by_alias=False, round_trip=True, warnings=False), **options)
+    adapter, declared = _adapter_of(cls), cls.__pydantic_fields__
+    validate = partial(adapter.validator.validate_python, strict=False, by_alias=False, by_name=True)
+    names = [name for name in field_names(cls) if declared[name].init is not False]
+    with_field = [each.name for each in dataclasses.fields(cls) if isinstance(each.default, FieldInfo)]
+
+    def check(record: Any) -> None:
+        fields = {name: getattr(record, name) for name in names}
+        _check_all(fields.values())
+        for name in with_field:
+            if isinstance(getattr(record, name), FieldInfo):
+                if declared[name].is_required():
+                    raise ValueError(f"{cls.__name__} is missing the required field `{name}`")
+                default = declared[name].get_default(call_default_factory=True, validated_data=fields)
+                object.__setattr__(record, name, default)
+                fields |= {name: default} if name in fields else {}
+        try:
+            validate(fields)
+        except ValidationError:  # some types, such as Json, accept only their serialized form
+            validate(adapter.dump_python(record, by_alias=False, round_trip=True, warnings=False))
+        except AttributeError, TypeError:  # a validator may expect only unconverted input
+            pass
+
+    return check
 
 
 # ── stand-ins ──────────────────────────────────────────────────────────────────────────────────────

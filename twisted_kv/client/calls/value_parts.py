@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import dataclasses
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from enum import Enum
+from functools import lru_cache
 from types import NoneType
-from typing import Any, Final
+from typing import Any, Final, Union, get_args, get_origin, get_type_hints
 
 Dump = Callable[[Any], bytes]
 
+TYPES_MAX: Final = 256
 _SEQUENCES: Final = (list, tuple, deque)
 _DEPTH_MAX: Final = 32
 
@@ -114,12 +116,25 @@ def _plain(key: Any) -> Any:
 
 
 def _attributes_of(record: Any) -> Iterator[tuple[str, Any]]:
-    yield from ((name, getattr(record, name)) for name in field_names(type(record)) if hasattr(record, name))
+    cls: Any = type(record)
+    for name, each in [(name, getattr(record, name)) for name in field_names(cls) if hasattr(record, name)]:
+        yield name, [*each] if type(each) is tuple and name in _sequence_fields(cls) else each
     yield from (getattr(record, "__pydantic_extra__", None) or {}).items()
     for name, each in (getattr(record, "__pydantic_private__", None) or {}).items():
         # A lock or a connection is not data, and neither is what each instance makes anew, such as a cache.
         if _has_equality(type(each)) and not getattr(record.__private_attributes__.get(name), "default_factory", None):
             yield name, each
+
+
+@lru_cache(TYPES_MAX)
+def _sequence_fields(cls: Any) -> set[str]:
+    """Return the fields that are declared as a Sequence or a Collection, where a list can take a tuple's place."""
+    try:
+        hints = get_type_hints(cls)
+    except NameError:
+        return set()
+    members = {name: get_args(hint) if get_origin(hint) is Union else (hint,) for name, hint in hints.items()}
+    return {name for name, kinds in members.items() if {get_origin(each) for each in kinds} & {Sequence, Collection}}
 
 
 def _is_same_leaf(given: Any, read: Any) -> bool:
