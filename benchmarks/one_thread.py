@@ -44,6 +44,7 @@ def start_hosts(workspace: Workspace, tree: Tree) -> Iterator[Turn]:
     system, client = System("twisted-kv", hosts.names, tree), Clients(workspace, f"{tree.prefix}client", words)
     for title, load in LOADS.items():
         yield Turn(system, title, partial(client.run, load))
+    yield Turn(system, "put in a lock's block", partial(client.run, "put-in-lock"))
     yield Turn(system, "take and finish a job", partial(client.run, "job"), prepare=partial(client.run, "add-jobs"))
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress
 from fnmatch import fnmatch
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -54,6 +54,15 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         _start_spare(item.config)
     elif _SPARE in item.config.stash:
         item.config.stash[_SPARE].close()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, object, object]:
+    """Tear down a fixture with a test store if it was set up with one, even after a test that has none."""
+    result = yield
+    if own_defaults and request.scope != "function" and _SPARE in request.config.stash:
+        request.addfinalizer(partial(_start_spare, request.config))
+    return result
 
 
 def _start_spare(config: pytest.Config) -> None:

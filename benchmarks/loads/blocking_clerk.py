@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from benchmarks.loads.dialogue import VALUE, one_by_one, serve
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
 from twisted_kv import Enqueue
@@ -26,8 +28,17 @@ def main(clerk: Clerk) -> None:
         with queue.next():
             pass
 
-    calls = {"put": lambda key: clerk.put(key, VALUE), "get": clerk.get, "lock": lock, "job": do_job}
-    serve({name: one_by_one(call) for name, call in calls.items()} | {"add-jobs": add_jobs})
+    def put_in_lock(count: int) -> list[float]:
+        with clerk.lock("puts"):
+            return one_by_one(calls["put"])(count)
+
+    calls: dict[str, Callable[[str], object]] = {
+        "put": lambda key: clerk.put(key, VALUE),
+        "get": clerk.get,
+        "lock": lock,
+        "job": do_job,
+    }
+    serve({name: one_by_one(call) for name, call in calls.items()} | {"add-jobs": add_jobs, "put-in-lock": put_in_lock})
 
 
 if __name__ == "__main__":

@@ -162,6 +162,16 @@ def test_a_minority_must_show_that_it_is_the_right_cluster(scheme: str, known: s
     assert [event["event"] for event in events] == ["cluster_unconfirmed"] * (outcome == "warned")
 
 
+def test_one_of_two_given_controllers_is_enough_if_the_cluster_uses_other_names() -> None:
+    class Half(Network):
+        def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
+            answer = WrongCluster(1, "ours", "?", endpoints=("ip1", "ip2", "ip3"))
+            return succeed(ANSWERS.encode(answer)) if endpoint == "name1" else fail(NotSent("refused"))
+
+    network: Any = Half({})
+    assert ensureDeferred(find_cluster(network, Clock(), ["name1", "name2"], 10)).result == "ours"
+
+
 def test_a_new_client_does_not_wait_for_a_frozen_controller():
     with SimulatedCluster(groups=1, members=1, shards=2) as cluster:
         cluster.pause(cluster.controllers[0])

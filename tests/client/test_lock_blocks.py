@@ -8,7 +8,8 @@ import pytest
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from tests.client.sent_requests import requests_of
-from twisted_kv import BadRequest, Delete, Enqueue, Get, Increment, Is, LeaseLost, Put
+from tests.client.test_rights import plain_clerk
+from twisted_kv import BadRequest, Delete, Enqueue, Get, Increment, Is, KVError, LeaseLost, Put
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_WRITE
@@ -77,7 +78,7 @@ def other(cluster):
 
 @pytest.fixture
 def clerk(cluster):
-    clerk = cluster.clerk()
+    clerk = plain_clerk(cluster)
     yield clerk
     cluster.run(clerk.close())
 
@@ -167,6 +168,57 @@ def test_leaving_reports_a_loss_without_any_write_but_hides_no_other_error(clust
         cluster.run(hold(None))
     with pytest.raises(ValueError):
         cluster.run(hold(ValueError()))
+
+
+@pytest.mark.parametrize("cause", ["deleted", "expired"])
+def test_leaving_reports_a_loss_that_only_the_servers_know_of(cluster, clerk, other, cause):
+    async def main():
+        async with clerk.lock(name := next(NAMES), ttl=1) as lock:
+            if cause == "deleted":
+                await take_away(other, name)
+            else:  # as if the machine was paused, together with its clock
+                lock.lease.renewal_timer.stop()
+                lock.guard.cancel()
+                lock.lease.ttl += 5
+                await cluster.sleep(5)
+            assert not lock.is_lost
+
+    with pytest.raises(LeaseLost, match="during the block"):
+        cluster.run(main())
+
+
+def test_a_task_from_a_lost_block_can_take_the_lock_again(cluster, clerk, other):
+    async def late(name):
+        await cluster.sleep(0.5)
+        async with clerk.lock(name):
+            await clerk.put("data/text", "new")
+
+    async def main():
+        with pytest.raises(LeaseLost):
+            async with clerk.lock(name := next(NAMES)):
+                running = ensureDeferred(late(name))
+                await take_away(other, name)
+        await running
+
+    cluster.run(main())
+    assert cluster.run(other.get("data/text")) == "new"
+
+
+@pytest.mark.slow
+def test_put_many_writes_the_keys_of_the_groups_that_are_up():
+    with SimulatedCluster(seed=6, groups=2, members=1, controllers=1, shards=4) as cluster:
+        clerk = plain_clerk(cluster)
+
+        async def main():
+            async with clerk.lock("tag"):
+                up = clerk.router.gid_of("{tag}")
+                cluster.kill(*[cluster.leader(gid) for gid in cluster.groups if gid != up])
+                with pytest.raises(KVError):
+                    await clerk.put_many(MANY, timeout=2)
+                reachable = {key: "new" for key in MANY if clerk.router.gid_of(key) == up}
+                assert await clerk.get_many(reachable) == reachable != {}
+
+        cluster.run(main())
 
 
 def test_nested_blocks_need_both_locks(cluster, clerk, other):

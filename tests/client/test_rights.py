@@ -182,6 +182,10 @@ def test_a_wholly_forbidden_range_does_not_look_empty(cluster: SimulatedCluster,
     cluster.run(web.close())
 
 
+def test_a_partly_readable_prefix_can_be_read_page_by_page(cluster: SimulatedCluster, web: Any) -> None:
+    assert cluster.run(listed(web.keys("shop/", start="shop/d"))) == []
+
+
 @pytest.mark.slow
 def test_a_scan_that_loses_its_permission_does_not_end_early() -> None:
     with SimulatedCluster(groups=1, members=1, controllers=1, shards=2) as cluster:

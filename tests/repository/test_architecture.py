@@ -110,8 +110,7 @@ OF_PYTHON = {
 """Documented names that begin with an underscore."""
 OF_LIBRARIES = {
     "twisted_kv.state_machine.large_dict": {"_lists"},
-    "twisted_kv.settings.default_store": {"_config"},
-    "twisted_kv.django.connection": {"_TestState"},
+    "twisted_kv.settings.default_store": {"_config", "_TestState"},
 }
 """Private names of sortedcontainers, multiprocessing and Django. Each has a test that fails if it changes."""
 

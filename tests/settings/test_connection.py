@@ -214,13 +214,16 @@ class TestWithAStore:
 
     def test_it(self, kv_store):
         assert clerk.increment("store") == 1
+
+    def test_later_without_a_store(self):
+        assert clerk.get("store") == "real"
 """
 
 
 @pytest.mark.process
 def test_fixtures_that_run_before_and_after_kv_store_do_not_reach_the_real_store(address, tmp_path):
     files = {"shop.py": SHOP, "test_shop.py": FIXTURES}
-    assert "2 passed" in run_tests(tmp_path, files, address, "pytest", "-p", "twisted_kv.pytest_plugin")
+    assert "3 passed" in run_tests(tmp_path, files, address, "pytest", "-p", "twisted_kv.pytest_plugin")
     with Clerk(address) as clerk:
         assert clerk.get("store") == "real"
 
@@ -232,7 +235,13 @@ clerk.get("store")  # connects before the tests begin
 SECRET_KEY = "for tests"
 TWISTED_KV = {"CONTROLLERS": os.environ["STORE"]}
 CACHES = {"default": {"BACKEND": "twisted_kv.django.Cache"}}
-INSTALLED_APPS = ["twisted_kv.django"]
+"""
+OWN_RUNNER = """
+import django, os
+from django.test.runner import DiscoverRunner
+os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+django.setup()
+raise SystemExit(DiscoverRunner().run_tests([]))
 """
 DJANGO_TESTS = """
 from django.core.cache import cache
@@ -251,10 +260,18 @@ class MoreTests(Tests):
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("options", [(), ("--parallel", "2")])
-def test_djangos_default_runner_gets_a_test_store(address, tmp_path, options):
-    files = {"shop.py": SHOP, "settings.py": SETTINGS, "test_shop.py": DJANGO_TESTS}
-    output = run_tests(tmp_path, files, address, "django", "test", "--settings", "settings", *options)
+@pytest.mark.parametrize(
+    ("apps", "command"),
+    [
+        ([], "django test --settings settings"),
+        (["twisted_kv.django"], "django test --settings settings --parallel 2"),
+        (["twisted_kv.django"], "own_runner"),
+    ],
+)
+def test_djangos_default_runner_gets_a_test_store(address, tmp_path, apps, command):
+    settings = f"{SETTINGS}INSTALLED_APPS = {apps}"
+    files = {"shop.py": SHOP, "settings.py": settings, "test_shop.py": DJANGO_TESTS, "own_runner.py": OWN_RUNNER}
+    output = run_tests(tmp_path, files, address, *command.split())
     assert "Ran 2 tests" in output and "Traceback" not in output
     with Clerk(address) as clerk:
         assert clerk.count() == 1

@@ -4,6 +4,7 @@ from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.client.batching.pending_calls import ENTRY
+from twisted_kv.client.calls.transactions import Transacted
 from twisted_kv.errors import Unavailable
 
 
@@ -32,7 +33,8 @@ class SingleCalls:
 
     def transact(self, when, then, otherwise, timeout, turn=0):
         (put,) = then
-        return self._clerk.put(put.key, put.value, ttl=put.ttl, timeout=timeout)
+        stored = self._clerk.put(put.key, put.value, ttl=put.ttl, timeout=timeout)
+        return stored.addCallback(lambda _: Transacted(True, (None,), 0))
 
     async def report_restore(self, report, timeout):
         raise Unavailable("there is no server to log this")

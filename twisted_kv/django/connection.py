@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 from collections.abc import Mapping
 from functools import cache
 from typing import Any, Final
@@ -20,7 +19,7 @@ from django.core.signals import setting_changed
 from twisted_kv.admin.app_permissions import app_prefixes
 from twisted_kv.blocking import BadRequest, Clerk, Credentials
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
-from twisted_kv.settings.default_store import find_test_stores, listed_test_stores, starters
+from twisted_kv.settings.default_store import find_test_stores, is_django_testing, listed_test_stores, starters
 
 log: Final = logging.getLogger("twisted_kv.django")
 
@@ -77,7 +76,7 @@ def get_clerk() -> Clerk:
     """
     if not _clerks:  # a lock could be held during a fork. If two threads race, the second Clerk never connects.
         _clerks.append(_make_clerk())
-    else:
+    elif store_settings().test_store:
         find_test_stores()  # starts one if Django's test runner has begun since
     return _clerks[0]
 
@@ -100,16 +99,10 @@ def _on_setting_changed(*, setting: str, **_: object) -> None:
 
 
 def _start_store_for_tests() -> None:
-    """Replace the real store once a test runner has called ``setup_test_environment``, which sends no signal."""
-    utilities = sys.modules.get("django.test.utils")
-    if utilities is not None and hasattr(getattr(utilities, "_TestState", None), "saved_data") and _needs_test_store():
+    if is_django_testing() and not listed_test_stores():
         from twisted_kv.real_store import start_until_exit
 
         start_until_exit()
-
-
-def _needs_test_store() -> bool:
-    return store_settings().test_store and not listed_test_stores()
 
 
 setting_changed.connect(_on_setting_changed)

@@ -10,7 +10,6 @@ from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final, NoReturn
-from weakref import WeakSet
 
 import dramatiq
 from dramatiq.middleware import SkipMessage
@@ -81,7 +80,6 @@ class Broker(dramatiq.Broker):
         self._deliveries_max = deliveries_max
         self._failed_ttl = failed_ttl
         self._gate = TaskGate()
-        self._consumers: WeakSet[JobConsumer] = WeakSet()
         self._exceptions: deque[tuple[str, str, Any]] = deque(maxlen=EXCEPTIONS_MAX)
 
     def close(self) -> None:
@@ -103,9 +101,7 @@ class Broker(dramatiq.Broker):
             self.emit_after("declare_queue", queue_name)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30000) -> dramatiq.Consumer:
-        consumer = JobConsumer(self, self.clerk, queue_name, self._declared(queue_name), prefetch, timeout / 1000)
-        self._consumers.add(consumer)
-        return consumer
+        return JobConsumer(self, self.clerk, queue_name, self._declared(queue_name), prefetch, timeout / 1000)
 
     def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
         message, current = with_eta(message, delay), _current.get()
@@ -152,7 +148,7 @@ class Broker(dramatiq.Broker):
             BadRequest: a worker calls it in a thread that a task has started without copying its context.
         """
         current = _current.get()
-        if current is None and self._consumers and threading.current_thread() is not threading.main_thread():
+        if current is None and self._gate.has_tasks and threading.current_thread() is not threading.main_thread():
             raise BadRequest(
                 "finish_in cannot tell which task this thread belongs to: call it in the task's thread, or run the "
                 "thread's function with contextvars.copy_context().run"

@@ -24,6 +24,11 @@ class TaskGate:
         self._exclusive: int | None = None
         self._closed_until = 0.0
 
+    @property
+    def has_tasks(self) -> bool:
+        """Whether any task is running."""
+        return bool(self._running)
+
     def enter(self, task: object, *, alone: bool) -> None:
         """Wait until a task may start."""
         if not alone:

@@ -20,16 +20,25 @@ own_defaults: Final[list[str]] = []
 """The test stores of this process that replace the real store. The last one does so now."""
 _own_others: Final[list[str]] = []
 _INHERITED: Final = [*filter(None, os.environ.get(TEST_STORES_VARIABLE, "").split(","))]
+_DJANGO_SCRIPTS: Final = ("manage.py", "django-admin", f"django{os.sep}__main__.py")
 _starting: Final = threading.RLock()
 
 
 def find_test_stores() -> list[str]:
     """Return the endpoints of all test stores, with the default last, or nothing if clients use their real store."""
+    if "django" in sys.modules and "twisted_kv.django" not in sys.modules and is_django_testing():
+        import_module("twisted_kv.django")  # an optional plugin, which adds a starter
     if starters and not own_defaults:
         with _starting:
             for start in [*starters]:
                 start()
     return listed_test_stores()
+
+
+def is_django_testing() -> bool:
+    """Return whether this is ``manage.py test``, or another runner has called Django's ``setup_test_environment``."""
+    is_command = sys.argv[1:2] == ["test"] and sys.argv[0].endswith(_DJANGO_SCRIPTS)
+    return is_command or hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
 @contextmanager

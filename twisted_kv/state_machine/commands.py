@@ -466,7 +466,7 @@ class RangePage(msgspec.Struct, frozen=True, array_like=True, tag="rp"):
         is_locked: whether a transaction has locked a key of the page. If so, all shards are reported as ``missing``.
         permissions: the fingerprint of the prefixes that the caller may read (readable_ranges), from each group that
             has contributed to the page. It is empty if there is no caller, or the server does not know the field.
-        is_forbidden: whether the page is empty because the caller may not read any key of the range.
+        is_forbidden: whether the page is empty because the caller may not read any key with the range's prefix.
     """
 
     keys: tuple[str, ...]

@@ -205,8 +205,10 @@ class BulkWriter:
 
     def _divide(self, changes: Changes, count: int, in_order: bool) -> list[Lane]:
         if self._is_fenced and self._single is None:  # each piece is a transaction, which can have several shards
-            ordered = {key: value for own in _by_shard(changes, count).values() for key, value in own.items()}
-            pieces = [*_in_parts(ordered, PIECE_KEYS, PIECE_BYTES)]
+            groups: dict[object, Changes] = {}
+            for shard, own in _by_shard(changes, count).items():
+                groups.setdefault(self._router.leader_of(shard), {}).update(own)
+            pieces = [piece for own in groups.values() for piece in _in_parts(own, PIECE_KEYS, PIECE_BYTES)]
             return [[(shard_of(next(iter(piece)), count), piece)] for piece in pieces]
         lanes: list[Lane] = []
         singles: Changes = {} if self._single is None else changes

@@ -77,7 +77,6 @@ class KeyScan:
 
     request: PageRequest | None
     needs_permission = True
-    _permissions: frozenset[int] = frozenset()
 
     def __init__(
         self, what: What, prefix: str, start: str | None, end: str | None, reverse: bool, limit: int | None
@@ -97,10 +96,8 @@ class KeyScan:
     def take(self, page: RangePage) -> Iterable[Any]:
         """Return the keys or items of the requested page, and advance ``request`` to the next page."""
         assert self.request is not None
-        # The rest of a scan may be unreadable without any change in the permissions.
-        if page.is_forbidden and self.needs_permission and not self._permissions.issuperset(page.permissions):
+        if page.is_forbidden and self.needs_permission:
             raise forbidden_range(self.request.prefix)
-        self._permissions = frozenset(page.permissions)
         if self._left is not None:
             self._left -= page.count
         request = self.request

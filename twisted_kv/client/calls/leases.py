@@ -9,7 +9,7 @@ therefore use its own clock to decide whether the lease is still valid.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from math import ceil, inf
 from typing import Any, Final, Protocol, TypeVar, cast, overload
 from weakref import ref
@@ -128,12 +128,14 @@ class Lease:
         ttl: the number of seconds after which the lease's keys are deleted unless it is renewed.
         is_lost: whether the lease is lost, meaning that it was not revoked but can no longer be relied on.
         is_dropped: a function that is called before each renewal. If it returns True, the lease is revoked.
+        on_missing: a function that is called if the revocation shows that the lease had ended unnoticed.
     """
 
     def __init__(self, router: KeyRouter, clock: IReactorTime, number: int, ttl: Seconds) -> None:
         self.number = number
         self.ttl = in_seconds(ttl)
         self.is_dropped: Callable[[], bool] = lambda: False
+        self.on_missing: Callable[[], None] = lambda: None
         self._is_lost = self._is_ended = self._may_have_keys = False
         self._ttl_ms = to_ms(ttl)
         self._router = router
@@ -384,13 +386,19 @@ class Lease:
 
     def _delete_keys(self) -> Deferred[bool]:
         """Revoke the lease in all its shards. Fire with whether all have confirmed it."""
-        parts, self._parts = self._parts, {}
+        ends_at, parts, self._parts = self._ends_at(), self._parts, {}
         if not parts:
             return succeed(True)
         change = LeaseChange("revoke", self.number)
         timeout = min(self.ttl, CALL_SECONDS_MAX)
         requests = [self._router.change_lease(part.key, change, timeout) for part in parts.values()]
-        return DeferredList(requests, consumeErrors=True).addCallback(lambda ended: all(ok for ok, _ in ended))
+
+        def on_ended(results: Sequence[tuple[bool, Any]]) -> bool:
+            if (True, False) in results and self._clock.seconds() < ends_at:
+                self.on_missing()
+            return all(succeeded for succeeded, _ in results)
+
+        return DeferredList(requests, consumeErrors=True).addCallback(on_ended)
 
 
 def _ignore_timeout(failure: Failure) -> None:

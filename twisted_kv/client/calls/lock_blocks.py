@@ -21,10 +21,10 @@ from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import AnyStep, Get, Is, Transacted, encode_transaction
 from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
-from twisted_kv.errors import BadRequest, LeaseLost, Unavailable
+from twisted_kv.errors import BadRequest, KVError, LeaseLost, Unavailable
 from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.keys.transaction_checks import CROSS_SHARD
-from twisted_kv.state_machine.transactions import READ_STEP, Condition, Step, Transaction
+from twisted_kv.state_machine.transactions import READ_LEASE, READ_STEP, Condition, Step, Transaction, TransactionResult
 
 OPEN_BLOCKS: Final[ContextVar[tuple[LockBlock, ...]]] = ContextVar("twisted_kv.lock_blocks", default=())
 """The blocks that the running code has entered, or has inherited from the code that started its task."""
@@ -76,7 +76,7 @@ class LockBlock:
         self._outlasts_loss = outlasts_loss
         self.is_left = False
         self.hold(fence, lease)
-        OPEN_BLOCKS.set((*[block for block in OPEN_BLOCKS.get() if block.applies], self))
+        OPEN_BLOCKS.set((*[block for block in OPEN_BLOCKS.get() if not block.is_left], self))
 
     @property
     def is_lost(self) -> bool:
@@ -94,9 +94,27 @@ class LockBlock:
         self.lease: Lease | None = lease
         self.is_released = self._was_lost = False
 
-    def forget_lease(self) -> None:
-        """Drop the lease when it is revoked. Copies of the context live on, and must not keep the Clerk alive."""
-        self._was_lost, self.lease = self.is_lost, None
+    def before_revoking(self) -> None:
+        """Drop the lease, because copies of the context must not keep the Clerk alive, and check the lock a last time.
+
+        A lock whose key was deleted, or that expired while this machine's clock stood still, seems to be held. The
+        check travels in the same request as the revocation, so its result arrives first, and costs no round trip.
+        """
+        lease, self._was_lost, self.lease = self.lease, self.is_lost, None
+        if lease is None or self._was_lost or not self.is_left:
+            return
+
+        def on_checked(done: TransactionResult) -> None:
+            # If the lease is gone too, the revocation may have overtaken this check.
+            self._was_lost |= not done.succeeded and done.results[0] is not None
+
+        def on_missing() -> None:
+            self._was_lost = True
+
+        key, token, _ = self.fence
+        check = Transaction((Condition(key, "created", "=", token),), (), (Step(READ_LEASE, key, lease=lease.number),))
+        self.router.execute(key, check).addCallbacks(on_checked, lambda failure: failure.trap(KVError))
+        lease.on_missing = on_missing
 
     def leave(self) -> None:
         """Leave the block in the caller's context. Writes that were started earlier still depend on the lock."""
@@ -189,7 +207,8 @@ class Fences:
             done = await self._router.transact([*when, *self.conditions], then, [*reads, *own], timeout, turn)
         except BadRequest as error:
             if error.text.startswith(CROSS_SHARD):
-                error.args = (f"{error.text}. In the block of a lock, {own[0].key!r} is one of these keys",)
+                advice = "the lock is one of these keys: name it after their tag, or pass fence=False"
+                error.args = (f"{error.text}. In the block of a lock, {advice}",)
             raise
         if done:
             return done

@@ -140,7 +140,7 @@ class RangeReader:
             while page := await self._after_locks(
                 leader, query, await self._batcher.read(leader, query, deadline), deadline
             ):
-                if page.is_forbidden and not count:
+                if page.is_forbidden:
                     raise forbidden_range(request.prefix)
                 count += page.count
                 if page.missing:

@@ -264,7 +264,7 @@ class Lock(NotAwaitable):
 
     def _release(self) -> Deferred[None]:
         if self._block is not None:
-            self._block.forget_lease()
+            self._block.before_revoking()
         if self.guard is not None:
             self.guard.cancel()
             self.guard = None

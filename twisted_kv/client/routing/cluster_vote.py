@@ -6,8 +6,9 @@ given controllers report.
 
 If only a minority responds, the client trusts it if those servers list one of the silent addresses as a controller or
 host of their own cluster, because the silent servers are then just slow or down. After controllers were replaced, they
-list none. Only a certificate then shows that a cluster is the right one, and the client logs a warning. A single server
-is never trusted in this way, because an old ``kv-node`` may have a certificate from the same CA.
+list none, and they may know each other by other names than the client. A cluster of several servers is then trusted,
+with a warning, if it has a certificate or half of the addresses. A single server never is, because an old ``kv-node``
+may have a certificate from the same CA.
 """
 
 from __future__ import annotations
@@ -177,7 +178,7 @@ def _check_minority(answers: Mapping[str, Any], cluster: str, count: int) -> Non
     }
     if not count or count > len(silent) or not known.isdisjoint(silent):
         return
-    if len(known) < 2 or not all(endpoint.startswith("tls:") for endpoint in answers):
+    if len(known) < 2 or not (count == len(silent) or all(endpoint.startswith("tls:") for endpoint in answers)):
         raise Unavailable(
             f"only {count} of {len(answers)} given controllers answered, for a cluster that does not include "
             f"{', '.join(silent)}. It may be another store, such as an old kv-node; start the other controllers, or "

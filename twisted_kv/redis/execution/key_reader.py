@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 from twisted.internet.task import deferLater
 
-from twisted_kv.client.calls.key_scans import KeyScan
+from twisted_kv.client.calls.key_scans import KeyScan, forbidden_range
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.entry import Entry
@@ -179,6 +179,8 @@ class KeyReader:
         if request is None:
             return {}, None
         page = await self._clerk.router.read_page(replace(request, length_max=FIRST_LINE_LENGTH_MAX))
+        if page.is_forbidden:
+            raise forbidden_range(prefix)
         stored = zip(page.keys, page.values, strict=True)
         items = {key: from_stored(key, value, is_cut=True) for key, value in stored if PAGE_MARK not in key}
         expired = [key for key, item in items.items() if item.has_expired(now)]

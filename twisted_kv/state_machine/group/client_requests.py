@@ -58,7 +58,7 @@ from twisted_kv.state_machine.keys.recorded_ranges import ranges_by_shard
 from twisted_kv.state_machine.keys.records import entry_of
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS, PUT, WRITE_BULK
-from twisted_kv.state_machine.readable_ranges import NO_KEYS, fingerprint, readable_part
+from twisted_kv.state_machine.readable_ranges import fingerprint
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied
@@ -291,7 +291,9 @@ class ClientRequests:
         permissions = (fingerprint(readable),)
 
         def marked(each: RangePage, asked: ReadRange | OtherRange) -> RangePage:
-            is_forbidden = not each.count and readable_part(readable, (asked.start, asked.end)) == NO_KEYS
+            # The rest of a partly readable prefix is not forbidden, so that it can be read page by page.
+            prefix = "" if each.count else common_prefix(asked.start, asked.end)
+            is_forbidden = not (each.count or any(one.startswith(prefix) or prefix.startswith(one) for one in readable))
             return replace(each, permissions=permissions, is_forbidden=is_forbidden)
 
         others = page.others and tuple(map(marked, page.others, query.others, strict=False))
