@@ -47,12 +47,12 @@ def test_every_kind_of_read_keeps_a_key(read):
         clerk = cluster.clerk()
         cluster.run(clerk.put_many(dict.fromkeys(HOT, VALUE)))
         write_unread(cluster, clerk, "a", 600, lambda: cluster.run(READS[read](clerk)))
-        assert len(cluster.run(clerk.get_many(HOT))) > 20
+        assert len(cluster.run(clerk.get_many(HOT))) > 25
 
 
 @pytest.mark.parametrize("members", [1, 3])
 def test_a_new_leader_does_not_evict_the_popular_keys_first(members):
-    with limited_cluster(groups=1, members=members) as cluster:
+    with limited_cluster(groups=1, members=members, log_bytes_max=1 << 26) as cluster:
         set_quota(cluster)
         clerk = cluster.clerk()
         cluster.run(clerk.put_many(dict.fromkeys(HOT, VALUE)))

@@ -400,8 +400,11 @@ class ReferenceModel:
         """Compare some keys with a group's stored keys, and the revision of their shard."""
         keys = self._shard(shard).keys
         entries: list[Outcome] = []
+        table = machine.shard_table.serving[shard].unchecked.keys
+        meter, table.meter = table.meter, None  # otherwise these reads would keep the keys in a cache
         while len(entries) < len(names):  # large values truncate an answer
             entries += machine.query(Read(tuple(names[len(entries) :]), entries=True))
+        table.meter = meter
         for key, stored in zip(names, entries, strict=True):
             expected = LOCKED if keys.must_wait([Step("g", key)], is_read=True) else keys.entry(key)
             if stored != (expected if expected is LOCKED else Done(expected)):
