@@ -155,7 +155,8 @@ QUOTA_TEXT: Final = (
 )
 """The error message for an exhausted quota. It is stored in sessions, and older clients take it for a FULL_TEXT."""
 _FULL: Final = re.compile(r"group (\d+) is full: ")
-_QUOTA: Final = re.compile(r'quota (\S+) has reached .*? start with ("(?:[^"\\]|\\.)*")')
+_QUOTA: Final = re.compile(r"quota (\S+) has reached ")
+_SCOPE: Final = re.compile(r'keys that start with ("(?:[^"\\]|\\.)*")')
 
 
 class GroupFull(Unavailable):
@@ -175,19 +176,18 @@ class QuotaExceeded(GroupFull):
     """The write was not executed because it would add data to a quota that has reached its limit.
 
     Reads, deletions, locks and workers still work. A quota spans all groups, so ``gid`` is 0.
+
+    Attributes:
+        prefix: a prefix of the rejected key. All keys that start with it belong to the quota.
     """
+
+    prefix = ""
 
     @property
     def quota(self) -> str:
         """The name of the quota."""
         found = _QUOTA.match(self.text)
         return found[1] if found else ""
-
-    @property
-    def prefix(self) -> str:
-        """A prefix of the rejected key. All keys that start with it belong to the quota."""
-        found = _QUOTA.match(self.text)
-        return str(json.loads(found[2])) if found else ""
 
 
 class Overloaded(KVError):
@@ -286,8 +286,11 @@ def by_name(name: str, text: str) -> KVError:
     KeyTooLong('5000 bytes')
     """
     if name == "Unavailable" and (full := _FULL.match(text)):  # servers send the name that older clients know
-        if _QUOTA.match(text, full.end()):
-            return QuotaExceeded(text[full.end() :])
+        if _QUOTA.match(text, full.end()) and (scope := _SCOPE.search(text)):
+            # The prefix is not shown: if another quota is nested in this one, it is a fragment of the key.
+            exceeded = QuotaExceeded(text[full.end() :].replace(scope[0], "its keys"))
+            exceeded.prefix = json.loads(scope[1])
+            return exceeded
         if text.startswith(FULL_TEXT.format(gid=full[1], mib=DISK_LIMIT_BYTES >> 20)):
             text = DISK_FULL_TEXT.format(gid=full[1])
         return GroupFull(text if USAGE_ADVICE in text else text + USAGE_ADVICE)

@@ -75,6 +75,15 @@ def test_the_page_mark_of_redis_means_nothing_in_other_keys():
         assert 280_000 < quota.used <= 300_000 and quota.evictions > 90
 
 
+def test_the_error_does_not_blame_a_fragment_of_the_key():
+    with limited_cluster(groups=1) as cluster:
+        set_quota(cluster, evict=False)
+        cluster.run(cluster.controller_clerk().set_quota("inner", ["cache/inner/"], memory=1024))
+        with pytest.raises(QuotaExceeded, match=r"^quota cache has reached .* so its keys cannot grow") as rejected:
+            write_unread(cluster, cluster.clerk(), "junk", 400)
+        assert (rejected.value.quota, rejected.value.prefix) == ("cache", "cache/j")
+
+
 def test_a_rejected_write_is_counted_under_its_own_name():
     with limited_cluster(groups=1) as cluster:
         set_quota(cluster, evict=False)
