@@ -180,6 +180,22 @@ def test_each_kind_of_read_modify_write_keeps_unknown_fields(run_with_clerk):
     run_with_clerk(work)
 
 
+@pytest.mark.slow
+def test_a_job_keeps_unknown_fields_when_its_value_is_replaced(run_with_clerk):
+    @dataclass
+    class Old:
+        name: str
+
+    async def work(clerk):
+        new, old = clerk.typed(User).queue("q"), clerk.typed(Old).queue("q")
+        await done(new.put(ANN))
+        await done((await done(old.next())).give_back(value=Old("Anne")))
+        await done((await done(old.next())).fail("no luck", value=Old("Anna")))
+        assert [job.value for job in await done(new.jobs("failed"))] == [User("Anna", 30)]
+
+    run_with_clerk(work)
+
+
 def test_a_put_without_a_read_replaces_the_whole_value(run_with_clerk):
     @dataclass
     class Old:

@@ -181,7 +181,7 @@ class Job(Generic[V, W]):
     def _encode(self, value: W | None) -> Any:
         if value is None:
             return None
-        stored = self._queue._codec.encode(value)
+        stored = self._queue._codec.encode(value, self._stored)
         if refused := validate_write(PUT, self.claim.value_key, stored, self.claim.value_bytes_max):
             raise by_name(refused.error, refused.text)
         return stored
