@@ -56,6 +56,8 @@ WRITES = {
     "delete_prefix with tag": lambda clerk: clerk.delete_prefix("data/{tag}/"),
     "typed put": lambda clerk: clerk.typed(list[int]).put("data/text", [1]),
     "queue.put": lambda clerk: clerk.queue("jobs").put("new", id="new"),
+    "queue.cancel": lambda clerk: clerk.queue("jobs").cancel("old"),
+    "queue.retry": lambda clerk: clerk.queue("jobs").retry("failed"),
     "queue.clear": lambda clerk: clerk.queue("jobs").clear(),
 }
 
@@ -87,12 +89,14 @@ async def reset(clerk):
     await clerk.delete_prefix("data/")
     await clerk.queue("jobs").clear()
     await clerk.put_many(BEFORE)
+    await clerk.queue("jobs").put("failed", id="failed")
+    await (await clerk.queue("jobs").next()).fail("no luck")
     await clerk.queue("jobs").put("old", id="old")
 
 
 async def contents(clerk):
     entries = [await clerk.entry(key) async for key in clerk.keys("data/")]
-    jobs = [job.value for job in await clerk.queue("jobs").jobs()]
+    jobs = [(job.value, job.state) for job in await clerk.queue("jobs").jobs()]
     return [(entry.key, entry.value, entry.ttl is None) for entry in entries], jobs
 
 
@@ -219,6 +223,18 @@ def test_put_many_writes_the_keys_of_the_groups_that_are_up():
                 assert await clerk.get_many(reachable) == reachable != {}
 
         cluster.run(main())
+
+
+def test_a_worker_can_fail_its_job_after_losing_a_lock(cluster, clerk, other):
+    async def main():
+        async with clerk.lock(name := next(NAMES)):
+            job = await clerk.queue("jobs").next()
+            await take_away(other, name)
+            await job.fail("the lock is lost")
+
+    with pytest.raises(LeaseLost, match="during the block"):
+        cluster.run(main())
+    assert cluster.run(other.queue("jobs").counts()).failed == 2
 
 
 def test_nested_blocks_need_both_locks(cluster, clerk, other):

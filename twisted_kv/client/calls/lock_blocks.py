@@ -7,11 +7,11 @@ no conditions, so the bookkeeping of leases, locks and queues is not affected.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -23,6 +23,8 @@ from twisted_kv.constants import VALUE_BYTES_CEILING
 from twisted_kv.entry import Entry
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, Unavailable
 from twisted_kv.scheduling.tasks import Occurrence
+from twisted_kv.state_machine.key_ranges import common_prefix
+from twisted_kv.state_machine.key_shards import has_whole_tag
 from twisted_kv.state_machine.keys.transaction_checks import CROSS_SHARD
 from twisted_kv.state_machine.transactions import READ_LEASE, READ_STEP, Condition, Step, Transaction, TransactionResult
 
@@ -168,15 +170,30 @@ class Fences:
                     block.lease.close()
                 raise block.error(_REJECTED)
 
-    def check_results(self, results: Sequence[Any]) -> None:
-        """Like ``check``, given the results of the steps in ``reads``."""
-        self.check([stored and Entry(*stored) for stored in results])
+    async def execute(
+        self,
+        transaction: Transaction,
+        send: Callable[[Transaction], Awaitable[TransactionResult]],
+        timeout: float | None,
+    ) -> TransactionResult:
+        """Have ``send`` execute a transaction in one shard, without ``otherwise``, if the locks are held.
 
-    async def confirm(self, timeout: float | None) -> None:
-        """Ask the servers whether the locks are held, before a request that cannot have conditions."""
-        if self._blocks:
-            read = Transaction((), self.reads)
-            self.check_results((await self._router.read_steps(self.reads[0].key, read, timeout)).results)
+        The locks are checked just before the request if it has a step that a transaction across shards cannot have.
+        """
+        with self.writing():
+            if self._blocks and all(map(_can_span_shards, transaction.then)):
+                done = await send(Transaction(transaction.when + self.conditions, transaction.then, self.reads))
+                if not done.succeeded:
+                    self._check_results(done)
+                return done
+            if self._blocks:
+                self._check_results(
+                    await self._router.read_steps(self.reads[0].key, Transaction((), self.reads), timeout)
+                )
+            return await send(transaction)
+
+    def _check_results(self, done: TransactionResult) -> None:
+        self.check([stored and Entry(*stored) for stored in done.results])
 
     async def transact(
         self, when: Conditions, then: Sequence[AnyStep], otherwise: Sequence[AnyStep], timeout: float | None, turn: int
@@ -239,6 +256,10 @@ def unfenced[T](call: Callable[[], T]) -> T:
     """Make a call as if outside all blocks. A worker's claim on a job, for example, is a fence of its own."""
     with OPEN_BLOCKS.set(()):
         return call()
+
+
+def _can_span_shards(step: Step) -> bool:
+    return step.steps is None and (step.end is None or has_whole_tag(common_prefix(step.key, step.end)))
 
 
 def _only_gets(steps: Sequence[AnyStep]) -> bool:

@@ -8,6 +8,7 @@ group reports nothing.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Mapping, Sequence
+from functools import partial
 from itertools import count
 from typing import Any, Final
 
@@ -25,7 +26,7 @@ from twisted_kv.scheduling.budget import poll_seconds
 from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
-from twisted_kv.state_machine.key_ranges import common_prefix, end_of_prefix
+from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
 from twisted_kv.state_machine.transactions import (
     TRANSACT,
@@ -144,24 +145,14 @@ async def delete_ranges(router: Router, key: str, steps: tuple[Step, ...], timeo
     A leader must receive the request within ``timeout``. The deletion itself may take much longer, but the call fails
     if the leader is unresponsive for ``timeout`` seconds.
     """
-    deadline, fences = router.deadline_after(timeout), Fences(router)
-    with fences.writing():
-        shard = shard_of(key, await router.count_shards(deadline))
-        if fences and all(has_whole_tag(common_prefix(step.key, step.end)) for step in steps):
-            deletion = Transaction(fences.conditions, steps, fences.reads)
-        else:  # a transaction across shards cannot have other ranges
-            await fences.confirm(router.seconds_until(deadline))
-            deletion = Transaction((), steps)
-        done = await _delete_in_shard(router, key, shard, deletion, router.seconds_until(deadline))
-        if not done.succeeded:
-            fences.check_results(done.results)
-        return done.results
+    send = partial(_delete_in_shard, router, key, router.deadline_after(timeout))
+    return (await Fences(router).execute(Transaction((), steps), send, timeout)).results
 
 
-async def _delete_in_shard(
-    router: Router, key: str, shard: int, deletion: Transaction, seconds: float
-) -> TransactionResult:
-    encoded, longest = TRANSACTIONS.encode(deletion), max(seconds, DELETION_SECONDS_MAX)
+async def _delete_in_shard(router: Router, key: str, deadline: float, deletion: Transaction) -> TransactionResult:
+    shard = shard_of(key, await router.count_shards(deadline))
+    seconds, encoded = router.seconds_until(deadline), TRANSACTIONS.encode(deletion)
+    longest = max(seconds, DELETION_SECONDS_MAX)
     if deletion.when:
         deleting = router.send_transaction(key, deletion, encoded, longest)
     else:

@@ -11,10 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Literal
 
+from twisted.internet.defer import Deferred
+
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import Lease
+from twisted_kv.client.calls.lock_blocks import unfenced
 from twisted_kv.client.calls.optimistic import JobFence
-from twisted_kv.client.calls.transactions import Delete, Enqueue, Is, Put
+from twisted_kv.client.calls.transactions import Delete, Enqueue, Is, Put, Transacted
 from twisted_kv.client.coordination.stored_jobs import (
     FAILED_JOB_BYTES_MAX,
     FailedJob,
@@ -109,7 +112,7 @@ class JobClaim:
             ([*unchanged, Is(self._waiting, value=count)], (Delete(self._waiting), Put(self._running, count))),
         )
         for when, first in states:
-            if await self._clerk.transact(when, [*first, *steps], timeout=router.seconds_until(deadline)):
+            if await self._transact(when, [*first, *steps], router.seconds_until(deadline)):
                 return True
         return False
 
@@ -135,7 +138,7 @@ class JobClaim:
 
     async def replace_value(self, value: str | bytes) -> bool:
         """Replace the job's value and keep the job. Return False, and change nothing, if the lease has expired."""
-        done = await self._clerk.transact([self._has_worker_key()], [Put(self.value_key, value)])
+        done = await self._transact([self._has_worker_key()], [Put(self.value_key, value)], None)
         if done:
             self._value_revision_max = done.revision
         return done.succeeded
@@ -177,6 +180,10 @@ class JobClaim:
         if self.lease.ttl <= UNREVOKED_SECONDS_MAX:
             self.lease.forget()
         self.lease.end()
+
+    def _transact(self, when: Sequence[Any], steps: Steps, timeout: float | None) -> Deferred[Transacted]:
+        """Execute steps whatever lock the worker has lost, because the conditions check that it still has the job."""
+        return unfenced(lambda: self._clerk.transact(when, steps, timeout=timeout))
 
     def _has_worker_key(self) -> Is:
         if self._fact == "created":

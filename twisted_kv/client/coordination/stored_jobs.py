@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from functools import partial
 from traceback import format_exception, format_exception_only
 from typing import Any, Final, Literal, NamedTuple
 
@@ -12,6 +13,7 @@ from msgspec.structs import astuple
 from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
+from twisted_kv.client.calls.lock_blocks import Fences
 from twisted_kv.client.calls.new_jobs import ID_SECONDS, id_key
 from twisted_kv.client.calls.prefix_deletion import delete_ranges
 from twisted_kv.client.calls.transactions import Delete, Put
@@ -30,7 +32,7 @@ from twisted_kv.state_machine.keys.job_names import (
 )
 from twisted_kv.state_machine.keys.jobs import job_keys, range_of_kind
 from twisted_kv.state_machine.operations import DELETE, PUT, check_key, to_number
-from twisted_kv.state_machine.transactions import READ_STEP, TRANSACT, Condition, Step, Transaction
+from twisted_kv.state_machine.transactions import READ_STEP, TRANSACT, Condition, Step, Transaction, TransactionResult
 
 JobState = Literal["waiting", "running", "delayed", "failed"]
 ERROR_CHARACTERS_MAX: Final = 1000
@@ -229,7 +231,7 @@ class StoredJobs:
         moved = from_reserve(Step(PUT, value, text, data))
         steps = (Step(DELETE, failed), Step(DELETE, failed_value), moved, Step(PUT, waiting, "0"))
         retry = Transaction((Condition(failed_value, "revision", "=", stored.revision),), steps)
-        return (await self._clerk._router.execute(self._prefix, retry, self._timeout)).succeeded
+        return (await self._execute(retry)).succeeded
 
     async def clear(self) -> int:
         """Remove all jobs and IDs, but not the keys of idle workers. Return the number of jobs removed."""
@@ -266,7 +268,7 @@ class StoredJobs:
                 is_present = (Condition(key, "revision", ">", 0), Condition(known.key, "revision", "=", known.revision))
                 steps.append(Step(TRANSACT, key, steps=Transaction(is_present, (Step(DELETE, known.key),))))
         removal = Transaction((Condition(worker, "lease", "=", 0),), tuple(steps))
-        done = await self._clerk._router.execute(self._prefix, removal, self._timeout)
+        done = await self._execute(removal)
         return done.succeeded and (any(done.results[:2]) or None)
 
     async def _collect(self, state: str, kind: str, found: dict[str, StoredJob], count: int) -> None:
@@ -309,6 +311,10 @@ class StoredJobs:
                 delay = worker.ttl if state == "delayed" else None
                 jobs[name] = StoredJob(id_of(name), state, None, to_number(counter.value) or 0, delay)
         return jobs
+
+    async def _execute(self, transaction: Transaction) -> TransactionResult:
+        send = partial(self._clerk._router.execute, self._prefix, timeout=self._timeout)
+        return await Fences(self._clerk._router).execute(transaction, send, self._timeout)
 
     async def _read(self, steps: Iterable[Step]) -> Sequence[Any]:
         read = Transaction((), tuple(steps))
