@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final
 
 from twisted_kv._version import __version__
 from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB
-from twisted_kv.errors import BadRequest, Unavailable
+from twisted_kv.errors import BadRequest, NotAuthorized, Unavailable
 from twisted_kv.redis.commands.discovery_commands import id_of, other_master, own_address
 from twisted_kv.redis.execution.channels import PATTERN, PLAIN
 from twisted_kv.redis.patterns import Pattern
@@ -153,8 +154,10 @@ async def _keyspace(client: RedisClient, usage: Usage | None, may_scan: bool) ->
         if usage is not None and client.may_read(prefix):
             keys, expiring, left_ms = usage.databases[prefix]
             lines[f"db{number}"] = f"keys={keys},expires={expiring},avg_ttl={max(0, left_ms) // max(1, expiring)}"
-        elif may_scan and (keys := await count_keys(client, prefix, None)):
-            lines[f"db{number}"] = f"keys={keys},expires=0,avg_ttl=0"
+        elif may_scan:
+            with suppress(NotAuthorized):  # INFO lists only the databases that the user may read
+                if keys := await count_keys(client, prefix, None):
+                    lines[f"db{number}"] = f"keys={keys},expires=0,avg_ttl=0"
     return lines
 
 
