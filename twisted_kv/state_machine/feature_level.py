@@ -15,7 +15,8 @@ of Redis' collections, and consumer groups; and the memory limit. Level 3 divide
 older listeners from erasing consumer groups, and has bulk writes, maintenance and the settings for leaders. Level 4 can
 cancel moves, abandon lost groups, rotate passwords, and conclude transactions without a lock in their coordinating
 group. Level 5 records finished moves, the revision floor and the number of groups in the controllers, keeps histories
-only for watched ranges, lets a new group skip old configurations, and has rate limits and quotas.
+only for watched ranges, lets a new group skip old configurations, and has rate limits and quotas. Level 6 lets existing
+jobs fail or be retried in a full store, and evicts collection pages only with Redis keys.
 
 Apart from a few small cases, the code for older versions is in the modules below. Two of them are also used between
 current versions: older_listeners, because a server cannot tell a listener's version, and Redis' older_servers, which
@@ -95,7 +96,7 @@ RATES_LEVEL: Final = 5
 QUOTAS_LEVEL: Final = 5
 """The user table stores quotas, and a group enforces them and evicts keys."""
 SAFE_DEFAULTS_LEVEL: Final = 6
-"""Rules that keep a full or shared store usable."""
+"""The keys of an existing job may grow a little in a full store, and only Redis keys have pages."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"
