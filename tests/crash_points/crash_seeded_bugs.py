@@ -52,10 +52,10 @@ PLANTS: Final = {
     # Every failed save counts as certainly not done (hazard 27).
     "definite": Plant(
         "twisted_kv.storage.sqlite_file",
-        "            if is_disk_full(error):\n                self.checkpoint_wal(",
+        "            if self._is_full(error):\n                self.checkpoint_wal(",
         "            if isinstance(error, sqlite3.Error):\n"
         "                raise SaveRefused(str(error)) from error\n"
-        "            if is_disk_full(error):\n                self.checkpoint_wal(",
+        "            if self._is_full(error):\n                self.checkpoint_wal(",
     ),
 }
 

@@ -12,10 +12,10 @@ import os
 import sqlite3
 import struct
 import sys
+from hashlib import shake_128
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
-from uuid import UUID
 
 from twisted_kv.constants import MIB
 
@@ -39,7 +39,7 @@ def is_quota_exceeded(error: BaseException, directory: str) -> bool:
         return False
     try:
         with TemporaryFile(dir=directory) as probe:
-            probe.write(os.urandom(PROBE_BYTES))
+            probe.write(shake_128().digest(PROBE_BYTES))  # zeros would be compressed
     except OSError as failure:
         return failure.errno == errno.EDQUOT
     return False
@@ -90,4 +90,5 @@ def _quota_group(directory: str) -> Path | None:
     finally:
         os.close(descriptor)
     (subvolume,) = struct.unpack_from("Q", lookup)
-    return _BTRFS_SYSFS / str(UUID(bytes=bytes(info[16:32]))) / "qgroups" / f"0_{subvolume}"
+    uuid = "-".join([part.hex() for part in struct.unpack_from("16x4s2s2s2s6s", info)])
+    return _BTRFS_SYSFS / uuid / "qgroups" / f"0_{subvolume}"
