@@ -82,6 +82,23 @@ def test_a_cache_leaves_disk_space_for_other_data():
 
 
 @pytest.mark.long
+def test_a_cache_gets_a_share_of_the_disk_space_that_other_data_leaves():
+    with limited_cluster(groups=1) as cluster:
+        _, clerk = Volume(cluster, cluster.groups[100][0], 64 * MIB), cluster.clerk()
+        cluster.run(cluster.controller_clerk().set_quota("pages", ["pages/"], memory=500 * MIB, evict=True))
+        for key in [*(f"orders/{number}" for number in range(120)), *(f"pages/{number}" for number in range(10))]:
+            cluster.run(clerk.put(key, VALUE))
+            cluster.pass_time(0.1)
+        cluster.pass_time(REPORT_SECONDS)
+        assert cluster.run(clerk.count("pages/")) == 10
+        for number in range(10, 100):
+            cluster.run(clerk.put(f"pages/{number}", VALUE))
+            cluster.run(clerk.put(f"notes/{number}", "lamp"))
+            cluster.pass_time(0.1)
+        assert 3 < cluster.run(clerk.count("pages/")) < 50
+
+
+@pytest.mark.long
 def test_overwrites_do_not_fill_the_disk_of_a_full_group():
     with limited_cluster(groups=1) as cluster:
         volume, clerk = Volume(cluster, cluster.groups[100][0], 64 * MIB), cluster.clerk()

@@ -30,6 +30,7 @@ from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetFull
 from twisted_kv.state_machine.feature_level import MEMORY_LEVEL, SAFE_DEFAULTS_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.keys.quota_meters import total_size
 from twisted_kv.state_machine.shards.memory_need import memory_need
 from twisted_kv.state_machine.shards.migration import Pulling
 
@@ -44,9 +45,11 @@ DISK_RESERVE_BYTES: Final = 4 * MIB
 CACHE_MARGIN_DIVISOR: Final = 16
 """Caches are evicted to keep the capacity divided by this free, so that they shrink before the group is full."""
 CACHE_DISK_SHARE: Final = 0.4
-"""Caches are evicted to keep the data within this share of its disk space. Compaction needs the rest."""
+"""Caches may use this share of the disk space that the other data leaves. Compaction needs the rest."""
 DISK_KEY_BYTES: Final = 32
 """The disk space that a key needs besides its name and value."""
+DISK_OVERHEAD_MAX: Final = 1.5
+"""The other data is assumed to occupy the rest of the data file, but at most this multiple of its own size."""
 RECLAIM_SECONDS: Final = 10.0
 """Caches shrink further each time a group has lacked disk space for this long."""
 REPORTED_SHARDS_MAX: Final = 256
@@ -228,10 +231,10 @@ class MemoryWatch:
             self._evict(excess)
 
     def _keep_disk_margin(self) -> None:
-        """Evict from the caches if the data would outgrow its share of the disk.
+        """Evict from the caches if they would outgrow their share of the disk.
 
-        The disk gets its space back only some time after an eviction. The size of the data is therefore compared with
-        the sum of the spare space and the data file, which does not depend on that delay.
+        The disk gets its space back only some time after an eviction. The share is therefore taken from the sum of the
+        spare space and the data file, which does not depend on that delay.
         """
         spare_bytes, now = self._memory.disk_spare_bytes, self._parts.clock.seconds()
         if spare_bytes >= 0:
@@ -240,9 +243,13 @@ class MemoryWatch:
             return
         tables = [copy.unchecked.keys for copy in self._machine.copies]
         stored = sum([keys.bytes + keys.history.bytes + DISK_KEY_BYTES * len(keys) for keys in tables])
-        excess = stored - int(CACHE_DISK_SHARE * (spare_bytes + self._disk.reading.file_bytes))
+        meters = [keys.meter for keys in tables if keys.meter is not None]
+        cached = min(stored, sum([total_size(meters, id_) for id_ in self._machine.quotas.caches]))
+        file_bytes = self._disk.reading.file_bytes
+        other = min(DISK_OVERHEAD_MAX * (stored - cached), max(stored, file_bytes) - cached)
+        excess = cached - int(CACHE_DISK_SHARE * (spare_bytes + file_bytes - other))
         if now > self._has_disk_at + RECLAIM_SECONDS:  # the estimate is too low
-            self._has_disk_at, excess = now, max(excess, -spare_bytes, stored // CACHE_MARGIN_DIVISOR)
+            self._has_disk_at, excess = now, max(excess, -spare_bytes, cached // CACHE_MARGIN_DIVISOR)
         if excess > 0:
             self._evict(excess)
 
