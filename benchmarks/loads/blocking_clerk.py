@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from benchmarks.loads.dialogue import VALUE, one_by_one, serve
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
@@ -28,7 +28,7 @@ def main(clerk: Clerk) -> None:
         with queue.next():
             pass
 
-    def put_in_lock(count: int) -> list[float]:
+    def put_in_lock(count: int) -> Sequence[float] | None:
         with clerk.lock("puts"):
             return one_by_one(calls["put"])(count)
 
