@@ -87,7 +87,9 @@ def test_the_lock_and_the_copy(tmp_path: Path) -> None:
         new.rpush("l", "replaced")
         copy = re.sub("637[89]", lambda port: str(ports[1 if port[0] == "6378" else 3]), block_with("copy-redis"))
         source, target = copy.split()[2:]
-        assert twisted_kv("copy-redis", f"{source}/0", f"{target}/1") == (0, "1106 keys copied")
+        status, text = twisted_kv("copy-redis", f"{source}/0", f"{target}/1")
+        assert status == 1 and "such as 'l'" in text and new.dbsize() == 1
+        assert twisted_kv("copy-redis", "--overwrite", f"{source}/0", f"{target}/1") == (0, "1106 keys copied")
         assert twisted_kv(*copy.split()[1:]) == (0, "1106 keys copied")
         assert twisted_kv("copy-redis", source, source) == (1, "twisted-kv: SOURCE and TARGET are the same database")
         for question in ("HGETALL h", "LRANGE l 0 -1", "SMEMBERS s", "ZRANGE z 0 -1 WITHSCORES", "XRANGE x - +"):

@@ -51,14 +51,14 @@ def as_redis_py(reply: Any) -> Any:
 
 @pytest.fixture
 def copy(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> Any:
-    def run(**replies: Any) -> RedisCopied:
+    def run(overwrites: bool = False, **replies: Any) -> RedisCopied:
         def from_url(url: str, **_: Any) -> Client:
             if url == "redis://target":
                 return Client(server, TARGET, {})
             return Client(server, FIRST, {"INFO": b"db0:keys=1,expires=0", **replies})
 
         monkeypatch.setattr(redis, "from_url", from_url)
-        return RedisCopy("redis://source", "redis://target").run(lambda _: None)
+        return RedisCopy("redis://source", "redis://target").run(lambda _: None, overwrites)
 
     return run
 
@@ -73,6 +73,20 @@ def test_all_nodes_of_a_cluster_are_copied(server: SimulatedRedis, copy: Any) ->
         copy(**CLUSTER, CLUSTER=slots[::2])
 
 
+def test_keys_at_the_target_are_overwritten_only_on_request(server: SimulatedRedis, copy: Any) -> None:
+    """The conflict is in the last node, and the earlier ones are not copied either."""
+    server.connect(FIRST).ask("SET first old")
+    server.connect(SECOND).ask("SET second old")
+    (target := server.connect(TARGET)).ask("MSET second new other new")
+    cluster = CLUSTER | {"CLUSTER": [[0, 9, [b"", FIRST]], [10, 16383, [b"other", SECOND]]]}
+    with pytest.raises(CommandRefused, match=r"such as 'second'; nothing was copied.*--overwrite"):
+        copy(**cluster)
+    assert target.ask("MGET first second other") == [None, b"new", b"new"]
+    assert copy() == RedisCopied(1), "other keys are no obstacle"
+    assert copy(True, **cluster) == RedisCopied(2)
+    assert target.ask("MGET first second other") == [b"old", b"old", b"new"]
+
+
 def test_a_source_that_may_lack_keys_is_named(server: SimulatedRedis, copy: Any) -> None:
     server.connect(FIRST).ask("SET k 1")
     with pytest.raises(CommandRefused, match="is a Sentinel"):
@@ -80,7 +94,7 @@ def test_a_source_that_may_lack_keys_is_named(server: SimulatedRedis, copy: Any)
     cut_off = copy(INFO=b"master_link_status:down\r\ndb0:keys=1")
     assert cut_off == RedisCopied(1, ["SOURCE is a replica without contact to its master, so it may lack keys"])
     moving = dict.fromkeys(("TYPE", "PTTL", "MGET", "GET"), "-ASK 7 other:3")
-    assert copy(**moving) == RedisCopied(0, ["'k' was not copied: ASK 7 other:3"])
+    assert copy(True, **moving) == RedisCopied(0, ["'k' was not copied: ASK 7 other:3"])
 
 
 def test_strings_are_copied_together_and_keep_their_deadlines(server: SimulatedRedis, copy: Any) -> None:
@@ -88,10 +102,10 @@ def test_strings_are_copied_together_and_keep_their_deadlines(server: SimulatedR
     source.ask("MSET " + " ".join(f"s{number} {number}" for number in range(700)))
     target.ask("RPUSH s1 replaced")
     target.ask("EXPIRE s1 50")
-    assert copy(TYPE="-ERR unused", GET="-ERR unused") == RedisCopied(700)
+    assert copy(True, TYPE="-ERR unused", GET="-ERR unused") == RedisCopied(700)
     assert [target.ask(words) for words in ("GET s699", "GET s1", "TTL s1")] == [b"699", b"1", -1]
     source.ask("EXPIRE s2 100")
-    assert copy(TYPE="-ERR unused", MGET="-CROSSSLOT") == RedisCopied(700)
+    assert copy(True, TYPE="-ERR unused", MGET="-CROSSSLOT") == RedisCopied(700)
     assert 90 < target.ask("TTL s2") <= 100 and target.ask("TTL s3") == -1
 
 
@@ -99,7 +113,7 @@ def test_a_field_that_expires_does_not_become_permanent(server: SimulatedRedis, 
     server.connect(FIRST).ask("HSET tokens link 1 name 2")
     info = b"db0:keys=1,expires=0,avg_ttl=0,subexpiry=1"
     assert copy(INFO=info, HPTTL=[-1, -1]) == RedisCopied(1)
-    (problem,) = copy(INFO=info, HPTTL=[8000, -1]).problems
+    (problem,) = copy(True, INFO=info, HPTTL=[8000, -1]).problems
     assert problem.startswith("'tokens' was not copied: it has fields that expire")
     assert server.connect(TARGET).ask("EXISTS tokens") == 0
 

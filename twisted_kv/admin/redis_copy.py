@@ -95,19 +95,21 @@ class RedisCopy:
                 self._parts.append((address, number, number if target is None else target))
                 self.total += int(databases.get(number, "keys=0").split(",")[0][5:])
 
-    def run(self, on_progress: Callable[[int], None]) -> RedisCopied:
-        """Copy all keys, replacing any that exist at the target."""
-        for address, source, target in self._parts:
-            self.close()
-            self._source, self._target = self._connect("SOURCE", source, address), self._connect("TARGET", target)
+    def run(self, on_progress: Callable[[int], None], overwrites: bool = False) -> RedisCopied:
+        """Copy all keys. Unless ``overwrites`` is set, nothing is copied if the target has any of them."""
+        for part in self._parts:
+            self._select(*part)
             if self._is_twisted_kv:
                 self._check_that_they_differ()
+            if not overwrites:
+                self._check_that_keys_are_new(part[2])
+        for address, source, target in self._parts:
+            self._select(address, source, target)
             # Fields can expire from Redis 7.4 on, which counts such hashes. Valkey has its own name for the number.
             counts = self._info("keyspace").get(f"db{source}", "")
             self._has_expiring_fields = bool(re.search("(subexpiry|keys_with_volatile_items)=[1-9]", counts))
-            cursor, seen = None, set[bytes]()
-            while cursor != b"0":
-                cursor, keys = self._ask("SOURCE", ["SCAN", cursor or 0, "COUNT", KEYS_PER_STEP])
+            seen = set[bytes]()
+            for keys in self._scan():
                 self._copy(self._copy_strings([key for key in dict.fromkeys(keys) if key not in seen]))
                 seen.update(keys)
                 on_progress(self._result.copied)
@@ -117,6 +119,31 @@ class RedisCopy:
         """Close the connections."""
         self._source.close()
         self._target.close()
+
+    def _select(self, address: Address, source: int, target: int) -> None:
+        self.close()
+        self._source, self._target = self._connect("SOURCE", source, address), self._connect("TARGET", target)
+
+    def _scan(self) -> Iterator[list[bytes]]:
+        """Yield the keys of the source's database, page by page. A key can occur twice."""
+        cursor = None
+        while cursor != b"0":
+            cursor, keys = self._ask("SOURCE", ["SCAN", cursor or 0, "COUNT", KEYS_PER_STEP])
+            yield keys
+
+    def _check_that_keys_are_new(self, database: int) -> None:
+        if self._ask_all("TARGET", [["DBSIZE"]]) == [0]:
+            return
+        for keys in self._scan():
+            for key, reply in zip(keys, self._ask_all("TARGET", [["EXISTS", key] for key in keys]), strict=True):
+                # A key that the user may not access is reported when it is copied.
+                if isinstance(reply, Exception) and not isinstance(reply, self._redis.exceptions.NoPermissionError):
+                    raise CommandRefused(f"TARGET has refused EXISTS: {reply}")
+                if reply == 1:
+                    raise CommandRefused(
+                        f"database {database} of TARGET already has keys of SOURCE, such as {_shown(key)}; nothing was "
+                        "copied. To replace them, as when you repeat a copy, pass --overwrite"
+                    )
 
     def _info(self, *sections: str) -> dict[str, str]:
         lines = self._ask("SOURCE", ["INFO", *sections]).decode(errors="replace").splitlines()

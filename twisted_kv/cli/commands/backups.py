@@ -261,14 +261,15 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None, p
 @DATA.command("copy-redis")
 @click.argument("source")
 @click.argument("target")
+@click.option("--overwrite", is_flag=True, help="Replace the keys that TARGET already has.")
 @pass_connection_options
-def copy_redis_command(options: ConnectionOptions, source: str, target: str) -> int:
+def copy_redis_command(options: ConnectionOptions, source: str, target: str, overwrite: bool) -> int:
     """Copy keys of all types from a running Redis server, with their expiry times.
 
     SOURCE is the Redis URL, and TARGET is the URL of a server's --redis listener. If SOURCE names no database, all
-    databases are copied; if it is a Redis Cluster node, all nodes are copied. Existing keys at TARGET are overwritten.
-    Stop all writers first, because later changes are not copied. If a key cannot be copied, copies the rest and exits
-    with 1.
+    databases are copied; if it is a Redis Cluster node, all nodes are copied. If TARGET already has any of the keys,
+    nothing is copied without --overwrite. Stop all writers first, because later changes are not copied. If a key cannot
+    be copied, copies the rest and exits with 1.
 
     Pass passwords in the variables TWISTED_KV_SOURCE_PASSWORD and TWISTED_KV_TARGET_PASSWORD.
 
@@ -285,7 +286,7 @@ def copy_redis_command(options: ConnectionOptions, source: str, target: str) -> 
         closing(RedisCopy(source, target, passwords)) as copy,
         render.progress_bar("copying keys", copy.total) as on_progress,
     ):
-        result = copy.run(on_progress)
+        result = copy.run(on_progress, overwrite)
     for problem in result.problems:
         write_error(problem)
     if options.as_json:
