@@ -87,7 +87,7 @@ def open_output(
         output = Output(clerk, into, shards, lease, results, replaces_all, value_bytes_max)
         output.lock()
         if not replaces_all:  # fail before the work is done
-            output.check_ownership(clerk.keys(into, timeout=ttl))
+            output.read_former_keys()
         yield output
 
 
@@ -118,6 +118,8 @@ class Output:
         self._results = results
         # A key without a value is to be deleted.
         results.execute("CREATE TABLE results (shard INTEGER, key TEXT, value BLOB, PRIMARY KEY (shard, key))")
+        results.execute("CREATE TABLE former (key TEXT, hash BLOB)")
+        results.execute("CREATE TABLE written (hash BLOB)")
 
     def lock(self) -> None:
         """Check the user's permissions, and take the lock."""
@@ -140,14 +142,17 @@ class Output:
             if tag.startswith("lock") and prefix != self._prefix and _overlap(prefix, self._prefix):
                 raise _busy(prefix)
 
-    def check_ownership(self, keys: Iterable[str]) -> None:
-        """Raise BadRequest if any of these keys is not the result of a job."""
-        hashes = {
-            value[start : start + HASH_BYTES]
-            for _, value in self._clerk.items(self._written, timeout=self._lease.ttl)
-            for start in range(0, len(value), HASH_BYTES)
-        }
-        foreign = (key for key in keys if _hash(key) not in hashes)
+    def read_former_keys(self) -> None:
+        """List the keys under ``into``. Raise BadRequest if any of them may not be replaced."""
+        self._results.executescript("DELETE FROM former; DELETE FROM written")
+        keys = self._clerk.keys(self._into, timeout=self._lease.ttl)
+        self._results.executemany("INSERT INTO former VALUES (?, ?)", ((key, _hash(key)) for key in keys))
+        if self._replaces_all:
+            return
+        for _, value in self._clerk.items(self._written, timeout=self._lease.ttl):
+            hashes = [(value[start : start + HASH_BYTES],) for start in range(0, len(value), HASH_BYTES)]
+            self._results.executemany("INSERT INTO written VALUES (?)", hashes)
+        foreign = (key for (key,) in self._results.execute("SELECT key FROM former WHERE hash NOT IN written"))
         if examples := [*islice(foreign, EXAMPLES_MAX)]:
             number = len(examples) + sum(1 for _ in foreign)
             raise BadRequest(
@@ -173,13 +178,11 @@ class Output:
             OutcomeUnknown: some keys may be replaced and others not.
         """
         written = self.count()
-        former = [*self._clerk.keys(self._into, timeout=self._lease.ttl)]
-        if not self._replaces_all:
-            self.check_ownership(former)
+        self.read_former_keys()
         shard = shard_of(self._written, self._shards)
         outdated = [*self._clerk.keys(self._written, timeout=self._lease.ttl)]
         self._write(ShardWrites(shard, [put]) for put in self._hashes())
-        self._insert("INSERT OR IGNORE", ((key, None) for key in former))
+        self._insert("INSERT OR IGNORE", self._results.execute("SELECT key, NULL FROM former"))
         total = self.count()
         done, has_begun = 0, False
 
