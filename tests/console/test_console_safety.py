@@ -122,8 +122,14 @@ def test_sizes_have_the_units_of_the_commands(clerk, page):
 def test_keys_are_removed_if_the_login_cannot_be_confirmed(clerk, page):
     clerk.put("secret", "x")
     assert show_keys(page, "secret").count() == 1
+    page.clock.set_fixed_time("2100-01-01")  # as if the tab had been hidden, with its timers paused
+    for _ in range(2):
+        page.wait_for_event("response", lambda response: response.url.endswith("/me"))
+    assert page.locator("#keys table").count() == 1
     page.route("**/me", lambda route: route.fulfill(body="no JSON"))
-    page.clock.set_fixed_time("2100-01-01")
+    for _ in range(2):
+        page.wait_for_event("response", lambda response: response.url.endswith("/me"))
+    page.clock.set_fixed_time("2101-01-01")
     page.locator("#keys table").wait_for(state="detached")
 
 

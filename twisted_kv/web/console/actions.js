@@ -12,7 +12,7 @@ import { byId, h, ownerName, setAttribute, setText } from "./formats_and_element
 import { post } from "./requests.js";
 
 const UNCONFIRMED_MS_MAX = 60_000;
-let confirmedAt = 0;
+let unansweredSince = null; // not the last answer's time, because browsers pause the timers of hidden tabs
 let loginChecks = 0;
 let newestAnswer = 0;
 let login = { way_in: null, name: null, may_change: false, shows_keys: false };
@@ -26,14 +26,15 @@ export async function fetchLogin() {
   const next = await fetch("me").then((answer) => (answer.ok ? answer.json() : null)).catch(() => null);
   if (next && number > newestAnswer) {
     newestAnswer = number;
-    confirmedAt = Date.now();
+    unansweredSince = null;
     setLogin({ ...next, has_ended: next.name === null && (login.name !== null || Boolean(login.has_ended)) });
   }
 }
 
 /** While the server is away, the login stays only briefly, because it may have ended there. */
 export function checkLogin() {
-  if (login.name !== null && Date.now() - confirmedAt > UNCONFIRMED_MS_MAX) setLogin({ ...login, name: null, may_change: false, has_ended: false });
+  unansweredSince ??= Date.now();
+  if (login.name !== null && Date.now() - unansweredSince > UNCONFIRMED_MS_MAX) setLogin({ ...login, name: null, may_change: false, has_ended: false });
   fetchLogin();
 }
 
