@@ -271,7 +271,7 @@ async def test_a_user_needs_rights_for_the_source_the_results_and_the_lock(tmp_p
             for into, lacking in (("drop/", "drop/"), ("shared/", "shared/"), ("bob/x/", "mapreduce/bob/x/")):
                 with pytest.raises(NotAuthorized, match=f"rights to read and write '{lacking}'"):
                     await harness.in_thread(partial(job, into=into))
-            with pytest.raises(BadRequest, match="may read"):
+            with pytest.raises(NotAuthorized, match="may not read any key that starts with 'secret/'"):
                 await harness.in_thread(partial(job, source="secret/"))
             await harness.in_thread(job)
             found = [item async for item in clerk.items("bob/out/", timeout=SECONDS)]

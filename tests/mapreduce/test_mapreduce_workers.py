@@ -75,7 +75,7 @@ def test_a_signal_during_a_map_leaves_nothing_behind(clerk, tmp_path, signum):
         command = [sys.executable, "-m", "twisted_kv.cli", "mapreduce", "job.py", "--source=text/", "--into=out/"]
         environment = {**os.environ, "TMPDIR": str(temporary)}
         driver = subprocess.Popen(
-            command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE, start_new_session=True
+            [*command, "--replace"], cwd=tmp_path, env=environment, stderr=subprocess.PIPE, start_new_session=True
         )
         try:
             with listener.accept()[0], clerk.live_dict("mapreduce/") as locks:
