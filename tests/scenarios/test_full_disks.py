@@ -81,6 +81,17 @@ def test_a_cache_leaves_disk_space_for_other_data():
         cluster.run(clerk.put("orders/last", "lamp"))
 
 
+@pytest.mark.slow
+def test_writes_do_not_wait_for_compaction_because_of_an_idle_cache():
+    with limited_cluster(groups=1) as cluster:
+        _, clerk = Volume(cluster, cluster.groups[100][0], 64 * MIB), cluster.clerk()
+        cluster.run(cluster.controller_clerk().set_quota("pages", ["pages/"], memory=500 * MIB, evict=True))
+        for number in range(130):
+            cluster.run(clerk.put(f"orders/{number}", VALUE))
+            cluster.pass_time(0.1)
+        assert not cluster._open_cluster.running("g100-1").member.parts.stats.errors["Overloaded"]
+
+
 @pytest.mark.long
 def test_a_cache_gets_a_share_of_the_disk_space_that_other_data_leaves():
     with limited_cluster(groups=1) as cluster:

@@ -42,6 +42,7 @@ class GroupMemory:
         demanded_bytes: the size of the data that followers must be able to hold; 0 unless this member leads.
         refused_bytes: the leader's ``demanded_bytes`` while this member is dropping its messages for lack of memory,
             and otherwise 0.
+        evicted_bytes: how much this member has recently evicted from caches. It decays (replica/log/disk_pressure).
     """
 
     def __init__(self, read: Callable[[], MemoryReading] | None = None, now: Callable[[], float] = lambda: 0.0) -> None:
@@ -51,7 +52,7 @@ class GroupMemory:
         self.reading = MemoryReading(UNLIMITED, UNLIMITED, UNLIMITED)
         self.own = self.group = Capacity()
         self.disk_spare_bytes = UNLIMITED
-        self.demanded_bytes = self.refused_bytes = 0
+        self.demanded_bytes = self.refused_bytes = self.evicted_bytes = 0
 
     @property
     def is_limited(self) -> bool:

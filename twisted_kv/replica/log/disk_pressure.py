@@ -34,6 +34,8 @@ BEHIND_DIVISOR: Final = 4
 """Compaction is behind if the obsolete data exceed the free space divided by this."""
 FILLING_SECONDS: Final = 60.0
 """Writes are then limited to the rate at which they would fill the free space in this time."""
+BUSY_DIVISOR: Final = 4
+"""A cache is busy if it has evicted the spare space divided by this within about FILLING_SECONDS."""
 BYTES_PER_SECOND_MIN: Final = 64 * KIB
 BURST_SECONDS: Final = 0.1
 WINDOW_DIVISOR: Final = 8
@@ -68,15 +70,16 @@ class DiskPressure(Periodic):
         """Raise Overloaded if the leader must not log a client's write of this size yet."""
         if size > SMALL_BYTES:
             self._check_window()
-            if self._machine.quotas.caches and self._needs_space_back():
+            if self._memory.evicted_bytes and self._needs_space_back():
                 raise Overloaded("writes wait until the disk space of evicted keys is reclaimed", BURST_SECONDS)
         if self._memory.disk_spare_bytes < 0 and self._is_behind():
             self._check_rate(size)
         self._admitted_bytes = max(self._admitted_bytes, self._retention.applied_bytes) + size
 
     def _needs_space_back(self) -> bool:
-        """Return whether an urgent compaction is due. A busy cache would make the group full before that has ended."""
-        if (spare_bytes := self._disk.spare_bytes) is None:
+        """Return whether a busy cache would make the group full before an urgent compaction has ended."""
+        spare_bytes = self._disk.spare_bytes
+        if spare_bytes is None or BUSY_DIVISOR * self._memory.evicted_bytes < max(OBSOLETE_BYTES_MIN, spare_bytes):
             return False
         least = max(OBSOLETE_BYTES_MIN, spare_bytes, self._disk.reading.file_bytes // URGENT_DIVISOR + 1)
         return self._obsolete_bytes() >= least and self._checkpoints().log_bytes_max != NEVER
@@ -109,6 +112,7 @@ class DiskPressure(Periodic):
         return self._obsolete_bytes() > max(OBSOLETE_BYTES_MIN, self._disk.reading.free_bytes // BEHIND_DIVISOR)
 
     def _check(self) -> None:
+        self._memory.evicted_bytes = int(self._memory.evicted_bytes * (1 - CHECK_SECONDS / FILLING_SECONDS))
         if self._disk.spare_bytes is None:
             return
         self._admitted_bytes = self._retention.applied_bytes  # admitted writes may have been dropped

@@ -207,6 +207,8 @@ class CacheEviction:
                 break
         if round_.chosen:
             self._victim_bytes[id_] = (excess - round_.left) // len(round_.chosen)
+        if evicted:
+            self._parts.memory.evicted_bytes += max(0, excess - round_.left)
         if excess > 0:
             (self.stuck.discard if evicted else self.stuck.add)(id_)
         return evicted > 0 and round_.left > 0
