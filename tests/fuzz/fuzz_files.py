@@ -21,7 +21,7 @@ from tests.fuzz.fuzz_servers import Finding, Servers, ram_directory
 from tests.fuzz.fuzz_targets import Target, Verdict
 from tests.fuzz.fuzz_values import mutate, one_of, up_to
 from twisted_kv.cli.options import ConnectionOptions
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import CommandRefused, StartRefused
 from twisted_kv.server import controller, group, host, node
 from twisted_kv.settings.server_settings import Settings, options_of
 from twisted_kv.storage.directory import open_directory
@@ -126,7 +126,7 @@ class Files(Target):
     def _feed_endpoints(self, text: str) -> Verdict:
         try:
             ConnectionOptions((text,)).endpoints  # noqa: B018
-        except click.BadParameter:
+        except click.BadParameter, CommandRefused:
             return Verdict(True, "no endpoint")
         return Verdict(True, "endpoints")
 
