@@ -109,6 +109,15 @@ def test_strings_are_copied_together_and_keep_their_deadlines(server: SimulatedR
     assert 90 < target.ask("TTL s2") <= 100 and target.ask("TTL s3") == -1
 
 
+def test_a_key_that_is_too_long_does_not_stop_a_copy_to_a_target_with_keys(server: SimulatedRedis, copy: Any) -> None:
+    target = server.connect(TARGET)
+    target.ask("SET unrelated 1")
+    result = copy(SCAN=[b"0", [b"k" * 5000, b"good"]], MGET=[b"1", b"1"], PTTL=-1, TYPE=b"string", GET=b"1")
+    (problem,) = result.problems
+    assert "was not copied: " in problem and "1 to 4096 are allowed" in problem
+    assert (result.copied, target.ask("GET good")) == (1, b"1")
+
+
 def test_a_field_that_expires_does_not_become_permanent(server: SimulatedRedis, copy: Any) -> None:
     server.connect(FIRST).ask("HSET tokens link 1 name 2")
     info = b"db0:keys=1,expires=0,avg_ttl=0,subexpiry=1"

@@ -35,6 +35,7 @@ _SCANS: Final = {b"hash": ("HSCAN", "HSET"), b"set": ("SSCAN", "SADD"), b"zset":
 _WORDS_PER_MEMBER: Final = {"HSET": 2, "ZADD": 2, "SADD": 1, "RPUSH": 1}
 _TOO_LARGE: Final = re.compile("this would (write|change) |the values that are read and written")
 """The target has not executed the command, and may accept it with fewer members."""
+_KEY_TOO_LONG: Final = re.compile(r"the key has \d+ bytes")
 
 Words = Sequence[Any]
 Address = tuple[str, int] | None
@@ -136,8 +137,9 @@ class RedisCopy:
             return
         for keys in self._scan():
             for key, reply in zip(keys, self._ask_all("TARGET", [["EXISTS", key] for key in keys]), strict=True):
-                # A key that the user may not access is reported when it is copied.
-                if isinstance(reply, Exception) and not isinstance(reply, self._redis.exceptions.NoPermissionError):
+                if isinstance(reply, Exception):
+                    if isinstance(reply, self._redis.exceptions.NoPermissionError) or _KEY_TOO_LONG.search(str(reply)):
+                        continue  # the key is reported when it is copied
                     raise CommandRefused(f"TARGET has refused EXISTS: {reply}")
                 if reply == 1:
                     raise CommandRefused(
