@@ -4,7 +4,7 @@ import math
 import pickle
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Annotated, Any, Literal, NotRequired, TypedDict
 from uuid import UUID, uuid4
@@ -15,11 +15,15 @@ import pydantic
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from pydantic_core import TzInfo
 
 from twisted_kv import WrongType
 from twisted_kv.client.calls.value_codecs import codec_for
 
 NOON = datetime(2027, 1, 4, 12, tzinfo=UTC)
+OSLO = ZoneInfo("Europe/Oslo")
+LOCAL = NOON.astimezone(OSLO)
+REPEATED = datetime(2027, 10, 31, 2, 30, tzinfo=OSLO, fold=1)
 
 
 @dataclass
@@ -216,14 +220,68 @@ def test_a_value_that_could_not_be_read_is_not_written(kind, value, cause):
     assert "hunter2" not in str(raised.value)
 
 
-def test_a_time_in_the_repeated_hour_of_autumn_is_stored():
-    time = datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo("Europe/Oslo"), fold=1)
-    codec = codec_for(Opened)
-    assert codec.decode(codec.encode(Opened(time, b""))).at.timestamp() == time.timestamp()
+class Meeting(pydantic.BaseModel):
+    at: pydantic.AwareDatetime
+
+
+class LocalMeeting(pydantic.BaseModel):
+    at: Annotated[datetime, pydantic.AfterValidator(lambda at: at.astimezone(OSLO))]
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "path"),
+    [
+        (datetime, LOCAL, ""),
+        (Opened, Opened(LOCAL, b""), ".at"),
+        (Opened, Opened(REPEATED, b""), ".at"),
+        (Meeting, Meeting(at=LOCAL), ".at"),
+        (list[Meeting], [Meeting(at=NOON), Meeting(at=REPEATED)], "[1].at"),
+        (Box[time | None], Box(time(9, tzinfo=OSLO)), ".content"),
+        (Box[set[datetime]], Box({LOCAL}), ".content"),
+        (Box[dict[datetime, int]], Box({LOCAL: 1}), ".content"),
+        (dict[str, datetime], {"a": LOCAL}, "['a']"),
+    ],
+)
+def test_a_time_zone_that_would_be_lost_is_rejected(kind, value, path):
+    with pytest.raises(WrongType, match="convert it to UTC or a fixed offset") as raised:
+        codec_for(kind).encode(value)
+    assert f"`${path}` would lose its time zone" in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "zone",
+    [None, UTC, ZoneInfo("UTC"), ZoneInfo("Etc/GMT+5"), timezone(timedelta(hours=1), "CET"), TzInfo(3600)],
+    ids=repr,
+)
+def test_a_time_zone_with_one_offset_is_stored(zone):
+    at = NOON.replace(tzinfo=zone)
+    for kind, value in [(Box[datetime], Box(at)), (Box[time], Box(at.timetz())), (Model, Model(**{"in": "A"}, at=at))]:
+        assert codec_for(kind).decode(codec_for(kind).encode(value)) == value
+
+
+def test_a_time_in_the_repeated_hour_of_autumn_is_stored_if_a_validator_restores_its_zone():
+    codec = codec_for(LocalMeeting)
+    read = codec.decode(codec.encode(LocalMeeting(at=REPEATED))).at
+    assert (read.timestamp(), read.tzinfo) == (REPEATED.timestamp(), OSLO)
 
 
 def test_a_nested_pydantic_dataclass_gets_its_defaults():
     assert codec_for(list[Item]).decode('[{"count": 1}]') == [Item(1, [])]
+
+
+def test_a_nested_pydantic_dataclass_is_read_if_its_before_validator_accepts_the_stored_form():
+    def split(tags):
+        if not tags:
+            raise ValueError("no tags")
+        return tags if isinstance(tags, list) else tags.split(",")
+
+    @pydantic.dataclasses.dataclass
+    class Post:
+        tags: Annotated[list[str], pydantic.BeforeValidator(split)]
+
+    assert codec_for(list[Post]).decode('[{"tags":["a","b"]}]') == [Post("a,b")]
+    with pytest.raises(WrongType, match="no tags"):
+        codec_for(list[Post]).decode('[{"tags":[]}]')
 
 
 def test_a_sequence_may_be_a_tuple():

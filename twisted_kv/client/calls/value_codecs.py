@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar, get_origin
 
 from twisted_kv.client.calls.json_libraries import converter_for, path_of_rejected, types_in
 from twisted_kv.client.calls.unknown_fields import Merge, Part, may_have_unknown, objects_in, parse
-from twisted_kv.client.calls.value_parts import compares_all_fields, find_difference, is_record
+from twisted_kv.client.calls.value_parts import changing_zones, compares_all_fields, find_difference, is_record, is_time
 from twisted_kv.errors import WrongType
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
@@ -72,6 +72,7 @@ class JsonCodec(PlainCodec):
             raise WrongType(f"values of the type {self._name} cannot be stored: {error}") from None
         classes = [cls for each in types_in(kind) if isinstance(cls := get_origin(each) or each, type)]
         self._trusts_equality = all(map(compares_all_fields, filter(is_record, classes)))
+        self._has_times = any(map(is_time, classes))
         self.has_fields = any(is_record(cls) or hasattr(cls, "__required_keys__") for cls in classes)
         self.newer_keys: set[str] = set()
         self.may_all_be_newer = False
@@ -172,7 +173,9 @@ class JsonCodec(PlainCodec):
 
     def _difference(self, value: Any, encoded: bytes) -> tuple[str, str] | None:
         read = self._load(encoded)
-        return None if self._trusts_equality and read == value else find_difference(value, read)
+        if self._trusts_equality and read == value and not (self._has_times and changing_zones(value)):
+            return None
+        return find_difference(value, read)
 
     def _with_unknown(self, value: Any, merge: Merge) -> bytes | None:
         """Return the JSON with the unknown fields, or None if there are none.

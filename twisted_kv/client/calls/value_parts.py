@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from datetime import datetime, time, tzinfo
 from enum import Enum
 from functools import lru_cache
 from types import NoneType
@@ -18,6 +19,11 @@ Dump = Callable[[Any], bytes]
 TYPES_MAX: Final = 256
 _SEQUENCES: Final = (list, tuple, deque)
 _DEPTH_MAX: Final = 32
+_SCALARS: Final = frozenset({str, int, float, bool, bytes, NoneType})
+_ZONE_LOST: Final = (
+    "would lose its time zone, because JSON has only offsets; "
+    "convert it to UTC or a fixed offset, and store the zone's name in its own field"
+)
 
 
 def is_record(cls: type) -> bool:
@@ -47,6 +53,30 @@ def compares_all_fields(cls: Any) -> bool:
     return owner.__module__.partition(".")[0] in ("builtins", "msgspec", "pydantic")
 
 
+def is_time(cls: type) -> bool:
+    """Return whether the values of a class can have a time zone. pydantic has markers such as AwareDatetime."""
+    return issubclass(cls, datetime | time) or cls.__name__.endswith("Datetime")
+
+
+def changing_zones(value: Any) -> list[tzinfo]:
+    """Return the time zones in a value, at any depth, that have more than one offset. ``==`` ignores their loss."""
+    zones, waiting = [], [value]
+    while waiting:
+        cls: Any = type(each := waiting.pop())
+        if cls in _SCALARS:
+            continue
+        if isinstance(each, (datetime, time)):
+            if each.tzinfo is not None and each.tzinfo.utcoffset(None) is None:
+                zones.append(each.tzinfo)
+        elif names := _names_if_record(cls):
+            waiting += [getattr(each, name, None) for name in names]
+        elif isinstance(each, (*_SEQUENCES, set, frozenset)):
+            waiting += each
+        elif isinstance(each, Mapping):
+            waiting += [*each, *each.values()]
+    return zones
+
+
 def find_difference(given: Any, read: Any) -> tuple[str, str] | None:
     """Return the path below ``$`` at which a value was not read back as it was given, and what happened there.
 
@@ -57,6 +87,8 @@ def find_difference(given: Any, read: Any) -> tuple[str, str] | None:
     """
     if isinstance(given, str | int | bytes | None) and given == read:
         return None
+    if isinstance(given, (datetime, time, set, frozenset, Mapping)) and _loses_zone(given, read):
+        return "", _ZONE_LOST
     if _family_of(given) is not _family_of(read):
         if not is_record(type(given)) and given == read:
             return None
@@ -88,6 +120,20 @@ def find_rejected(value: Any, dump: Dump, dump_inside: Callable[[Any], Dump | No
         except Exception:
             return step + find_rejected(part, dump, dump_inside, depth + 1)
     return ""
+
+
+@lru_cache(TYPES_MAX)
+def _names_if_record(cls: Any) -> Sequence[str]:
+    return field_names(cls) if is_record(cls) else ()
+
+
+def _loses_zone(given: Any, read: Any) -> bool:
+    """Return whether a time, a set or the keys of a mapping lose a zone. A validator may have restored it."""
+    if isinstance(given, Mapping):
+        given, read = [*given], [*read] if isinstance(read, Mapping) else []
+    zones = changing_zones(given)
+    kept = changing_zones(read) if zones else []
+    return any(zone not in kept for zone in zones)
 
 
 def _family_of(value: Any) -> Any:
