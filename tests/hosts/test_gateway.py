@@ -34,6 +34,13 @@ def test_a_vote_needs_no_controller_and_names_the_other_hosts(cluster, ask):
     assert (answer.cluster, answer.endpoints) == ("ours", (*CONTROLLERS, "h1"))
 
 
+def test_a_single_host_counts_as_one_server(cluster):
+    record = SimpleNamespace(assignment=SimpleNamespace(cluster="ours", gateways=("h1",), neighbours={}))
+    gateway = HostGateway(SimpleNamespace(controllers=["c1"], record=record), cluster.network, None, None)
+    vote = gateway.handlers[protocol.CTL_QUERY](CONFIGURATION_QUERIES.encode(QueryConfiguration(0, cluster=NO_CLUSTER)))
+    assert ANSWERS.decode(cluster.result(vote, seconds=0)).endpoints == ("h1",)
+
+
 def test_its_own_controller_holds_a_probe_until_there_is_a_leader(cluster, ask):
     cluster.network.cut["c1"] = None
     probe = ask(FIND_LEADER, QUESTION)

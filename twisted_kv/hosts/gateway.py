@@ -92,7 +92,9 @@ class HostGateway:
         assignment = supervisor.record.assignment
         with suppress(Malformed):
             if CONFIGURATION_QUERIES.decode(body).cluster == NO_CLUSTER and assignment.cluster:
-                known = {*supervisor.controllers, *assignment.gateways, *assignment.neighbours.values()}
+                known = {*assignment.gateways, *assignment.neighbours.values()}
+                if max(len(known), len(supervisor.controllers)) > 1:  # a single host must not look like two servers
+                    known.update(supervisor.controllers)
                 return WrongCluster(NOBODY, assignment.cluster, NO_CLUSTER, endpoints=tuple(sorted(known)))
         return await self._forward(protocol.CTL_QUERY, body)
 
