@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from twisted.internet.defer import DeferredList
 
-from twisted_kv import Clerk, Get, Put
+from twisted_kv import Clerk, Get, LeaseLost, Put
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Closed, Overloaded
 from twisted_kv.replica.handlers import controller_handlers, rate_limits
@@ -122,6 +122,17 @@ def test_a_flood_delays_neither_a_neighbour_nor_a_lease_renewal(shared: Shared) 
         for call, seconds in zip(calls, usual, strict=True):
             assert shared.seconds(call) < 3 * seconds
         shared.cluster.pass_time(0.1)
+
+
+def test_a_throttled_holder_learns_that_its_lock_was_deleted(shared: Shared) -> None:
+    async def hold() -> None:
+        async with shared.shop.lock("deploy"):
+            assert await shared.api.delete_prefix("lock/") == 1
+
+    shared.set_rate(2)
+    for _ in range(5):
+        with pytest.raises(LeaseLost, match="during the block"):
+            shared.run(hold())
 
 
 def test_calls_beyond_their_timeout_fail_with_a_definite_error(shared: Shared) -> None:

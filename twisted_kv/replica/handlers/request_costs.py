@@ -29,6 +29,7 @@ from twisted_kv.state_machine.group.extents import count_many_steps
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.operations import WRITE_BULK
 from twisted_kv.state_machine.transactions import (
+    READ_LEASE,
     READ_STEP,
     TRANSACTION_RESULTS,
     TRANSACTION_VERBS,
@@ -47,10 +48,17 @@ ScanQuery = Scan | ReadRange | ReadSteps | ReadAt
 
 
 def is_free(operation: Operation) -> bool:
-    """Return whether an operation renews or revokes a lease. A delay could lose a lock, or keep it from its waiters."""
+    """Return whether an operation renews or revokes a lease, or is the check that precedes a lock's revocation.
+
+    A delay could lose a lock, keep it from its waiters, or let the revocation overtake the check.
+    """
     try:
+        if operation.verb in TRANSACTION_VERBS and len(operation.value) <= UNIT_BYTES:
+            match _SMALL_TRANSACTIONS.decode(operation.value):
+                case Transaction(when=[Condition(fact="created")], then=[], otherwise=[step]):
+                    return step.verb == READ_LEASE
         return operation.verb == CHANGE_LEASE and LEASE_CHANGES.decode(operation.value).action != "grant"
-    except Malformed:
+    except Malformed, RecursionError:
         return False
 
 
