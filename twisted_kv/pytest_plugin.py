@@ -22,6 +22,10 @@ _IMPORTS: Final = pytest.StashKey[ExitStack]()
 """Is closed when the tests have been imported."""
 _SPARE: Final = pytest.StashKey[ExitStack]()
 """Runs a spare store for the code around the fixtures, which would otherwise reach the real store."""
+_NEEDS_SPARE: Final = pytest.StashKey[bool]()
+"""Whether the current test uses a store."""
+_GUARDED: Final = pytest.StashKey[set[str]]()
+"""The names of the fixtures that a class, module or session shares with a test that uses a store."""
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -47,22 +51,42 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     session.config.stash.get(_IMPORTS, ExitStack()).close()
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Note which fixtures a test that uses a store shares, even if that test runs last or is deselected."""
+    if _FIXTURES.intersection(names := getattr(item, "fixturenames", ())):
+        for parent in item.listchain():
+            parent.stash.setdefault(_GUARDED, set()).update(names)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Run the spare store during all fixtures of a test that uses a store, also those that are set up earlier."""
-    if _FIXTURES.intersection(getattr(item, "fixturenames", ())):
-        _start_spare(item.config)
-    elif _SPARE in item.config.stash:
-        item.config.stash[_SPARE].close()
+    item.config.stash[_NEEDS_SPARE] = not _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
+    _switch_spare(item.config)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, object, object]:
-    """Tear down a fixture with a test store if it was set up with one, even after a test that has none."""
-    result = yield
-    if own_defaults and request.scope != "function" and _SPARE in request.config.stash:
-        request.addfinalizer(partial(_start_spare, request.config))
-    return result
+    """Give a shared fixture the same kind of store for its setup and its teardown, whichever tests run then."""
+    if request.scope == "function":
+        return (yield)
+    config = request.config
+    is_guarded = config.stash.get(_NEEDS_SPARE, False) or request.fixturename in request.node.stash.get(_GUARDED, ())
+    request.addfinalizer(partial(_switch_spare, config))  # finalizers run in reverse order
+    _switch_spare(config, is_guarded)
+    try:
+        return (yield)
+    finally:
+        _switch_spare(config)
+        request.addfinalizer(partial(_switch_spare, config, is_guarded))
+
+
+def _switch_spare(config: pytest.Config, on: bool | None = None) -> None:
+    """Start or stop the spare store. By default, it runs if the current test uses a store."""
+    if config.stash.get(_NEEDS_SPARE, False) if on is None else on:
+        _start_spare(config)
+    elif _SPARE in config.stash:
+        config.stash[_SPARE].close()
 
 
 def _start_spare(config: pytest.Config) -> None:

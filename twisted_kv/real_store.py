@@ -8,6 +8,7 @@ import os
 import shutil
 import tempfile
 import threading
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
 from pathlib import Path
@@ -166,14 +167,16 @@ def default_store(**options: bool) -> RealStore:
     return RealStore(**options, default=True)
 
 
-def start_until_exit() -> None:
-    """Replace the real store for the rest of this process's life."""
+def start_until_exit() -> Callable[[], None]:
+    """Start a default store that runs until this process exits. Return a function that sends its clients back."""
     store, process = default_store().__enter__(), os.getpid()
 
     @atexit.register
     def stop() -> None:
         if process == os.getpid():
             store._discard()
+
+    return store._registration.close
 
 
 def _on_loopback(port: int) -> str:

@@ -205,6 +205,15 @@ from shop import clerk
 def test_without_a_store():
     assert clerk.get("store") == "real"
 
+@pytest.fixture(scope="module")
+def row():
+    clerk.put("row", "temporary")
+    yield
+    clerk.delete("row")
+
+def test_with_a_fixture_for_the_real_store(row):
+    assert clerk.count() == 2
+
 class TestWithAStore:
     @pytest.fixture(autouse=True, scope="class")
     def clear(self):
@@ -212,20 +221,26 @@ class TestWithAStore:
         yield
         clerk.delete_prefix("", everything=True)
 
+    def test_earlier_without_a_store(self):
+        assert clerk.get("store") == "real"
+
     def test_it(self, kv_store):
         assert clerk.increment("store") == 1
 
     def test_later_without_a_store(self):
         assert clerk.get("store") == "real"
+
+def test_last(kv_store):
+    assert clerk.count() == 0
 """
 
 
 @pytest.mark.process
 def test_fixtures_that_run_before_and_after_kv_store_do_not_reach_the_real_store(address, tmp_path):
     files = {"shop.py": SHOP, "test_shop.py": FIXTURES}
-    assert "3 passed" in run_tests(tmp_path, files, address, "pytest", "-p", "twisted_kv.pytest_plugin")
+    assert "6 passed" in run_tests(tmp_path, files, address, "pytest", "-p", "twisted_kv.pytest_plugin")
     with Clerk(address) as clerk:
-        assert clerk.get("store") == "real"
+        assert clerk.get("store") == "real" and clerk.count() == 1
 
 
 SETTINGS = """
@@ -275,3 +290,30 @@ def test_djangos_default_runner_gets_a_test_store(address, tmp_path, apps, comma
     assert "Ran 2 tests" in output and "Traceback" not in output
     with Clerk(address) as clerk:
         assert clerk.count() == 1
+
+
+PHASES = """
+import django, os, sys, types
+from django.conf import settings
+from django.test.utils import setup_test_environment, teardown_test_environment
+from twisted_kv.blocking import Clerk
+
+def is_real():
+    with Clerk(os.environ["STORE"]) as clerk:
+        return clerk.get("store") == "real"
+
+settings.configure()
+django.setup()
+sys.argv = ["queue_manage.py", "test"]
+seen = [is_real()]
+for step in setup_test_environment, teardown_test_environment:
+    step()
+    seen.append(is_real())
+sys.modules["pytest_django.plugin"] = types.ModuleType("plugin")  # which loads the site before the environment
+print([*seen, is_real()])
+"""
+
+
+@pytest.mark.process
+def test_a_django_process_has_a_test_store_only_while_it_runs_tests(address, tmp_path):
+    assert "[True, False, True, False]" in run_tests(tmp_path, {"phases.py": PHASES}, address, "phases")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any, Final
 
@@ -77,7 +77,7 @@ def get_clerk() -> Clerk:
     if not _clerks:  # a lock could be held during a fork. If two threads race, the second Clerk never connects.
         _clerks.append(_make_clerk())
     elif store_settings().test_store:
-        find_test_stores()  # starts one if Django's test runner has begun since
+        find_test_stores()  # Django's test runner may have begun or ended since
     return _clerks[0]
 
 
@@ -98,12 +98,19 @@ def _on_setting_changed(*, setting: str, **_: object) -> None:
             _clerks.pop().close()
 
 
-def _start_store_for_tests() -> None:
-    if is_django_testing() and not listed_test_stores():
+_withdrawals: Final[list[Callable[[], None]]] = []
+"""Sends the clients back to the real store, if a test store was started here."""
+
+
+def _follow_tests() -> None:
+    if not is_django_testing():
+        while _withdrawals:
+            _withdrawals.pop()()
+    elif not listed_test_stores():
         from twisted_kv.real_store import start_until_exit
 
-        start_until_exit()
+        _withdrawals.append(start_until_exit())
 
 
 setting_changed.connect(_on_setting_changed)
-starters.append(_start_store_for_tests)
+starters.append(_follow_tests)

@@ -15,12 +15,12 @@ TEST_STORES_VARIABLE: Final = "TWISTED_KV_TEST_STORES"
 """Lists the endpoints of the running test stores for child processes. The last one is the default."""
 
 starters: Final[list[Callable[[], None]]] = []
-"""Functions that may start a test store when a client is about to choose its store."""
+"""Functions that may start or end a test store when a client is about to choose its store."""
 own_defaults: Final[list[str]] = []
 """The test stores of this process that replace the real store. The last one does so now."""
 _own_others: Final[list[str]] = []
 _INHERITED: Final = [*filter(None, os.environ.get(TEST_STORES_VARIABLE, "").split(","))]
-_DJANGO_SCRIPTS: Final = ("manage.py", "django-admin", f"django{os.sep}__main__.py")
+_DJANGO_SCRIPTS: Final = (f"{os.sep}manage.py", f"{os.sep}django-admin", f"{os.sep}django{os.sep}__main__.py")
 _starting: Final = threading.RLock()
 
 
@@ -28,7 +28,7 @@ def find_test_stores() -> list[str]:
     """Return the endpoints of all test stores, with the default last, or nothing if clients use their real store."""
     if "django" in sys.modules and "twisted_kv.django" not in sys.modules and is_django_testing():
         import_module("twisted_kv.django")  # an optional plugin, which adds a starter
-    if starters and not own_defaults:
+    if starters:
         with _starting:
             for start in [*starters]:
                 start()
@@ -36,9 +36,17 @@ def find_test_stores() -> list[str]:
 
 
 def is_django_testing() -> bool:
-    """Return whether this is ``manage.py test``, or another runner has called Django's ``setup_test_environment``."""
-    is_command = sys.argv[1:2] == ["test"] and sys.argv[0].endswith(_DJANGO_SCRIPTS)
-    return is_command or hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+    """Return whether ``manage.py test`` or pytest-django runs, or another runner has set up Django's test environment.
+
+    The first two count from the start, because they load the site before they set up that environment.
+    """
+    if sys.argv[1:2] == ["test"] and f"{os.sep}{sys.argv[0]}".endswith(_DJANGO_SCRIPTS):
+        return True
+    if "pytest_django.plugin" in sys.modules:
+        settings = getattr(sys.modules.get("django.conf"), "settings", None)
+        if "DJANGO_SETTINGS_MODULE" in os.environ or getattr(settings, "configured", False):
+            return True
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
 @contextmanager
