@@ -107,6 +107,19 @@ def test_the_size_can_be_changed_alone(kv):
     assert status and "deletes about 15.0 KiB of them now" in errors
 
 
+def test_turning_a_cache_into_a_plain_quota_is_reported(kv):
+    command = ("quota", "set", "pages", "--prefix", "shop/cache/", "--memory", "1M")
+    kv(*command, "--evict")
+    assert "no longer" not in kv(*command, "--evict")[2] + kv("quota", "set", "pages", "--memory", "2M")[2]
+    assert kv(*command) == (
+        0,
+        "",
+        "twisted-kv: warning: quota pages is no longer a cache, and rejects writes at its limit; "
+        "add --evict to evict keys instead\n",
+    )
+    assert kv(*command) == (0, "", "")
+
+
 def test_no_example_makes_a_whole_redis_database_a_cache(kv):
     """The manual keeps sessions and locks in Redis databases."""
     caches = [line for line in kv("quota", "set", "--help")[1].splitlines() if line.endswith(" --evict")]

@@ -156,6 +156,12 @@ async def _change(
     if any(each.memory for each in evictions) and not (is_confirmed or ask_for("evict", "to continue")):
         raise CommandRefused("nothing was changed; --yes skips this prompt")
     await passwords.send_newer_change(send, "store quotas", clients.reactor, timeout)
+    caches = {each.name for each in before.quotas if each.evict}
+    for name in [each.name for each in after.quotas if each.name in caches and not each.evict]:
+        write_error(
+            f"warning: quota {name} is no longer a cache, and rejects writes at its limit; "
+            "add --evict to evict keys instead"
+        )
     if not await passwords.wait_for_servers(admin, clients.network, clients.reactor, timeout):
         write_error("warning: some servers may not know this change yet: check twisted-kv status")
     return ExitStatus.DONE
