@@ -16,6 +16,7 @@ from twisted_kv.constants import MIB
 from twisted_kv.memory.disk_space import DiskReading
 from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.key_shards import shard_of
+from twisted_kv.storage.sqlite_file import page_bytes_of
 
 VALUE = b"x" * 200_000
 
@@ -29,6 +30,9 @@ class Volume:
         self._size_bytes, self.other_bytes = size_bytes, other_bytes
         self.lowest_free_bytes = size_bytes
         server.member.parts.disk_space.read = self._read
+        # A checkpoint asks the file whether there is room to rewrite its rows. It must not see the real disk.
+        file = server.directory._directory.data.file
+        file.bytes_free = lambda: page_bytes_of(file.connection)[1] + self._read().free_bytes
 
     def _read(self):
         used = sum(entry.stat().st_size for entry in os.scandir(os.path.dirname(self._file)))
@@ -107,6 +111,41 @@ def test_a_cache_gets_a_share_of_the_disk_space_that_other_data_leaves():
             cluster.run(clerk.put(f"notes/{number}", "lamp"))
             cluster.pass_time(0.1)
         assert 3 < cluster.run(clerk.count("pages/")) < 50
+
+
+@pytest.mark.slow
+def test_small_keys_of_a_cache_count_with_their_size_on_disk():
+    with limited_cluster(groups=1) as cluster:
+        volume, clerk = Volume(cluster, cluster.groups[100][0], 16 * MIB), cluster.clerk()
+        pages = [f"pages/{number}" for number in range(10_000)]  # 0.5 MiB on disk, but 2.6 MiB in the quota
+        cluster.run(clerk.put_many(dict.fromkeys(pages[:5000], "x" * 10), timeout=60))
+        cluster.run(cluster.controller_clerk().set_quota("pages", ["pages/"], memory=500 * MIB, evict=True))
+        cluster.pass_time(REPORT_SECONDS)
+        cluster.run(clerk.put_many(dict.fromkeys(pages, "y" * 10), timeout=60))
+        for number in range(15):
+            cluster.run(clerk.put(f"orders/{number}", VALUE))
+            cluster.pass_time(0.1)
+        cluster.pass_time(REPORT_SECONDS)
+        assert cluster.run(clerk.count("pages/")) == len(pages)
+        volume.other_bytes = 8 * MIB
+        cluster.pass_time(REPORT_SECONDS)
+        assert cluster.run(clerk.count("pages/")) < len(pages) // 2
+
+
+@pytest.mark.slow
+def test_meters_count_the_keys_of_a_cache_through_overwrites_deletions_and_moves():
+    with limited_cluster() as cluster:
+        clerk, pages = cluster.clerk(), [f"pages/{number}" for number in range(40)]
+        cluster.run(clerk.put_many(dict.fromkeys([*pages[:20], "order"], "")))
+        cluster.run(cluster.controller_clerk().set_quota("pages", ["pages/"], memory=MIB, evict=True))
+        cluster.pass_time(REPORT_SECONDS)
+        cluster.run(clerk.put_many(dict.fromkeys(pages, "x" * 1000)))
+        cluster.run(clerk.delete_many([*pages[:7], "pages/absent"]))
+        cluster.run(cluster.controller_clerk().leave([101]))
+        cluster.settle()
+        cluster.pass_time(REPORT_SECONDS)
+        copies = cluster._open_cluster.running("g100-1").member.parts.machine.copies
+        assert sum(sum(copy.unchecked.keys.meter.key_counts.values()) for copy in copies) == 33
 
 
 @pytest.mark.long

@@ -30,7 +30,7 @@ from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetFull
 from twisted_kv.state_machine.feature_level import MEMORY_LEVEL, SAFE_DEFAULTS_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.keys.quota_meters import total_size
+from twisted_kv.state_machine.keys.quota_meters import KEY_BYTES, total_size
 from twisted_kv.state_machine.shards.memory_need import memory_need
 from twisted_kv.state_machine.shards.migration import Pulling
 
@@ -244,14 +244,16 @@ class MemoryWatch:
         tables = [copy.unchecked.keys for copy in self._machine.copies]
         stored = sum([keys.bytes + keys.history.bytes + DISK_KEY_BYTES * len(keys) for keys in tables])
         meters = [keys.meter for keys in tables if keys.meter is not None]
-        cached = min(stored, sum([total_size(meters, id_) for id_ in self._machine.quotas.caches]))
+        charged = sum([total_size(meters, id_) for id_ in self._machine.quotas.caches])
+        key_count = sum([meter.key_counts.get(id_, 0) for meter in meters for id_ in self._machine.quotas.caches])
+        cached = min(stored, charged - (KEY_BYTES - DISK_KEY_BYTES) * key_count)
         file_bytes = self._disk.reading.file_bytes
         other = min(DISK_OVERHEAD_MAX * (stored - cached), max(stored, file_bytes) - cached)
         excess = cached - int(CACHE_DISK_SHARE * (spare_bytes + file_bytes - other))
         if now > self._has_disk_at + RECLAIM_SECONDS:  # the estimate is too low
             self._has_disk_at, excess = now, max(excess, -spare_bytes, cached // CACHE_MARGIN_DIVISOR)
-        if excess > 0:
-            self._evict(excess)
+        if excess > 0 and cached > 0:
+            self._evict(excess * charged // cached)  # evictions are measured as quotas are
 
     def _wanted_state(self, planned_bytes: int) -> SetFull:
         """Return the SetFull command that describes the group's state at this data size.

@@ -109,7 +109,7 @@ class QuotaWatch:
         self._meter.index = index = machine.quotas
         for copy in machine.copies:
             keys = copy.unchecked.keys
-            keys.meter = (keys.meter or ShardMeter(self._meter)) if index.quotas else None
+            keys.meter = (keys.meter or ShardMeter(self._meter, keys.records)) if index.quotas else None
             if keys.meter is not None and keys.meter.index is not index:
                 keys.meter.follow_index()
         if not index.quotas:
@@ -130,7 +130,7 @@ class QuotaWatch:
                 if left <= 0:
                     self._next_count.start(0, self._count)
                     return
-                left -= keys.meter.count_some(keys.records)
+                left -= keys.meter.count_some()
         if caches := self._meter.index.caches:
             meters = self._ledger.meters().values()
             most_keys = sum([total_size(meters, id_) for id_ in caches]) // KEY_BYTES

@@ -47,11 +47,14 @@ class ShardMeter:
 
     Attributes:
         sizes: quota ID → bytes.
+        key_counts: quota ID → the number of its keys.
         has_caches: whether ``on_read`` must be called.
     """
 
-    def __init__(self, group: GroupMeter) -> None:
+    def __init__(self, group: GroupMeter, records: PartedDict) -> None:
         self.sizes: dict[int, int] = {}
+        self.key_counts: dict[int, int] = {}
+        self._records = records
         self._group = group
         # The keys in the parts before this one are counted (state_machine/parted_dict).
         self._next_part = 0
@@ -64,20 +67,22 @@ class ShardMeter:
         self.has_caches = bool(self.index.caches)
         if (old.bounds, old.owners) != (self.index.bounds, self.index.owners):
             self.sizes, self._next_part = {}, 0
+            self.key_counts = {}
 
     @property
     def is_complete(self) -> bool:
         """Whether all keys are counted."""
         return self._next_part == _COMPLETE
 
-    def count_some(self, records: PartedDict) -> int:
+    def count_some(self) -> int:
         """Count the next part of the keys, and return their approximate number."""
-        parts, sizes, index = records.parts, self.sizes, self.index
+        parts, sizes, counts, index = self._records.parts, self.sizes, self.key_counts, self.index
         for key, record in parts[self._next_part].items():
             if id_ := index.owners[bisect_right(index.bounds, key)]:
                 sizes[id_] = sizes.get(id_, 0) + charge_of(key, record)
+                counts[id_] = counts.get(id_, 0) + 1
         self._next_part = self._next_part + 1 if self._next_part + 1 < len(parts) else _COMPLETE
-        return len(records) // len(parts)  # the real number depends on the process's hash seed
+        return len(self._records) // len(parts)  # the real number depends on the process's hash seed
 
     def on_write(self, key: str, growth: int, is_stored: bool) -> None:
         """Record that a key was stored or deleted, and that its charge has changed by ``growth``."""
@@ -89,6 +94,9 @@ class ShardMeter:
             self._group.recency.on_write(key)
         if growth and (self._next_part == _COMPLETE or part_of(key) < self._next_part):
             self.sizes[id_] = self.sizes.get(id_, 0) + growth
+            # Only a new key grows by its whole charge.
+            if not is_stored or (growth >= KEY_BYTES and growth == charge_of(key, self._records[key])):
+                self.key_counts[id_] = self.key_counts.get(id_, 0) + (1 if is_stored else -1)
             allowances = self._group.allowances
             allowances[id_] = left = allowances.get(id_, 0) - abs(growth)
             if left <= 0:
