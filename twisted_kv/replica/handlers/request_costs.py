@@ -53,7 +53,7 @@ def is_free(operation: Operation) -> bool:
     A delay could lose a lock, keep it from its waiters, or let the revocation overtake the check.
     """
     try:
-        if operation.verb in TRANSACTION_VERBS and len(operation.value) <= UNIT_BYTES:
+        if operation.verb in TRANSACTION_VERBS and len(operation.value or "") <= UNIT_BYTES:
             match _SMALL_TRANSACTIONS.decode(operation.value):
                 case Transaction(when=[Condition(fact="created")], then=[], otherwise=[step]):
                     return step.verb == READ_LEASE
