@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from datetime import datetime, time, tzinfo
 from enum import Enum
 from functools import lru_cache
 from types import NoneType
@@ -55,17 +54,17 @@ def compares_all_fields(cls: Any) -> bool:
 
 def is_time(cls: type) -> bool:
     """Return whether the values of a class can have a time zone. pydantic has markers such as AwareDatetime."""
-    return issubclass(cls, datetime | time) or cls.__name__.endswith("Datetime")
+    return _has_zone(cls) or cls.__name__.endswith("Datetime")
 
 
-def changing_zones(value: Any) -> list[tzinfo]:
+def changing_zones(value: Any) -> list[Any]:
     """Return the time zones in a value, at any depth, that have more than one offset. ``==`` ignores their loss."""
     zones, waiting = [], [value]
     while waiting:
         cls: Any = type(each := waiting.pop())
         if cls in _SCALARS:
             continue
-        if isinstance(each, (datetime, time)):
+        if _has_zone(cls):
             if each.tzinfo is not None and each.tzinfo.utcoffset(None) is None:
                 zones.append(each.tzinfo)
         elif names := _names_if_record(cls):
@@ -87,7 +86,7 @@ def find_difference(given: Any, read: Any) -> tuple[str, str] | None:
     """
     if isinstance(given, str | int | bytes | None) and given == read:
         return None
-    if isinstance(given, (datetime, time, set, frozenset, Mapping)) and _loses_zone(given, read):
+    if (_has_zone(type(given)) or isinstance(given, set | frozenset | Mapping)) and _loses_zone(given, read):
         return "", _ZONE_LOST
     if _family_of(given) is not _family_of(read):
         if not is_record(type(given)) and given == read:
@@ -197,6 +196,11 @@ def _is_same_leaf(given: Any, read: Any) -> bool:
 
 def _has_equality(cls: Any) -> bool:
     return cls.__eq__ is not object.__eq__ or issubclass(cls, Enum | NoneType)
+
+
+def _has_zone(cls: type) -> bool:
+    """Return whether a class is datetime, time or one like them."""
+    return hasattr(cls, "utcoffset") and hasattr(cls, "tzinfo")
 
 
 def _is_instant(value: Any) -> bool:
