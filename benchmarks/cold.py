@@ -19,10 +19,10 @@ from typing import Any, Final
 import click
 
 from benchmarks.shared.report import Table
+from twisted_kv.common.constants import MIB
 from twisted_kv.consensus.raft.messages import MESSAGES
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import Entry, Ready, Restored, Role
-from twisted_kv.constants import MIB
 from twisted_kv.storage.log_store import LogStore
 from twisted_kv.storage.schema import LOG, empty_file
 from twisted_kv.transport import fast_codec

@@ -29,7 +29,7 @@ from benchmarks.shared.turns import (
     run_by_turns,
     turn_options,
 )
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 APPLICATION: Final = "benchmarks.loads.django_app"
 CACHE_LOADS: Final = ("get", "set", "incr", "get_many", "set_many")

@@ -17,7 +17,7 @@ from benchmarks.shared.measurement import Results, Workspace, out_option, run_me
 from benchmarks.shared.our_cluster import REPLICAS, Cluster
 from benchmarks.shared.report import Table
 from twisted_kv.blocking import Clerk
-from twisted_kv.constants import LOG_BYTES_MAX_DEFAULT, MIB
+from twisted_kv.common.constants import LOG_BYTES_MAX_DEFAULT, MIB
 
 GID: Final = 100
 WAIT_SECONDS_MAX: Final = 300.0

@@ -21,8 +21,8 @@ import click
 
 from benchmarks.shared.child_processes import Children, Failed
 from benchmarks.shared.our_cluster import Cluster
-from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.blocking import Clerk
+from twisted_kv.operations.admin.local_cluster import free_ports, twistd
 
 GID: Final = 1
 TURN_MS_MAX: Final = 100

@@ -16,7 +16,7 @@ from redis.retry import Retry
 
 from benchmarks.shared.child_processes import Children, Failed
 from benchmarks.shared.our_cluster import start_kv_node
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 TIMEOUT_SECONDS: Final = 5.0
 """The default of redis-py."""

@@ -14,7 +14,7 @@ from benchmarks.shared.measurement import Workspace
 from benchmarks.shared.redis_servers import RedisSystem, start_node, start_redis
 from benchmarks.shared.trees import Tree
 from benchmarks.shared.turns import LATENCY, SERVERS_CPU, Turn, run_by_turns, turn_options
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 KEYS: Final = 1000
 VALUE_BYTES: Final = 256

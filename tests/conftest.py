@@ -169,7 +169,7 @@ def real_servers(tmp_path: Path) -> Iterator[Any]:
 @pytest.fixture
 def free_memory(monkeypatch: pytest.MonkeyPatch) -> Any:
     """Return a function that sets how many bytes are free for requests and answers."""
-    from twisted_kv.memory.request_memory import request_memory
+    from twisted_kv.common.memory.request_memory import request_memory
 
     def set_free(size: int) -> None:
         monkeypatch.setattr(request_memory, "memory", SimpleNamespace(now=float, free_after_trim=lambda _: size))

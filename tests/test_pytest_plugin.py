@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parent.parent
 APPLICATION_TESTS = """
 import asyncio, os, sys, threading
 
-already_imported = {"twisted", "twisted_kv.real_store"} & {*sys.modules}
+already_imported = {"twisted", "twisted_kv.testing.real_store"} & {*sys.modules}
 
 
 def test_nothing_is_imported_before_it_is_needed():

@@ -1,6 +1,7 @@
 """The version, and whether the package is compiled."""
 
-from twisted_kv import _version, codec
+from twisted_kv import _version
+from twisted_kv.common import codec
 
 
 def test_a_compiled_package_says_so(monkeypatch):

@@ -18,7 +18,7 @@ else:  # compiled modules cannot contain this, because the type checker treats i
 @cache
 def is_compiled() -> bool:
     """Return whether the performance-critical modules are compiled (see setup.py)."""
-    found = find_spec("twisted_kv.codec")
+    found = find_spec("twisted_kv.common.codec")
     return found is not None and not str(found.origin).endswith(".py")
 
 

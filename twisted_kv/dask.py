@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB
-from twisted_kv.credentials import Credentials
+from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, MIB
 from twisted_kv.mapreduce import partitions
+from twisted_kv.settings.credentials import Credentials
 from twisted_kv.transport.endpoints import Endpoints
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ import re
 from enum import Enum
 from typing import ClassVar, Final
 
-from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.entry import Entry
+from twisted_kv.common.constants import VALUE_BYTES_CEILING
+from twisted_kv.common.entry import Entry
 
 __all__ = [
     "BadRequest",

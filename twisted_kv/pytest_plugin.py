@@ -15,7 +15,7 @@ import pytest
 from twisted_kv.settings.default_store import own_defaults, starters
 
 if TYPE_CHECKING:
-    from twisted_kv.real_store import RealStore
+    from twisted_kv.testing.real_store import RealStore
 
 _FIXTURES: Final = frozenset({"kv_store", "shared_kv_store"})
 _IMPORTS: Final = pytest.StashKey[ExitStack]()
@@ -90,7 +90,7 @@ def _switch_spare(config: pytest.Config, on: bool | None = None) -> None:
 
 
 def _start_spare(config: pytest.Config) -> None:
-    from twisted_kv.real_store import RealStore
+    from twisted_kv.testing.real_store import RealStore
 
     if _SPARE not in config.stash:
         config.add_cleanup(config.stash.setdefault(_SPARE, ExitStack()).close)
@@ -126,7 +126,7 @@ def kv_store_options() -> dict[str, bool]:
 @pytest.fixture
 def kv_store(kv_store_options: dict[str, bool]) -> Iterator[RealStore]:
     """A new, empty twisted-kv store. Connect with ``Clerk(kv_store.endpoint)``, or just ``Clerk()``."""
-    from twisted_kv.real_store import default_store
+    from twisted_kv.testing.real_store import default_store
 
     with default_store(**kv_store_options) as store:
         yield store
@@ -135,7 +135,7 @@ def kv_store(kv_store_options: dict[str, bool]) -> Iterator[RealStore]:
 @pytest.fixture(scope="session")
 def shared_kv_store(kv_store_options: dict[str, bool]) -> Iterator[RealStore]:
     """Like ``kv_store``, but all tests share one store."""
-    from twisted_kv.real_store import default_store
+    from twisted_kv.testing.real_store import default_store
 
     with default_store(**kv_store_options) as store:
         yield store

@@ -22,7 +22,7 @@ from twisted.python.failure import Failure
 from benchmarks.loads.closed_loop import run
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Argument
 from twisted_kv import ControllerClerk
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 from twisted_kv.replica.member import Member
 from twisted_kv.server.factory import make_group_member
 from twisted_kv.server.group import Options

@@ -27,8 +27,8 @@ from benchmarks.loads.open_loop import CallLog, OpenLoop
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Argument
 from benchmarks.shared.sample_statistics import percentile
 from twisted_kv import Clerk, ControllerClerk
-from twisted_kv.cluster_status.query import is_status, query_all
 from twisted_kv.errors import OutcomeUnknown
+from twisted_kv.operations.cluster_status.query import is_status, query_all
 from twisted_kv.replica.tasks.consistency_check import AGAIN_SECONDS
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.transport.network import PBNetwork

@@ -11,7 +11,7 @@ from benchmarks.peers.measured_system import Peer, python
 from benchmarks.shared.child_processes import Children
 from benchmarks.shared.comparison_rows import Row
 from benchmarks.shared.load_task_and_outcome import Task
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 
 class Fsync(Peer):

@@ -26,8 +26,8 @@ from urllib.request import Request, urlopen
 from benchmarks.peers.measured_system import Missing, Replicated, first_line
 from benchmarks.shared.child_processes import Children, Failed
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS, Task
-from twisted_kv.admin.certs import Authority, parse_identities
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.certs import Authority, parse_identities
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 REPLICAS: Final = 3
 GOPATH: Final = Path("/usr/share/gocode")

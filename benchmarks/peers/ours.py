@@ -9,7 +9,7 @@ from benchmarks.peers.measured_system import Replicated, python
 from benchmarks.shared.child_processes import Children
 from benchmarks.shared.load_task_and_outcome import Task
 from benchmarks.shared.our_cluster import REPLICAS, Cluster, version
-from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
+from twisted_kv.common.constants import ELECTION_TICKS, TICK_SECONDS
 
 GID: Final = 100
 ELECTIONS: Final = f"{ELECTION_TICKS * TICK_SECONDS:g} to {2 * ELECTION_TICKS * TICK_SECONDS:g} s"

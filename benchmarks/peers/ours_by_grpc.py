@@ -8,7 +8,7 @@ from typing import ClassVar
 from benchmarks.peers.etcd import build_load
 from benchmarks.peers.ours import Ours
 from benchmarks.shared.load_task_and_outcome import Task
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 
 class OursByGrpc(Ours):

@@ -10,7 +10,7 @@ from benchmarks.peers.measured_system import Missing, Peer, python
 from benchmarks.shared.child_processes import Children
 from benchmarks.shared.comparison_rows import Row
 from benchmarks.shared.load_task_and_outcome import Task
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 REPLICAS: Final = 3
 MODULE: Final = "benchmarks.loads.replicated_dict"

@@ -11,7 +11,7 @@ from typing import ClassVar
 from benchmarks.peers.measured_system import Missing, Peer, first_line, python
 from benchmarks.shared.child_processes import Children
 from benchmarks.shared.load_task_and_outcome import Task
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 
 class Redis(Peer):

@@ -18,7 +18,7 @@ from benchmarks.shared.child_processes import Children, Failed
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.shared.trees import OWN, Tree
 from twisted_kv._version import __version__, is_compiled
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.operations.admin.local_cluster import free_ports, twistd
 
 REPLICAS: Final = 3
 

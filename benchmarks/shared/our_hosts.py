@@ -13,7 +13,7 @@ from benchmarks.shared.child_processes import Failed
 from benchmarks.shared.load_task_and_outcome import TIMEOUT_SECONDS
 from benchmarks.shared.measurement import Workspace
 from benchmarks.shared.trees import OWN, Tree
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.operations.admin.local_cluster import free_ports, twistd
 
 COMMAND_SECONDS: Final = 900.0
 PROBE_SECONDS: Final = 1.0

@@ -17,7 +17,7 @@ from benchmarks.shared.measurement import Workspace
 from benchmarks.shared.our_cluster import Cluster, start_kv_node
 from benchmarks.shared.trees import Tree
 from benchmarks.shared.turns import System, Timing
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 GID = 100
 

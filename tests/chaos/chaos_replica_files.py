@@ -9,7 +9,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.consensus.types import Entry
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.group.shard_group import GroupMachine

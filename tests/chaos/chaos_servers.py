@@ -24,7 +24,7 @@ from twisted.internet.defer import DeferredList
 from twisted.internet.task import deferLater
 
 from tests.chaos.chaos_proxy import Mesh
-from twisted_kv.admin.local_cluster import Child, twistd
+from twisted_kv.operations.admin.local_cluster import Child, twistd
 
 CLIENTS: Final = "clients"
 HERE: Final = Path(__file__).resolve().parent

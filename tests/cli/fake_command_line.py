@@ -13,7 +13,7 @@ from twisted.internet.task import Clock
 from tests.support.single_calls import SingleCalls
 from twisted_kv.cli import all_commands, command_clients, command_runner
 from twisted_kv.cli.command_runner import interrupted_status, report_result
-from twisted_kv.constants import CONTROLLERS_VARIABLE
+from twisted_kv.common.constants import CONTROLLERS_VARIABLE
 from twisted_kv.state_machine.users import Users
 
 

@@ -8,13 +8,13 @@ from io import StringIO
 import pytest
 from twisted.internet.defer import fail, succeed
 
-from tests.admin.test_restore import take_backup
+from tests.operations.admin.test_restore import take_backup
 from tests.support.limited_cluster import limited_cluster
 from twisted_kv.cli import command_clients, command_runner
 from twisted_kv.cli.commands import backups
 from twisted_kv.cli.options import ConnectionOptions
 from twisted_kv.interfaces import NotSent
-from twisted_kv.script_api import plain_configuration
+from twisted_kv.listeners.script_api import plain_configuration
 
 pytestmark = pytest.mark.slow
 

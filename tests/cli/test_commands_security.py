@@ -10,9 +10,9 @@ from twisted.internet.defer import succeed
 
 from tests.cli.fake_command_line import CommandLine
 from tests.support.certificates import Certificates
-from twisted_kv.admin import passwords
-from twisted_kv.admin.app_permissions import app_prefixes
-from twisted_kv.redis.execution.channels import PREFIX as CHANNELS
+from twisted_kv.listeners.redis.execution.channels import PREFIX as CHANNELS
+from twisted_kv.operations.admin import passwords
+from twisted_kv.operations.admin.app_permissions import app_prefixes
 from twisted_kv.settings.client_environment import CredentialsFile
 from twisted_kv.state_machine.audit import Record, encode_record, record_hash
 from twisted_kv.state_machine.controller_commands import Audited

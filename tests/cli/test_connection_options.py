@@ -14,7 +14,7 @@ from tests.cli.fake_command_line import CommandLine
 from twisted_kv.cli import options
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.options import ConnectionOptions
-from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.common.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import CommandRefused, NotAuthorized, ValueTooLarge
 from twisted_kv.settings.client_environment import SECRET_FILE_BYTES_MAX
 

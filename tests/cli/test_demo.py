@@ -15,9 +15,9 @@ from twisted.python.failure import Failure
 from twisted_kv.cli import demo as tour
 from twisted_kv.cli.demo import Demo, demo, python_texts
 from twisted_kv.errors import CommandRefused, OutcomeUnknown, Unavailable
-from twisted_kv.hosts.host_directory import HostDirectory
-from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary
-from twisted_kv.hosts.tokens import JoinToken
+from twisted_kv.operations.hosts.host_directory import HostDirectory
+from twisted_kv.operations.hosts.messages import HostSummary, Overview, ServerSummary
+from twisted_kv.operations.hosts.tokens import JoinToken
 from twisted_kv.state_machine.hosts import PlacementSettings
 
 WRITE_SECONDS = 0.01

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from twisted.internet.defer import succeed
 
-from tests.admin.test_complete_backups import VERIFIER, small_cluster
-from tests.admin.test_restore import take_backup
-from twisted_kv.admin.restore_marks import find_marks
+from tests.operations.admin.test_complete_backups import VERIFIER, small_cluster
+from tests.operations.admin.test_restore import take_backup
 from twisted_kv.cli.commands import backups
+from twisted_kv.operations.admin.restore_marks import find_marks
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from tests.cli.fake_command_line import CommandLine
 from twisted_kv._version import __version__
 from twisted_kv.cli import all_commands
 from twisted_kv.cli.command_groups import COMMANDS_OF_OTHER_STORES
-from twisted_kv.constants import CONTROLLERS_VARIABLE, NODE_ENDPOINT
+from twisted_kv.common.constants import CONTROLLERS_VARIABLE, NODE_ENDPOINT
 from twisted_kv.errors import NoSuchGroup, OutcomeUnknown, Unavailable
 
 

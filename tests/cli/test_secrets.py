@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.real_processes import COMMAND, LIMIT_SECONDS, wait_until
-from twisted_kv.admin.local_cluster import free_ports
-from twisted_kv.hosts.tokens import JoinToken
+from twisted_kv.operations.admin.local_cluster import free_ports
+from twisted_kv.operations.hosts.tokens import JoinToken
 from twisted_kv.server.host import Options
 
 TOKEN = JoinToken(("tcp:127.0.0.1:7000",), "0123456789ab", b"", "secret").text

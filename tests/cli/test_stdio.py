@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.cli.fake_command_line import CommandLine
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 
 @pytest.fixture

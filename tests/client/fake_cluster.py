@@ -16,10 +16,10 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.constants import NO_CLUSTER, VALUE_BYTES_DEFAULT
+from twisted_kv.common.constants import NO_CLUSTER, VALUE_BYTES_DEFAULT
+from twisted_kv.common.scheduling.tasks import CancelledUnsent
 from twisted_kv.errors import Reason
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.scheduling.tasks import CancelledUnsent
 from twisted_kv.simulation.checkers.independent_rules import execute
 from twisted_kv.simulation.world.network import SILENCE_SECONDS
 from twisted_kv.state_machine.commands import (

@@ -23,8 +23,8 @@ from twisted_kv import (
     ValueTooLarge,
     WrongType,
 )
-from twisted_kv.admin.import_export import load
 from twisted_kv.client.calls import bulk
+from twisted_kv.operations.admin.import_export import load
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.state_machine import operations
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL

@@ -13,7 +13,7 @@ from tests.client import fake_cluster as fake
 from tests.client.fake_cluster import FakeCluster, warm
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.constants import KEY_BYTES_MAX, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
+from twisted_kv.common.constants import KEY_BYTES_MAX, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import (
     BadRequest,
     Closed,

@@ -9,7 +9,7 @@ from twisted_kv.client.batching.load_shedding import (
     SAMPLE_SECONDS_MIN,
     QueueEstimator,
 )
-from twisted_kv.scheduling.budget import QUEUE_SHARE
+from twisted_kv.common.scheduling.budget import QUEUE_SHARE
 
 
 class Queue:

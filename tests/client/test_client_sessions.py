@@ -8,7 +8,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from twisted_kv.client.batching.pending_calls import SEQUENCES_IN_FLIGHT_MAX, Call, PendingCalls, Session
-from twisted_kv.constants import SESSION_RESULTS_MAX
+from twisted_kv.common.constants import SESSION_RESULTS_MAX
 
 MakeCalls = Callable[[int], list[Call]]
 

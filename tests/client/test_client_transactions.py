@@ -17,7 +17,7 @@ from twisted_kv.client.calls.transactions import (
     decode_result,
     encode_transaction,
 )
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.transactions import (
     TRANSACTION_RESULTS,

@@ -13,7 +13,7 @@ from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.routing.failed_attempts import NoAnswer, NotReached
 from twisted_kv.client.routing.leader_client import ADDED_ENDPOINTS_MAX, LeaderClient
 from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, SUSPECT_SECONDS
-from twisted_kv.constants import CONFIGURATION_POLL_SECONDS
+from twisted_kv.common.constants import CONFIGURATION_POLL_SECONDS
 from twisted_kv.errors import NotAuthorized, OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.state_machine.commands import READS, Done, Read, WrongGroup

@@ -12,7 +12,7 @@ from twisted.logger import capturedLogs
 
 from twisted_kv import BadRequest, Change, Closed, Delete, NotAuthorized, Put, Unavailable
 from twisted_kv.client.coordination.live_dict import LiveDict, PresentValues
-from twisted_kv.constants import WATCH_POLL_SECONDS
+from twisted_kv.common.constants import WATCH_POLL_SECONDS
 from twisted_kv.state_machine.group import client_requests
 from twisted_kv.testing import SimulatedCluster
 

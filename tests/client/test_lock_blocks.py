@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from tests.client.sent_requests import requests_of
 from tests.client.test_rights import plain_clerk
 from twisted_kv import BadRequest, Delete, Enqueue, Get, Increment, Is, KVError, LeaseLost, Put
-from twisted_kv.scheduling.waiting import gather
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_WRITE
 

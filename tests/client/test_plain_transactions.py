@@ -8,7 +8,7 @@ import pytest
 
 from twisted_kv.client.calls.plain_transactions import parse_transaction, plain_entry, plain_result
 from twisted_kv.client.calls.transactions import Append, Delete, Get, Increment, Is, Put, Transacted
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import BadRequest
 
 

@@ -13,7 +13,7 @@ from twisted.internet.task import Clock
 from tests.client.sent_requests import requests_of
 from twisted_kv import KVError, NotAuthorized, Put
 from twisted_kv.client.calls import prefix_deletion
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.replica.handlers import group_handlers
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
 from twisted_kv.state_machine.key_shards import shard_of

@@ -16,11 +16,11 @@ from tests.client.sent_requests import requests_of
 from tests.client.test_job_queue import end
 from tests.client.test_rights import plain_clerk
 from twisted_kv import BadRequest, Closed, Enqueue, Get, Is, NotAuthorized, Put, Unavailable
-from twisted_kv.admin.app_permissions import app_prefixes
 from twisted_kv.client.coordination.job_queue import JobQueue
 from twisted_kv.client.coordination.locks import Lock
 from twisted_kv.client.coordination.partition_search import CREDITS_MAX
 from twisted_kv.client.coordination.stored_queue import StoredQueue, count_queues
+from twisted_kv.operations.admin.app_permissions import app_prefixes
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.job_partitions import (
     other_partitions_prefix,

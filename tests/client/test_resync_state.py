@@ -11,7 +11,7 @@ from twisted_kv import Change
 from twisted_kv.client.calls import key_scans
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.coordination.watches import ResyncState
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.commands import RangePage, ShardChange
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster

@@ -9,7 +9,7 @@ import pytest
 
 from twisted_kv import NotAuthorized, Unavailable
 from twisted_kv.client.calls import bulk
-from twisted_kv.constants import KEY_BYTES_MAX
+from twisted_kv.common.constants import KEY_BYTES_MAX
 from twisted_kv.state_machine.commands import Read
 from twisted_kv.state_machine.group import client_requests
 from twisted_kv.state_machine.key_shards import shards_of

@@ -21,7 +21,7 @@ from twisted_kv import Enqueue, Get, Is, KVError, LockHeld, Put
 from twisted_kv.client.calls import key_scans
 from twisted_kv.client.calls.key_scans import KeyIterator
 from twisted_kv.client.calls.leases import RELEASE_SECONDS
-from twisted_kv.scheduling.waiting import gather
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.testing import SimulatedCluster
 
 SHORT, LONG, UNREACHED = 0.5, 3.0, 60.0

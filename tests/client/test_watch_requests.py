@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.coordination import watch_requests
 from twisted_kv.client.coordination.watch_requests import Positions, Waiting, WatchAnswer, WatchRequests
-from twisted_kv.constants import WATCH_POLL_SECONDS
+from twisted_kv.common.constants import WATCH_POLL_SECONDS
 from twisted_kv.errors import Closed, Unavailable
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,

@@ -15,7 +15,7 @@ from twisted_kv.client.coordination.watched_changes import (
     highest,
     parse_position,
 )
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.commands import ShardChange, ShardPosition
 

@@ -15,8 +15,8 @@ from twisted_kv import BadRequest, Change, Closed, Delete, NotAuthorized, Put, W
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watched_changes import encode_position
 from twisted_kv.client.coordination.watches import KeyWatch
-from twisted_kv.constants import WATCH_POLL_SECONDS
-from twisted_kv.entry import Entry
+from twisted_kv.common.constants import WATCH_POLL_SECONDS
+from twisted_kv.common.entry import Entry
 from twisted_kv.replica.handlers import watch_handlers
 from twisted_kv.state_machine.commands import FROM_NOW_ON, WATCHES, ChangesPage, RangePage, ShardChange, ShardPosition
 from twisted_kv.state_machine.configuration import shard_of

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from tests.consensus import message_examples
-from twisted_kv.codec import Codec, Malformed
+from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.consensus.paxos import messages as paxos
 from twisted_kv.consensus.raft import messages as raft
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from twisted_kv import constants
+from twisted_kv.common import constants
 from twisted_kv.consensus.settings import DEFAULTS, CoreSettings
 
 

@@ -13,12 +13,12 @@ from twisted.internet import reactor as installed
 from twisted.internet.defer import Deferred, fail, succeed
 
 from tests.web.example_reports import controller, member
-from twisted_kv.cluster_status.report import NO_REPORT
 from twisted_kv.interfaces import NotSent
+from twisted_kv.listeners.restricted_http import HttpAnswer, Root, make_factory
+from twisted_kv.operations.cluster_status.report import NO_REPORT
 from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.console_api import ConsoleApi
 from twisted_kv.web.console_files import Console
-from twisted_kv.web.restricted_http import HttpAnswer, Root, make_factory
 
 reactor: Any = installed
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.support.real_processes import RealServers, run_kv, wait_until
-from twisted_kv.admin.certs import HOSTS, Authority
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.certs import HOSTS, Authority
+from twisted_kv.operations.admin.local_cluster import free_ports
 from twisted_kv.transport.tls import Identity
 
 GIDS = (100, 200)

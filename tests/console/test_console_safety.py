@@ -7,8 +7,8 @@ import pytest
 from tests.console.served_cluster import TlsNode, answers
 from tests.console.test_console_browser import ready, show_keys
 from tests.support.real_processes import RealServers, wait_until
-from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 pytestmark = [pytest.mark.console, pytest.mark.process]
 

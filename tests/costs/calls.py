@@ -17,7 +17,7 @@ from tests.growth.growth_cluster import REDIS_PORT, Stream
 from tests.growth.growth_table import enter, read_all, together
 from twisted_kv import Is, Put
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.constants import WATCH_POLL_SECONDS
+from twisted_kv.common.constants import WATCH_POLL_SECONDS
 
 VALUE = "x" * 100
 PARTITIONS = 16

@@ -17,7 +17,7 @@ from unittest.mock import patch
 from tests.growth.growth_cluster import CLIENT, GID, REDIS_PORT, Cluster, running_cluster
 from tests.growth.growth_meter import Meter
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.constants import SHARDS_DEFAULT
+from twisted_kv.common.constants import SHARDS_DEFAULT
 from twisted_kv.simulation.world.tcp_reactor import SimulatedSocket
 from twisted_kv.simulation.world.world import World
 from twisted_kv.storage.ballast import Ballast

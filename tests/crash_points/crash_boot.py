@@ -20,7 +20,7 @@ from twisted.logger import LogLevel, formatEvent, globalLogPublisher
 from twisted.python.failure import Failure
 
 from tests.crash_points.crash_expected_contents import Data, Log
-from twisted_kv.constants import TICK_SECONDS
+from twisted_kv.common.constants import TICK_SECONDS
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.member import Member

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from itertools import product
 from typing import Any, NamedTuple
 
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.consensus.types import Entry, Restored
 from twisted_kv.state_machine.rows import Row
 

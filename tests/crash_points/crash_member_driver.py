@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 from tests.crash_points.crash_boot import GID, EmptyNetwork
 from tests.crash_points.crash_recording import Recorder
 from tests.crash_points.crash_workloads import MarkedDirectory, NoProgress
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.consensus.raft.messages import (
     MESSAGES,
 )

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from twisted_kv.admin.local_cluster import twistd
+from twisted_kv.operations.admin.local_cluster import twistd
 from twisted_kv.server.twistd_service import STOP_SECONDS
 
 UNITS = Path(__file__).resolve().parents[2] / "docs" / "deploy" / "systemd"

@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from twisted_kv.real_store import RealStore, default_store
+from twisted_kv.testing.real_store import RealStore, default_store
 
 APP_NUMBERS = count()
 SETTINGS = {

@@ -18,8 +18,8 @@ import pytest
 from tests.support.programs import python
 from tests.support.real_hosts import RealHosts
 from tests.support.real_processes import LIMIT_SECONDS, wait_until
-from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 pytest.importorskip("django.tasks", reason="it needs Django 6")
 pytestmark = [pytest.mark.process, pytest.mark.long]

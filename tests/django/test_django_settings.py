@@ -11,7 +11,7 @@ from django.core.checks import run_checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 
-from twisted_kv.constants import CONTROLLERS_VARIABLE
+from twisted_kv.common.constants import CONTROLLERS_VARIABLE
 from twisted_kv.django import get_clerk
 from twisted_kv.settings.client_environment import CredentialsFile
 

@@ -24,11 +24,11 @@ from django.utils import timezone
 from tests.adapters.test_telemetry import recorder  # noqa: F401
 from tests.support.real_processes import LIMIT_SECONDS, wait_until
 from twisted_kv import GroupFull, OutcomeUnknown, QuotaExceeded, Unavailable
-from twisted_kv.admin.app_permissions import app_prefixes
 from twisted_kv.blocking import ControllerClerk, JobQueue
 from twisted_kv.django import get_clerk, task_runs
 from twisted_kv.django.task_runs import REDELIVERIES_MAX, WorkersDied, run_job
 from twisted_kv.django.worker import TaskWorker
+from twisted_kv.operations.admin.app_permissions import app_prefixes
 
 OURS = {"BACKEND": "twisted_kv.django.TaskBackend", "QUEUES": ["default", "mail"]}
 

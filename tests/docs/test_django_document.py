@@ -16,8 +16,8 @@ import pytest
 
 from tests.support.manual_pages import page_text
 from tests.support.real_processes import LIMIT_SECONDS, RealServers, wait_until
-from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
+from twisted_kv.operations.admin.local_cluster import free_ports
 from twisted_kv.testing import RealStore
 
 pytest.importorskip("django.tasks", reason="it needs Django 6")

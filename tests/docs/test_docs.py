@@ -18,8 +18,8 @@ from tests.support.manual_pages import PAGE_FILES, page_text
 from tests.support.package_modules import import_modules
 from twisted_kv import errors
 from twisted_kv._version import is_compiled
-from twisted_kv.admin.local_cluster import free_ports, twistd
 from twisted_kv.cli.all_commands import cli
+from twisted_kv.operations.admin.local_cluster import free_ports, twistd
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from tests.support.real_processes import RealServers
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.operations.admin.local_cluster import free_ports, twistd
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "other-clients" / "etcd.md"
 PAGE = DOCUMENT.read_text().partition("## Serve the etcd API")[2].partition("\n## ")[0]

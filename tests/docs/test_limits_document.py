@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-import twisted_kv.constants as constants
+import twisted_kv.common.constants as constants
 from tests.support.manual_pages import page_text
 
 PAGE = page_text("limits")

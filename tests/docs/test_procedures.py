@@ -44,7 +44,7 @@ rm certs/*
 python - <<'END'
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from twisted_kv.admin.certs import HOSTS, Authority, parse_identities
+from twisted_kv.operations.admin.certs import HOSTS, Authority, parse_identities
 
 authority = Authority(Path("certs"), "shop", 365, now=lambda: datetime.now(UTC) - timedelta(days=396))
 servers = [f"{group}/{node}" for group in ("controller", "group/101", "group/102") for node in (1, 2, 3)]
@@ -104,10 +104,10 @@ IN_OTHER_TESTS = (
     "Merge directories found after a recovery",
     "Recover the controllers",
     "Remove a group that belongs to another cluster",  # processes/test_processes_two_clusters.py
-    "A damaged directory",  # hosts/test_failing_servers.py
-    "Quorum loss",  # hosts/test_kv_host.py
-    "Scheduled backups",  # hosts/run_s3_backups.py
-    "Restore a backup",  # admin/test_restore_replace.py
+    "A damaged directory",  # operations/hosts/test_failing_servers.py
+    "Quorum loss",  # operations/hosts/test_kv_host.py
+    "Scheduled backups",  # operations/hosts/run_s3_backups.py
+    "Restore a backup",  # operations/admin/test_restore_replace.py
 )
 
 

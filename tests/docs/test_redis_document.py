@@ -17,9 +17,9 @@ import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
-from twisted_kv.admin.local_cluster import free_ports, twistd
-from twisted_kv.redis.dispatch import COMMANDS, OTHER_COMMANDS
-from twisted_kv.redis.execution.view import KEYS_MAX
+from twisted_kv.listeners.redis.dispatch import COMMANDS, OTHER_COMMANDS
+from twisted_kv.listeners.redis.execution.view import KEYS_MAX
+from twisted_kv.operations.admin.local_cluster import free_ports, twistd
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PAGE = (DOCS / "other-clients" / "redis.md").read_text()

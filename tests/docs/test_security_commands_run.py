@@ -12,7 +12,7 @@ from tests.docs.page_runner import run_blocks, shell_blocks, with_free_ports, wo
 from tests.support.manual_pages import page_text
 
 PAGE = page_text("certificates") + page_text("security").partition("## Permission prefixes")[0]
-"""The later sections run in test_start_documents.py and hosts/test_host_revocation.py."""
+"""The later sections run in test_start_documents.py and operations/hosts/test_host_revocation.py."""
 # On the page, the first server runs in the foreground at the default port, and the cluster on other hosts.
 REPLACEMENTS = {
     "twistd -n kv-node": "mkdir run; twistd --pidfile run/node.pid kv-node --listen tcp:7000:interface=127.0.0.1",

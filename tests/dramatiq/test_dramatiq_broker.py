@@ -19,7 +19,7 @@ from twisted_kv import GroupFull, Unavailable
 from twisted_kv.blocking import Clerk
 from twisted_kv.client.batching.write_batcher import WriteBatcher
 from twisted_kv.client.calls.key_calls import KeyCalls
-from twisted_kv.constants import VALUE_BYTES_DEFAULT
+from twisted_kv.common.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker
 from twisted_kv.state_machine.keys.job_partitions import partition_prefix
 from twisted_kv.state_machine.operations import CHANGE_JOB, TRANSACT

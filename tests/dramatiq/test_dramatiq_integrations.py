@@ -19,7 +19,7 @@ from tests.dramatiq.workers import LIMIT_SECONDS, SteppedWorker, join, wait_unti
 from twisted_kv.asyncio import Clerk as AsyncioClerk
 from twisted_kv.blocking import Clerk
 from twisted_kv.client.calls import transactions
-from twisted_kv.constants import VALUE_BYTES_DEFAULT
+from twisted_kv.common.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker
 from twisted_kv.dramatiq.delivery import JobDelivery
 from twisted_kv.testing import RealStore

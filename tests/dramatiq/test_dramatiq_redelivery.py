@@ -19,7 +19,7 @@ from tests.dramatiq.workers import AT_ONCE, LIMIT_SECONDS, SteppedWorker, expire
 from twisted_kv.blocking import BadRequest, LeaseLost, OutcomeUnknown, Unavailable
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.coordination.job_queue import JobQueue
-from twisted_kv.constants import VALUE_BYTES_DEFAULT
+from twisted_kv.common.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker, task_gate
 from twisted_kv.dramatiq.stored_messages import StoredMessage
 from twisted_kv.dramatiq.task_gate import TaskGate

@@ -13,8 +13,8 @@ from contextlib import ExitStack
 from itertools import islice
 
 from twisted_kv.blocking import Clerk, ControllerClerk
-from twisted_kv.redis.cursors import CURSORS_MAX
-from twisted_kv.redis.execution.caches import KEY_BYTES_MAX, PAGE_BYTES_MAX
+from twisted_kv.listeners.redis.cursors import CURSORS_MAX
+from twisted_kv.listeners.redis.execution.caches import KEY_BYTES_MAX, PAGE_BYTES_MAX
 from twisted_kv.state_machine.audit import RECORDS_MAX
 from twisted_kv.transport import scram
 

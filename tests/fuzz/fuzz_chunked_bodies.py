@@ -17,7 +17,7 @@ from twisted.internet.task import Clock
 from tests.fuzz.fuzz_servers import Finding
 from tests.fuzz.fuzz_targets import Target, Verdict
 from tests.fuzz.fuzz_values import one_of, up_to
-from twisted_kv.constants import WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
+from twisted_kv.common.constants import WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.transport.chunks import (

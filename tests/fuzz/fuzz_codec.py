@@ -18,7 +18,7 @@ import twisted_kv
 from tests.fuzz.fuzz_servers import Finding
 from tests.fuzz.fuzz_targets import Target, Verdict
 from tests.fuzz.fuzz_values import Values, bomb, mutate, one_of, replace_value, seal
-from twisted_kv.codec import Codec, Malformed
+from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.state_machine.configuration import Configuration
 
 REMOTE_CODECS = frozenset(

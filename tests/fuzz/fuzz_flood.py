@@ -25,8 +25,8 @@ from typing import Any
 
 from tests.fuzz.fuzz_port_inputs import GREETING, NO_KEYWORDS, _encoded
 from tests.fuzz.fuzz_servers import Finding
-from twisted_kv.admin.local_cluster import free_ports, twistd
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
+from twisted_kv.operations.admin.local_cluster import free_ports, twistd
 from twisted_kv.state_machine.commands import Read
 from twisted_kv.transport.protocol import KV_READ
 

@@ -15,11 +15,11 @@ from h2.exceptions import H2Error
 from h2.settings import SettingCodes
 from twisted.logger import globalLogPublisher
 
-from tests.etcd.etcd_server import Connection, EtcdTestServer
-from tests.etcd.grpc_client import GrpcClient, framed
 from tests.fuzz.fuzz_servers import Finding
 from tests.fuzz.fuzz_targets import Target, Verdict
-from twisted_kv.etcd.grpc_messages import METHODS
+from tests.listeners.etcd.etcd_server import Connection, EtcdTestServer
+from tests.listeners.etcd.grpc_client import GrpcClient, framed
+from twisted_kv.listeners.etcd.grpc_messages import METHODS
 
 PATHS = [*METHODS, *[b"/etcdserverpb.Watch/Watch", b"/etcdserverpb.KV/Txn"] * 8]
 NUMBERS = (0, 1, 1, 2, 3, 5, 60, -1, 2**63 - 1, -(2**63))

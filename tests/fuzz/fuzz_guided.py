@@ -66,7 +66,7 @@ def _fuzz(kind: type[Target], count: int, seed: int, directory: Path, corpus: Pa
         for name in ("feed", "_decode", "_on_list", "_on_item"):
             setattr(Decoder, name, atheris.instrument_func(getattr(Decoder, name)))
     else:
-        from twisted_kv.codec import Codec
+        from twisted_kv.common.codec import Codec
 
         Codec.decode = atheris.instrument_func(Codec.decode)  # type: ignore[method-assign]
     os.chdir(directory)

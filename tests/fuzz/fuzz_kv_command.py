@@ -22,7 +22,7 @@ from tests.fuzz.fuzz_targets import Target, Verdict
 from tests.fuzz.fuzz_values import TEXTS, mutate, one_of, up_to, weighted
 from twisted_kv.cli import all_commands, command_runner
 from twisted_kv.cli.command_runner import ExitStatus, report_result
-from twisted_kv.constants import CONTROLLERS_VARIABLE
+from twisted_kv.common.constants import CONTROLLERS_VARIABLE
 
 NUMBERS = (b"0", b"1", b"-1", b"2", b"7", b"100", b"99999999999999999999", b"9" * 5000, b"1e3", b"nan", b"x", b"")
 ENDPOINTS = (

@@ -16,7 +16,7 @@ from twisted.internet.protocol import Protocol
 from tests.fuzz.fuzz_port_inputs import ANY, GREETING, PLAIN, InputGenerator
 from tests.fuzz.fuzz_servers import CONTROLLER_PORT, GROUP_PORTS, Finding, Fingerprint, Servers
 from tests.fuzz.fuzz_targets import Target, Verdict
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.transport.banana import Budget, Decoder, ProtocolViolation
 from twisted_kv.transport.chunks import TRANSFER_BYTES_MAX, WHOLE
 from twisted_kv.transport.protocol import ANSWERS

@@ -17,11 +17,11 @@ from twisted.spread import banana
 
 from tests.fuzz.fuzz_servers import CONTROLLER_PORT, GID, GROUP_PORTS, endpoint
 from tests.fuzz.fuzz_values import Values, bomb, mutate, one_of, replace_value, seal, up_to, weighted
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.consensus.raft.messages import MESSAGES, Message
-from twisted_kv.credentials import LOGIN, PROVE
 from twisted_kv.errors import WrongType
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
+from twisted_kv.settings.credentials import LOGIN, PROVE
 from twisted_kv.state_machine import commands, controller_commands, move_commands
 from twisted_kv.state_machine.members import Membership, formed_members
 from twisted_kv.state_machine.operations import OPERATION_NAMES

@@ -14,22 +14,22 @@ from typing import Any
 from tests.fuzz.fuzz_servers import Finding
 from tests.fuzz.fuzz_targets import Target, Verdict
 from tests.fuzz.fuzz_values import mutate, one_of, up_to
-from twisted_kv.access.control import Login
-from twisted_kv.constants import VALUE_BYTES_DEFAULT
+from twisted_kv.common.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.errors import BadRequest
-from twisted_kv.redis.commands.known_scripts import SCRIPTS
-from twisted_kv.redis.commands.table import make_job, unknown_command
-from twisted_kv.redis.cursors import Cursors
-from twisted_kv.redis.dispatch import COMMANDS
-from twisted_kv.redis.execution.commits import ViewChanges
-from twisted_kv.redis.execution.jobs import without_waiting
-from twisted_kv.redis.execution.view import Found, View
-from twisted_kv.redis.patterns import Pattern
-from twisted_kv.redis.replies import RedisError, encode, translated
-from twisted_kv.redis.requests import HIREDIS, ProtocolError, RequestParser
-from twisted_kv.redis.state import RedisClient
-from twisted_kv.redis_values.stored_keys import Item
-from twisted_kv.redis_values.tree import NotRead
+from twisted_kv.listeners.access.control import Login
+from twisted_kv.listeners.redis.commands.known_scripts import SCRIPTS
+from twisted_kv.listeners.redis.commands.table import make_job, unknown_command
+from twisted_kv.listeners.redis.cursors import Cursors
+from twisted_kv.listeners.redis.dispatch import COMMANDS
+from twisted_kv.listeners.redis.execution.commits import ViewChanges
+from twisted_kv.listeners.redis.execution.jobs import without_waiting
+from twisted_kv.listeners.redis.execution.view import Found, View
+from twisted_kv.listeners.redis.patterns import Pattern
+from twisted_kv.listeners.redis.replies import RedisError, encode, translated
+from twisted_kv.listeners.redis.requests import HIREDIS, ProtocolError, RequestParser
+from twisted_kv.listeners.redis.state import RedisClient
+from twisted_kv.state_machine.redis_values.stored_keys import Item
+from twisted_kv.state_machine.redis_values.tree import NotRead
 
 NOW = 1_800_000_000_000
 STRINGS = {"a": Item(b"1"), "b": Item(b"\xff", NOW + 5000), "c": Item(b"1e999", 2**63 - 1)}

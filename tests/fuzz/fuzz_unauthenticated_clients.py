@@ -13,8 +13,8 @@ from typing import Any
 from tests.fuzz.fuzz_port import HostileClient, Port
 from tests.fuzz.fuzz_servers import GROUP_PORTS, Finding
 from tests.support.fake_access import fake_access
-from twisted_kv.access.broker import Authenticator
-from twisted_kv.credentials import LOGIN
+from twisted_kv.listeners.access.broker import Authenticator
+from twisted_kv.settings.credentials import LOGIN
 from twisted_kv.state_machine.users import User, Users, Verifier
 from twisted_kv.transport.dispatcher import Dispatcher
 from twisted_kv.transport.listener import CONNECTION_LIMITS, ServerFactory

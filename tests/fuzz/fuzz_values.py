@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from msgspec import Raw, inspect, msgpack
 
-from twisted_kv.codec import FORMAT_VERSION
+from twisted_kv.common.codec import FORMAT_VERSION
 
 SMALL = (0, 1, 1, 1, 2, 2, 3, 4, 5, 7, 100, 101)
 EXTREME = (-1, -2, -(1 << 31), -(1 << 63), 1 << 31, 1 << 32, (1 << 53) + 1, 1 << 62, (1 << 62) + 1, (1 << 63) - 1)

@@ -28,9 +28,9 @@ from tests.fuzz.fuzz_targets import Target, Verdict
 from tests.fuzz.fuzz_unauthenticated_clients import Gate
 from tests.fuzz.fuzz_values import collision, seal
 from tests.fuzz.fuzzer_cli import BY_NAME, TARGETS, main, shares
-from twisted_kv.access.broker import ConnectionPermissions
-from twisted_kv.codec import Codec, Malformed
-from twisted_kv.etcd.grpc_server import GrpcCall
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.listeners.access.broker import ConnectionPermissions
+from twisted_kv.listeners.etcd.grpc_server import GrpcCall
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.state_machine import commands, move_commands
 from twisted_kv.transport import banana, chunks

@@ -31,7 +31,6 @@ from zope.interface import implementer
 from tests.growth.growth_meter import SQLITE_STEPS, Meter
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.real_store import memory_directory
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
 from twisted_kv.settings.server_settings import Settings
@@ -39,6 +38,7 @@ from twisted_kv.simulation.world.links import Conditions, Links
 from twisted_kv.simulation.world.tcp_reactor import HostReactor, SimulatedSocket, TcpConnections
 from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.testing.real_store import memory_directory
 from twisted_kv.transport.network import PBNetwork
 
 GID, OTHER_GID = 100, 101

@@ -15,15 +15,15 @@ from twisted.internet.defer import Deferred, ensureDeferred, gatherResults
 
 from tests.growth.growth_cluster import ETCD_PORT, GID, OTHER_GID, REDIS_PORT, SHARD, TAG, WEB_PORT, Cluster, etcd_json
 from twisted_kv import Delete, Enqueue, Get, Is, KVError, Put
-from twisted_kv.admin.backup import Backup
-from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
-from twisted_kv.admin.compare_replicas import ReplicaComparison
-from twisted_kv.admin.prefix_usage import measure_usage
-from twisted_kv.admin.restore import restore
 from twisted_kv.client.coordination.stored_jobs import FailedJob, steps_to_fail
 from twisted_kv.client.coordination.stored_queue import count_queues
-from twisted_kv.cluster_status.collector import cluster_status
-from twisted_kv.constants import HISTORY_SECONDS_DEFAULT, KIB, MIB, WATCH_POLL_SECONDS
+from twisted_kv.common.constants import HISTORY_SECONDS_DEFAULT, KIB, MIB, WATCH_POLL_SECONDS
+from twisted_kv.operations.admin.backup import Backup
+from twisted_kv.operations.admin.backup_directory import ArchiveWriter, open_archive
+from twisted_kv.operations.admin.compare_replicas import ReplicaComparison
+from twisted_kv.operations.admin.prefix_usage import measure_usage
+from twisted_kv.operations.admin.restore import restore
+from twisted_kv.operations.cluster_status.collector import cluster_status
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.job_names import job_name
 

@@ -32,8 +32,10 @@ def public_calls() -> set[str]:
 
 
 def test_each_public_call_and_each_background_task_has_a_row() -> None:
-    redis = {re.sub("_commands?$", "", path.stem) for path in PACKAGE.glob("redis/commands/*_command*.py")}
-    etcd = {name for path in PACKAGE.glob("etcd/*.py") for name in re.findall(r'"/v3/(\w+)', path.read_text())}
+    redis = {re.sub("_commands?$", "", path.stem) for path in PACKAGE.glob("listeners/redis/commands/*_command*.py")}
+    etcd = {
+        name for path in PACKAGE.glob("listeners/etcd/*.py") for name in re.findall(r'"/v3/(\w+)', path.read_text())
+    }
     assert "hash" in redis and "lease" in etcd and {"put", "join"} <= public_calls()
     wanted = {*public_calls(), *TASKS, *[f"redis {name}" for name in redis], *[f"etcd {name}" for name in etcd]}
     assert wanted - covered() == set()

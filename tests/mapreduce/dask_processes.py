@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Self
 
 from distributed import Client
 
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 SECONDS = 120.0
 """Limit for expected events; only a bug takes so long."""

@@ -8,7 +8,7 @@ import pickle
 import psutil
 import pytest
 
-from twisted_kv.constants import CONTROLLERS_VARIABLE
+from twisted_kv.common.constants import CONTROLLERS_VARIABLE
 from twisted_kv.mapreduce import partitions
 from twisted_kv.mapreduce.partitions import ITEM_BYTES, ClerkArguments, Partition, combine, measure, read
 from twisted_kv.state_machine.configuration import shard_of

@@ -15,7 +15,7 @@ from tests.support.process_harness import (
     run_command,
 )
 from twisted_kv import Clerk
-from twisted_kv.admin.local_cluster import Child, free_ports
+from twisted_kv.operations.admin.local_cluster import Child, free_ports
 from twisted_kv.replica.membership.fencing import COPIED, GROWN
 
 pytestmark = [pytest.mark.process, pytest.mark.long]

@@ -24,7 +24,7 @@ from tests.support.process_harness import (
     use_sitecustomize,
 )
 from tests.support.real_processes import start_error
-from twisted_kv.codec import FORMAT_VERSION, Codec
+from twisted_kv.common.codec import FORMAT_VERSION, Codec
 from twisted_kv.state_machine.commands import Open, Operation, Read, Scan, Write
 from twisted_kv.state_machine.controller_commands import (
     AdminCommand,

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.support.real_processes import run_kv
-from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 
 @pytest.mark.process

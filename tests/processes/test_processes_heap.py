@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 pytestmark = [
     pytest.mark.long,

@@ -18,8 +18,8 @@ from tests.support.process_harness import (
     stop_writers,
     successor,
 )
-from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.operations.admin.member_admin import MemberAdmin
 from twisted_kv.transport.network import PBNetwork
 
 pytestmark = [pytest.mark.process, pytest.mark.long]

@@ -10,8 +10,8 @@ import redis
 
 from tests.support.certificates import Certificates
 from tests.support.real_processes import LIMIT_SECONDS, RealServers, run_kv
-from twisted_kv.admin.local_cluster import free_ports
-from twisted_kv.credentials import Credentials
+from twisted_kv.operations.admin.local_cluster import free_ports
+from twisted_kv.settings.credentials import Credentials
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -14,11 +14,11 @@ import pytest
 from twisted.internet.defer import ensureDeferred, gatherResults
 
 from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 from twisted_kv.replica.slow_requests import SLOW_SECONDS
 from twisted_kv.state_machine.configuration import shard_of
 
-SITE = Path(__file__).resolve().parents[1] / "redis" / "django_site.py"
+SITE = Path(__file__).resolve().parents[1] / "listeners" / "redis" / "django_site.py"
 VISITORS = ("ann", "bob", "eve")
 VISITS = 15
 """Before the leader is killed, and after that."""

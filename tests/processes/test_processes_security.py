@@ -34,8 +34,8 @@ from tests.support.tls_harness import (
     tls_context,
 )
 from twisted_kv import BadRequest, Credentials, KVError, NotAuthorized, Unavailable
-from twisted_kv.credentials import LOGIN, PROVE, load_security
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
+from twisted_kv.settings.credentials import LOGIN, PROVE, load_security
 from twisted_kv.state_machine.commands import (
     OPENS,
     READS,

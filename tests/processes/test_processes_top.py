@@ -11,7 +11,7 @@ from base64 import b64encode
 import pytest
 
 from tests.support.real_processes import LIMIT_SECONDS, run_kv, wait_until
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

@@ -6,7 +6,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
 from tests.replica.member_group import GID, Group
-from twisted_kv.admin.member_admin import MemberAdmin
+from twisted_kv.operations.admin.member_admin import MemberAdmin
 from twisted_kv.transport.protocol import ANSWERS, NotLeading
 
 

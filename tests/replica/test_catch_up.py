@@ -6,8 +6,8 @@ import pytest
 from twisted.internet.task import Clock
 
 from tests.replica.fake_parts import some_parts
+from twisted_kv.common.constants import MIB
 from twisted_kv.consensus.types import PeerStatus
-from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.catch_up import BYTES_PER_SECOND_MIN, KEPT_TIMES, SLOWED_FROM, CatchUpThrottle
 from twisted_kv.replica.log.retention import (

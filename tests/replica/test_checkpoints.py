@@ -10,8 +10,8 @@ from twisted.logger import capturedLogs
 from tests.replica.fake_parts import some_parts
 from tests.replica.replica_fakes import InlineDisk, RecordingListener, one_iteration
 from tests.support.row_helpers import read_rows
+from twisted_kv.common.constants import MIB
 from twisted_kv.consensus.types import Entry, HardState, Ready
-from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.log.checkpoints import Checkpoints, merge, slices

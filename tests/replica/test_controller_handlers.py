@@ -6,8 +6,8 @@ from twisted.internet.task import Clock
 
 from tests.replica.handler_fakes import FakeReplica, decoded
 from tests.support.handler_context import context_of
+from twisted_kv.common.constants import CONFIGURATION_POLL_SECONDS
 from twisted_kv.consensus.types import NOBODY, NotLeader, Role, SoftState
-from twisted_kv.constants import CONFIGURATION_POLL_SECONDS
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
 from twisted_kv.replica.handlers.group_reports import LOST_SECONDS, REPORT_SECONDS

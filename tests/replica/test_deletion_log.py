@@ -8,12 +8,12 @@ import pytest
 from twisted.internet.defer import gatherResults
 from twisted.logger import Logger, formatEvent
 
-from tests.admin.test_restore import no_preparation, take_backup
-from tests.etcd.etcd_server import EtcdTestServer
+from tests.listeners.etcd.etcd_server import EtcdTestServer
+from tests.operations.admin.test_restore import no_preparation, take_backup
 from tests.support.handler_context import context_of
 from twisted_kv import NotAuthorized
-from twisted_kv.admin.restore import restore
-from twisted_kv.admin.restore_comparison import KeySelection
+from twisted_kv.operations.admin.restore import restore
+from twisted_kv.operations.admin.restore_comparison import KeySelection
 from twisted_kv.replica.handlers import deletion_log
 from twisted_kv.replica.handlers.deletion_counts import DeletedKeys
 from twisted_kv.replica.handlers.deletion_log import BURST_LINES, SUMS_MAX, DeletionLog

@@ -6,10 +6,10 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.task import Clock, deferLater
 
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
+from twisted_kv.common.scheduling.callers import Share, UserShare
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.fair_queue import ALL_SMALL_BYTES, WAIT_SECONDS, FairQueue
-from twisted_kv.scheduling.callers import Share, UserShare
 
 
 class Server:

@@ -8,12 +8,12 @@ from twisted.internet.task import Clock
 
 from tests.replica.handler_fakes import WRITE, FakeReplica, Machine, decoded, put
 from tests.support.handler_context import context_of
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
+from twisted_kv.common.scheduling.callers import Caller
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.replica.handlers.group_handlers import READ_WINDOW_BYTES, GroupHandlers
 from twisted_kv.replica.log.fair_queue import RETRY_SECONDS
 from twisted_kv.replica.stats import Stats
-from twisted_kv.scheduling.callers import Caller
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     READS,

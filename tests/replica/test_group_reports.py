@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from twisted.internet.task import Clock
 
-from twisted_kv.constants import CONFIGURATION_POLL_SECONDS
+from twisted_kv.common.constants import CONFIGURATION_POLL_SECONDS
 from twisted_kv.replica.handlers.group_reports import LOST_SECONDS, NO_CONFIGURATION, REPORT_SECONDS, GroupReports
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration

@@ -7,10 +7,10 @@ from twisted.internet.task import Clock
 
 from tests.replica.handler_fakes import WRITE, FakeReplica, Machine, decoded, put
 from tests.support.handler_context import context_of
-from twisted_kv.codec import FORMAT_VERSION, Codec
+from twisted_kv.common.codec import FORMAT_VERSION, Codec
+from twisted_kv.common.constants import OUTCOMES_CHARACTERS_MAX, SHARDS_MAX
+from twisted_kv.common.entry import Entry
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, SHARDS_MAX
-from twisted_kv.entry import Entry
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers

@@ -4,7 +4,7 @@ import pytest
 from twisted.internet.defer import ensureDeferred, succeed
 
 from tests.replica.member_group import GID
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.state_machine.members import Membership, formed_members
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO, PEER_STEP, Hello
 

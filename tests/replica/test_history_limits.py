@@ -5,7 +5,7 @@ from twisted.internet.task import Clock
 
 from tests.replica.member_group import CONFIGURATION, GID
 from tests.support.handler_context import context_of
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
 from twisted_kv.replica.handlers import history_limits
 from twisted_kv.replica.handlers.history_limits import CHECK_SECONDS, HistoryLimits, HistoryTrimmer
 from twisted_kv.replica.handlers.watch_handlers import WatchHandlers

@@ -10,8 +10,8 @@ from twisted.python.failure import Failure
 from tests.replica.member_group import GID, Closable
 from tests.replica.replica_fakes import one_iteration
 from tests.support.row_helpers import write_rows
+from twisted_kv.common.constants import ELECTION_TICKS, HEARTBEAT_TICKS, TICK_SECONDS
 from twisted_kv.consensus.types import Position
-from twisted_kv.constants import ELECTION_TICKS, HEARTBEAT_TICKS, TICK_SECONDS
 from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Read, Write

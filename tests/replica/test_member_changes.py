@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.defer import fail, succeed
 
 from tests.replica.changing_group import ChangingGroup
-from twisted_kv.constants import ELECTION_TICKS
+from twisted_kv.common.constants import ELECTION_TICKS
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.replica.membership.fencing import COPIED
 from twisted_kv.state_machine.configuration import empty_configuration

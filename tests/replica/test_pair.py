@@ -8,8 +8,8 @@ from tests.scenarios.kv_lab import GID
 from tests.scenarios.lab_cluster import TIMEOUT_SECONDS
 from tests.scenarios.pair_lab import PairLab, View, pair_test
 from tests.scenarios.recovery_steps import recover_and_start
-from twisted_kv.admin.group_changes import verify_readdress
 from twisted_kv.errors import BadRequest
+from twisted_kv.operations.admin.group_changes import verify_readdress
 from twisted_kv.replica.tasks.reporter import Reporter
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ADM_CUT, ANSWERS, CTL_END_EPOCH, CUT_REQUEST, Busy, CutRequest

@@ -7,7 +7,7 @@ from twisted.internet.task import Clock
 
 from tests.replica.fake_parts import some_parts
 from tests.support.scripted_network import ScriptedNetwork
-from twisted_kv.codec import Codec, Malformed
+from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.consensus.paxos import messages as paxos
 from twisted_kv.consensus.raft import messages as raft
 from twisted_kv.consensus.types import Entry

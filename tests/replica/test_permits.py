@@ -6,11 +6,11 @@ import pytest
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
 
+from twisted_kv.common.scheduling.callers import Caller, UserUsage
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers import long_work
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.long_work import PIECES_MAX, Lane, LongWork, WaitBudget, lane_keys
-from twisted_kv.scheduling.callers import Caller, UserUsage
 from twisted_kv.state_machine.group.extents import piece_keys
 
 

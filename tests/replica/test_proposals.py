@@ -7,8 +7,8 @@ import pytest
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
+from twisted_kv.common.scheduling.callers import BEGUN_WORK
 from twisted_kv.replica.log.proposals import Hold, Proposals
-from twisted_kv.scheduling.callers import BEGUN_WORK
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Begin, Operation, Write, WrongGroup
 from twisted_kv.state_machine.operations import PUT
 

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
 from twisted_kv.replica.log import space_reclaimer
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.state_machine.commands import Operation, Write

@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 from twisted.internet.task import Clock
 
+from twisted_kv.common.scheduling.callers import CALLER, Caller
 from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.rate_limits import RateLimits
 from twisted_kv.replica.stats import Stats
-from twisted_kv.scheduling.callers import CALLER, Caller
 from twisted_kv.state_machine.commands import READS, Read
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport.protocol import KV_READ, KV_SCAN, KV_WAIT, KV_WRITE

@@ -12,8 +12,8 @@ from twisted.internet.task import Clock
 
 from tests.replica.handler_fakes import FakeReplica, decoded
 from tests.support.handler_context import context_of
+from twisted_kv.common.constants import WATCH_POLL_SECONDS
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.constants import WATCH_POLL_SECONDS
 from twisted_kv.replica.handlers.history_limits import CHECK_SECONDS
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_ITERATION, WatchHandlers

@@ -9,7 +9,7 @@ import pytest
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
-from twisted_kv.constants import WATCH_POLL_SECONDS
+from twisted_kv.common.constants import WATCH_POLL_SECONDS
 from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_ITERATION, HISTORY_KEPT_SECONDS, WatchPolls

@@ -55,8 +55,8 @@ def parts_of_map() -> dict[str, set[str]]:
 
 
 FORMER_NAMES = {
-    "twisted_kv.admin.__main__": "twisted_kv.cli.__main__",
-    "twisted_kv.admin.cli": "twisted_kv.cli.all_commands",
+    "twisted_kv.operations.admin.__main__": "twisted_kv.cli.__main__",
+    "twisted_kv.operations.admin.cli": "twisted_kv.cli.all_commands",
     "twisted_kv.client.watches": "twisted_kv.client.coordination.watches",
     "twisted_kv.client_environment": "twisted_kv.settings.client_environment",
     "twisted_kv.machines": "twisted_kv.state_machine",
@@ -84,7 +84,7 @@ ENTRY_POINTS = (
     "twisted_kv.django.sessions",
     "twisted_kv.django.testing",
     "twisted_kv.telemetry",
-    "twisted_kv.redis.script_process",
+    "twisted_kv.listeners.redis.script_process",
     "twisted_kv.server.host",
     "twisted_kv.server.hosted",
     "twisted_kv.mapreduce.examples.word_count",
@@ -328,7 +328,7 @@ def test_no_package_uses_a_private_name_of_another_one() -> None:
     for module in MODULES:
         known[package_of(module)] |= source_of(module).defined
     foreign = {module: source_of(module).private_uses - known[package_of(module)] for module in MODULES}
-    del foreign["twisted_kv.scheduling.twisted_internals"]
+    del foreign["twisted_kv.common.scheduling.twisted_internals"]
     assert {module: names for module, names in foreign.items() if names} == OF_LIBRARIES
 
 
@@ -358,7 +358,7 @@ def test_administration_is_a_library() -> None:
 def test_dependencies_are_passed_in_below_the_top_layer() -> None:
     """No global reactor, clock, randomness, threads or print, so that the simulator can replace them."""
     forbidden = {"print", "input", "os.urandom", "Random"}
-    simulated = [f"twisted_kv.admin.{name}" for name in ("group_changes", "group_servers", "member_admin")]
+    simulated = [f"twisted_kv.operations.admin.{name}" for name in ("group_changes", "group_servers", "member_admin")]
     lower = PACKAGES[: PACKAGES.index(names_in_contract("injected", "source_modules")[-1]) + 1]
     for module in [*(module for module in MODULES if package_of(module) in lower), *simulated]:
         imported = imports_of(module)

@@ -16,8 +16,8 @@ from types import ModuleType
 import pytest
 
 from twisted_kv._version import __version__
-from twisted_kv.admin import backup_directory
-from twisted_kv.codec import FORMAT_VERSION
+from twisted_kv.common.codec import FORMAT_VERSION
+from twisted_kv.operations.admin import backup_directory
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.move_commands import PULL_FORMAT
 from twisted_kv.storage.schema import DATA, LOG

@@ -6,8 +6,8 @@ from itertools import count
 from twisted.internet.defer import ensureDeferred
 from twisted.python.failure import Failure
 
-from twisted_kv.admin.lost_groups import find_lost_member
 from twisted_kv.client.controller_clerk import abandon_group
+from twisted_kv.operations.admin.lost_groups import find_lost_member
 from twisted_kv.simulation.cluster.cluster import Cluster, ClusterOptions
 from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.configuration import shard_of

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from tests.scenarios.kv_lab import GID, KvLab
 from tests.scenarios.lab_cluster import TIMEOUT_SECONDS
-from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.operations.admin.member_admin import MemberAdmin
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.world.world import World
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from twisted_kv.admin import group_changes
-from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.errors import BadRequest
+from twisted_kv.operations.admin import group_changes
+from twisted_kv.operations.admin.member_admin import MemberAdmin
 from twisted_kv.simulation.cluster.lost_majority import recover_alone
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster

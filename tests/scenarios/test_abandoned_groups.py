@@ -8,15 +8,15 @@ from twisted.internet.defer import fail, succeed
 
 from tests.scenarios.joining_groups import joining_groups
 from twisted_kv import Increment, LockHeld, OutcomeUnknown
-from twisted_kv.admin.lost_groups import find_loss, overflow_warning
-from twisted_kv.admin.restore import announce_revision, raise_revisions
 from twisted_kv.client.controller_clerk import query_group
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.cluster_status.collector import StatusCollector
-from twisted_kv.cluster_status.member_status import controller_status
-from twisted_kv.cluster_status.problems import warning_lines
-from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.interfaces import NotSent
+from twisted_kv.operations.admin.lost_groups import find_loss, overflow_warning
+from twisted_kv.operations.admin.restore import announce_revision, raise_revisions
+from twisted_kv.operations.cluster_status.collector import StatusCollector
+from twisted_kv.operations.cluster_status.member_status import controller_status
+from twisted_kv.operations.cluster_status.problems import warning_lines
+from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.state_machine.controller.moves import Moves

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.admin.group_servers import open_group
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.errors import BadRequest
+from twisted_kv.operations.admin.group_servers import open_group
 from twisted_kv.state_machine.members import ServerChange
 from twisted_kv.testing import SimulatedCluster
 

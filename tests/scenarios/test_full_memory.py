@@ -10,10 +10,10 @@ from twisted.internet.defer import succeed
 
 from tests.support.limited_cluster import CAPACITY, REPORT_SECONDS, SHARDS, VALUE, limited_cluster
 from twisted_kv import BadRequest, Delete, Enqueue, GroupFull, Put, Unavailable
-from twisted_kv.admin.backup import Backup
-from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
-from twisted_kv.admin.restore import restore
-from twisted_kv.admin.restore_marks import put_marks
+from twisted_kv.operations.admin.backup import Backup
+from twisted_kv.operations.admin.backup_directory import ArchiveWriter, open_archive
+from twisted_kv.operations.admin.restore import restore
+from twisted_kv.operations.admin.restore_marks import put_marks
 from twisted_kv.state_machine.key_shards import shard_of
 
 

@@ -10,7 +10,7 @@ from twisted.internet.defer import fail
 from tests.support.limited_cluster import CAPACITY, VALUE, limited_cluster
 from twisted_kv import Enqueue, GroupFull, Put, Unavailable
 from twisted_kv.client.calls.key_calls import KeyCalls
-from twisted_kv.memory.disk_space import DiskReading
+from twisted_kv.common.memory.disk_space import DiskReading
 from twisted_kv.replica.tasks import memory_watch, quota_watch
 
 pytestmark = pytest.mark.slow

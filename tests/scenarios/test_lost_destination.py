@@ -9,11 +9,11 @@ import pytest
 from twisted.internet.defer import ensureDeferred, succeed
 
 from twisted_kv import Increment, Unavailable
-from twisted_kv.admin.lost_groups import find_loss
 from twisted_kv.client.controller_clerk import abandon_group
-from twisted_kv.cluster_status.collector import StatusCollector
-from twisted_kv.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.errors import CommandRefused
+from twisted_kv.operations.admin.lost_groups import find_loss
+from twisted_kv.operations.cluster_status.collector import StatusCollector
+from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain
 from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks import group_tasks
 from twisted_kv.replica.tasks.freeze_barrier import STALLED_SECONDS

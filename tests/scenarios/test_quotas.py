@@ -12,8 +12,8 @@ import pytest
 from tests.support.limited_cluster import CAPACITY, VALUE, limited_cluster
 from tests.support.real_processes import wait_until
 from twisted_kv import BadRequest, Delete, GroupFull, Put, QuotaExceeded, Unavailable, WrongType, blocking, errors
+from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.replica.tasks import cache_eviction, quota_watch
-from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.simulation.checkers.model_quotas import stored_items, usage_of
 from twisted_kv.state_machine.audit import parse_record
 from twisted_kv.state_machine.group.shard_group import GroupMachine

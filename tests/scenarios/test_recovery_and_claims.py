@@ -12,10 +12,10 @@ import pytest
 
 from tests.scenarios.recovery_steps import a_key_of, member_admin, readdress, recover_and_start, recover_group
 from tests.scenarios.test_full_memory import backup_of
-from twisted_kv.admin.backup_folders import find_backups
-from twisted_kv.admin.backup_targets import Target
-from twisted_kv.admin.group_changes import verify_group
 from twisted_kv.errors import BadRequest, KVError
+from twisted_kv.operations.admin.backup_folders import find_backups
+from twisted_kv.operations.admin.backup_targets import Target
+from twisted_kv.operations.admin.group_changes import verify_group
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.controller.moves import Moves
 from twisted_kv.state_machine.group.shard_moves import ShardMoves

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tests.scenarios.recovery_steps import a_key_of, member_admin, readdress, recover_and_start, recover_group
-from twisted_kv.admin.group_changes import verify_readdress
 from twisted_kv.errors import Conflict
+from twisted_kv.operations.admin.group_changes import verify_readdress
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.testing import SimulatedCluster
 

@@ -10,12 +10,12 @@ from twisted.internet.defer import DeferredList, gatherResults
 
 from tests.scenarios.bank_cluster import opened_bank
 from twisted_kv import Delete, Increment, Put
-from twisted_kv.admin.backup import Backup
-from twisted_kv.admin.backup_directory import ArchiveWriter
 from twisted_kv.client.batching import batcher, pending_calls
 from twisted_kv.client.calls import attempts, key_scans
 from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable
+from twisted_kv.operations.admin.backup import Backup
+from twisted_kv.operations.admin.backup_directory import ArchiveWriter
 from twisted_kv.replica.contention_settings import ContentionSettings, CoordinatorSettings, QueueSettings
 from twisted_kv.replica.log import proposals
 from twisted_kv.simulation.checkers.behaviour_during_faults import waiting_calls

@@ -14,8 +14,6 @@ from twisted.internet.defer import DeferredList, fail, gatherResults
 
 from tests.scenarios.bank_cluster import SHARDS, opened_bank
 from twisted_kv import Append, Delete, Enqueue, Get, Increment, Is, Put, testing
-from twisted_kv.admin.backup import Backup
-from twisted_kv.admin.backup_directory import ArchiveWriter, open_archive
 from twisted_kv.errors import (
     BadRequest,
     Conflict,
@@ -27,6 +25,8 @@ from twisted_kv.errors import (
     WrongType,
 )
 from twisted_kv.interfaces import LostAnswer
+from twisted_kv.operations.admin.backup import Backup
+from twisted_kv.operations.admin.backup_directory import ArchiveWriter, open_archive
 from twisted_kv.replica.handlers import backup_pauses
 from twisted_kv.replica.tasks import coordinator
 from twisted_kv.replica.tasks.step_sender import StepSender

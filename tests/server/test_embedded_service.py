@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 PAGE = Path(__file__).parents[2] / "docs" / "other-clients" / "perspective-broker.md"
 PROGRAM = Path(__file__).with_name("embedding_program.py")

@@ -10,8 +10,8 @@ from twisted.internet.task import Clock
 
 from tests.support.fake_access import fake_access
 from tests.support.scripted_network import ScriptedNetwork
-from twisted_kv.access import client_cache
-from twisted_kv.etcd.members import MemberList, Registration
+from twisted_kv.listeners.access import client_cache
+from twisted_kv.listeners.etcd.members import MemberList, Registration
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.etcd_setup import EtcdSetup
 from twisted_kv.server.server_clients import ServerClients

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 from twisted.internet.task import Clock
 
 from tests.web.fake_server import FakeNetwork, Replica, group_view, server_of
-from twisted_kv.hosts.processes import CHECK_SECONDS, CLAIM_PREFIX, CORES_PREFIX, PROBLEM_PREFIX
+from twisted_kv.operations.hosts.processes import CHECK_SECONDS, CLAIM_PREFIX, CORES_PREFIX, PROBLEM_PREFIX
 from twisted_kv.server.hosted import HostNotifier
 from twisted_kv.web.monitor import ServerMonitor
 

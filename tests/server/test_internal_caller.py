@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import pytest_twisted
 
-from tests.access.waiting_calls import WAITING, Node, until
+from tests.listeners.access.waiting_calls import WAITING, Node, until
 from twisted_kv.state_machine.users import INTERNAL
 
 

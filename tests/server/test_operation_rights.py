@@ -10,9 +10,9 @@ from twisted.internet.defer import Deferred
 
 from tests.support.certificates import Certificates
 from tests.support.real_processes import RealServers
-from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk, ControllerClerk
 from twisted_kv.errors import KVError, NotAuthorized
+from twisted_kv.operations.admin.local_cluster import free_ports
 from twisted_kv.simulation.checkers import independent_rules
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.operations import OPERATIONS

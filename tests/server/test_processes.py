@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from tests.support.real_processes import Ended, run_kv, server_command, start_error
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.operations.admin.local_cluster import free_ports, twistd
 
 pytestmark = pytest.mark.process
 

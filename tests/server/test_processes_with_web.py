@@ -18,8 +18,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.real_processes import RealServers, run_kv, wait_until
-from twisted_kv.admin.certs import HOSTS, Authority
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.operations.admin.certs import HOSTS, Authority
+from twisted_kv.operations.admin.local_cluster import free_ports, twistd
 from twisted_kv.transport.tls import Identity
 
 pytestmark = pytest.mark.process

@@ -11,15 +11,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from twisted_kv.cluster_status.member_status import controller_status, group_status
-from twisted_kv.cluster_status.report import (
+from twisted_kv.operations.cluster_status.member_status import controller_status, group_status
+from twisted_kv.operations.cluster_status.report import (
     ArrivingShard,
     ConfigurationStatus,
     LearnerStatus,
     MemberStatus,
     PendingShard,
 )
-from twisted_kv.cluster_status.unjoined_groups import UnjoinedGroups
+from twisted_kv.operations.cluster_status.unjoined_groups import UnjoinedGroups
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.membership.committed_report import ReportCheck
@@ -27,7 +27,7 @@ from twisted_kv.replica.membership.member_requests import MemberRequests
 from twisted_kv.replica.running_member import RunningMember
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.replica.tasks.group_tasks import GroupTasks
-from twisted_kv.server_process.reactor_lag import ReactorLag
+from twisted_kv.server.process.reactor_lag import ReactorLag
 from twisted_kv.state_machine.shards import status as shards_status
 from twisted_kv.state_machine.shards.shard_table import LocalShard
 from twisted_kv.testing import SimulatedCluster
@@ -52,7 +52,9 @@ def keys_written_by(*functions: Callable[..., Any]) -> set[str]:
 @pytest.mark.slow
 def test_the_status_of_running_members_has_known_fields_and_types(monkeypatch: pytest.MonkeyPatch) -> None:
     # The simulator wraps the state machines.
-    monkeypatch.setattr("twisted_kv.cluster_status.member_status.group_machine", lambda member: member.machine)
+    monkeypatch.setattr(
+        "twisted_kv.operations.cluster_status.member_status.group_machine", lambda member: member.machine
+    )
     with SimulatedCluster(groups=1, controllers=1) as cluster:
         inner = cluster._cluster
         cluster.run(cluster.clerk().put("key", "value"))

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from tests.support.real_processes import Ended, run_kv, server_command
-from twisted_kv.admin.local_cluster import free_ports
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 pytestmark = pytest.mark.process
 

@@ -13,12 +13,12 @@ from twisted.logger import ILogObserver, Logger, globalLogPublisher
 from twisted.python.failure import Failure
 from twisted.scripts._twistd_unix import UnixApplicationRunner
 
+from twisted_kv.common.memory.process_memory import ProcessMemory
 from twisted_kv.errors import StartRefused
-from twisted_kv.memory.process_memory import ProcessMemory
 from twisted_kv.server import twistd_service
+from twisted_kv.server.process import garbage
+from twisted_kv.server.process.sd_notify import SupervisorNotifier
 from twisted_kv.server.twistd_service import STOP_SECONDS, ServerService, StartFailed, error_text
-from twisted_kv.server_process import garbage
-from twisted_kv.server_process.sd_notify import SupervisorNotifier
 
 
 class Reactor(Clock):

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.constants import LOG_BYTES_MAX_DEFAULT
-from twisted_kv.credentials import Credentials
+from twisted_kv.common.constants import LOG_BYTES_MAX_DEFAULT
+from twisted_kv.settings.credentials import Credentials
 from twisted_kv.settings.option_values import split_numbered
 from twisted_kv.settings.server_settings import NODE_LISTEN, BadSettings, Kind, Settings, options_of, settings_from
 
@@ -221,7 +221,7 @@ def test_clients_of_redis_beyond_loopback_need_an_option() -> None:
 
 
 def test_a_controller_with_tls_has_no_clients_of_etcd(tmp_path: Path) -> None:
-    """It may not read keys (access/roles)."""
+    """It may not read keys (listeners/access/roles)."""
     files = {name: tmp_path / name for name in ("tls-ca", "tls-cert", "tls-key")}
     for file in files.values():
         file.write_text("")

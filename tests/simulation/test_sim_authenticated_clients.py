@@ -74,7 +74,7 @@ class Recorder:
 
 @pytest.mark.parametrize(("verb", "codec", "message"), REQUESTS)
 def test_the_authenticated_caller_replaces_the_claimed_one(verb, codec, message):
-    """As in access/roles.py."""
+    """As in listeners/access/roles.py."""
     recorder = Recorder()
     AuthenticatedNetwork(recorder, authenticated_user("bob"), recorder, 10).call(
         "sim:1", verb, codec.encode(message), 1.0

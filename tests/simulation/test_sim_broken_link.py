@@ -10,9 +10,9 @@ import pytest
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.python.failure import Failure
 
-from twisted_kv.admin.backup_snapshots import GroupSnapshots, ask_server
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import OutcomeUnknown, Unavailable
+from twisted_kv.operations.admin.backup_snapshots import GroupSnapshots, ask_server
 from twisted_kv.replica.handlers import relay
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.cluster.cluster import Cluster, ClusterOptions

@@ -16,7 +16,6 @@ from tests.simulation.core_harness import observed_core, observed_machine
 from tests.simulation.seeded_errors import SEEDED_ERRORS
 from tests.simulation.small_runs import SHORT
 from twisted_kv import Increment
-from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.calls.attempts import Attempt
 from twisted_kv.client.calls.leases import Lease
@@ -28,7 +27,8 @@ from twisted_kv.consensus.raft import replication
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.types import Entry, HardState, Restored, TransferLeadership
 from twisted_kv.errors import Unavailable
-from twisted_kv.placement import occupancy, rules
+from twisted_kv.operations.admin.member_admin import MemberAdmin
+from twisted_kv.operations.placement import occupancy, rules
 from twisted_kv.replica import assembly
 from twisted_kv.replica.contention_settings import ContentionSettings, CoordinatorSettings
 from twisted_kv.replica.handlers import long_work

@@ -3,10 +3,10 @@
 import pytest
 
 from tests.simulation.test_sim_cluster import ClusterSetup
-from twisted_kv.cluster_status.availability import find_outages
-from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import Unavailable
+from twisted_kv.operations.cluster_status.availability import find_outages
+from twisted_kv.operations.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.replica.tasks.reporter import REPORT_SECONDS
 from twisted_kv.simulation.world.directory_copies import DirectoryCopies
 from twisted_kv.testing import SimulatedCluster

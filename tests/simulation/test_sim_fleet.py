@@ -10,7 +10,7 @@ from twisted.internet.defer import ensureDeferred
 
 from tests.simulation.test_sim_broken_link import Setup
 from twisted_kv.client.calls import key_scans
-from twisted_kv.scheduling.waiting import gather
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.tcp_reactor import HostReactor
 from twisted_kv.transport.connection import Connection

@@ -11,7 +11,7 @@ from twisted.internet.task import deferLater
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.consensus.settings import settings_for
-from twisted_kv.hosts.host_admin import HostAdmin
+from twisted_kv.operations.hosts.host_admin import HostAdmin
 from twisted_kv.simulation.cluster.hosted_cluster import HostedCluster
 from twisted_kv.simulation.cluster.member_factory import ClusterOptions
 from twisted_kv.simulation.nemesis.random_limits import Knobs

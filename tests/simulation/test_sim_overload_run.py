@@ -7,7 +7,7 @@ import pytest
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock, deferLater
 
-from twisted_kv.admin.backup_snapshots import GroupSnapshots
+from twisted_kv.operations.admin.backup_snapshots import GroupSnapshots
 from twisted_kv.simulation.runner.overload_run import OverloadPlan, run_overload
 from twisted_kv.simulation.workloads.overload import SYSTEM_COMMAND_SECONDS, HeavyCaller, timing_pauses
 

@@ -1,7 +1,7 @@
 """Randomized settings reach the production classes, and only for one run."""
 
 from tests.support.scripted_network import ScriptedNetwork
-from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.common.constants import ROWS_CHUNK_BYTES
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs, draw_knobs
 from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.commands import Done

@@ -14,10 +14,10 @@ from twisted_kv.blocking import Clerk as BlockingClerk
 from twisted_kv.client.calls.leases import RENEWALS, TTL_DEFAULT_SECONDS
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.routing.leader_change import LeaderChangeProbe
-from twisted_kv.constants import PING_AFTER_SECONDS
+from twisted_kv.common.constants import PING_AFTER_SECONDS
+from twisted_kv.common.scheduling.backoff import LEADER_CHANGE
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.replica.handlers import leader_finder
-from twisted_kv.scheduling.backoff import LEADER_CHANGE
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.transport.broker import LimitedBroker
 from twisted_kv.transport.protocol import FIND_LEADERS, FindLeader
 

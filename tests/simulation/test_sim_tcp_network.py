@@ -5,7 +5,7 @@ import msgspec
 import pytest
 from twisted.internet.defer import Deferred, fail, succeed
 
-from twisted_kv.constants import WIRE_PART_BYTES
+from twisted_kv.common.constants import WIRE_PART_BYTES
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine.claims import VOTERS_SPACE, Claims, GroupVoters
 
 

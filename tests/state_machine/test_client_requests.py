@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.state_machine.group_examples import K0, K1, moving, serving_both
 from tests.state_machine.scripted_groups import CLUSTER, Group, History, append, installing, put, settle
-from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.common.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import (
     AdoptUsers,
     CloseSessions,

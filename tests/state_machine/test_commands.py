@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from twisted_kv.codec import Codec, Malformed
+from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     OPENS,

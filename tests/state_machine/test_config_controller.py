@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from tests.support.row_helpers import load_rows
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine.claims import GroupVoters
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,

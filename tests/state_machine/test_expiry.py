@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.state_machine.group_examples import K0, K1, serving_both
 from tests.state_machine.scripted_groups import VALUE_BYTES_MAX, Group, History, append, put, put_steps, put_ttl, settle
 from tests.support.request_checks import check_whole
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
 from twisted_kv.state_machine.commands import AdvanceClock, Done, ErrorOutcome, Read
 from twisted_kv.state_machine.keys.expiry import EXPIRED_AT_ONCE, ExpiryTable

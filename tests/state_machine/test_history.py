@@ -9,7 +9,7 @@ import pytest
 from tests.state_machine.group_examples import K0, serving_both
 from tests.state_machine.scripted_groups import Group, carry_out, settle
 from tests.state_machine.scripted_groups import History as Configurations
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     AdoptUsers,

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.key_order import KeyOrder

@@ -9,7 +9,7 @@ import pytest
 from tests.state_machine.group_examples import K0, serving_both
 from tests.state_machine.scripted_groups import Group, History, append, opened, put, settle
 from tests.support.request_checks import check_whole
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.commands import AdvanceClock, Done, ErrorOutcome, Operation, Read
 from twisted_kv.state_machine.keys import expiry, transaction_execution

@@ -3,7 +3,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine.members import (
     ServerProgress,
     encode_report,

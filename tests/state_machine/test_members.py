@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine.members import GroupMember, Membership, formed_members, parse_members, read_membership
 
 FORMED = formed_members({1: "a", 2: "b"}, {1: "e1", 2: "e2"})

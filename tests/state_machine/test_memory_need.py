@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
 from twisted_kv.state_machine import large_dict
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Operation, Write
 from twisted_kv.state_machine.keys import expiry

@@ -8,7 +8,7 @@ import typing
 import msgspec
 import pytest
 
-from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.common.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.rows import Cursor
 from twisted_kv.state_machine.shards.migration import (

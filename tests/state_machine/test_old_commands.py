@@ -21,7 +21,7 @@ from tests.state_machine.scripted_groups import Group, History, carry_out, key_i
 from tests.support.old_versions import LEVEL_4, LEVEL_5, extract
 from tests.support.programs import python
 from tests.support.row_helpers import read_rows
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, Open, Read, Write
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from twisted_kv.constants import KEY_BYTES_MAX
+from twisted_kv.common.constants import KEY_BYTES_MAX
 from twisted_kv.simulation.checkers import independent_rules
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL

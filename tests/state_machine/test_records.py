@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.keys.records import (
     entry_of,
     line_length,

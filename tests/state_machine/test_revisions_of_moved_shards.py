@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.state_machine.group_examples import K0, serving_both
 from tests.state_machine.scripted_groups import Group, put, settle
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.commands import Done, KeepHistory, Read
 from twisted_kv.state_machine.revisions import RaiseRevisions
 

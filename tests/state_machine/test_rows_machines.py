@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.state_machine import rows as rows_module
 from twisted_kv.state_machine.rows import MACHINE_SHARD, ChangedRows, Row, RowKey, merge_names
 

@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from twisted_kv.codec import Malformed
-from twisted_kv.constants import VALUE_BYTES_CEILING, WIRE_BODY_BYTES_MAX
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import VALUE_BYTES_CEILING, WIRE_BODY_BYTES_MAX
 from twisted_kv.state_machine.rows import BATCH_BYTES, Batch
 from twisted_kv.state_machine.runs import Run, decode_run, encode_batch
 

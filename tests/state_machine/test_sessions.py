@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine import sessions as sessions_module
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired, WrongGroup
 from twisted_kv.state_machine.sessions import COUNTER_ROW, RESULT_INLINE_BYTES, Sessions, describe_row

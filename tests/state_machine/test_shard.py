@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from tests.state_machine.scripted_groups import filled, opened
 from tests.support.row_helpers import values_of
-from twisted_kv.constants import SESSION_RESULT_BYTES_MAX
+from twisted_kv.common.constants import SESSION_RESULT_BYTES_MAX
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired, Operation
 from twisted_kv.state_machine.keys.key_table import REVISION_SPACE
 from twisted_kv.state_machine.keys.records import make_record

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.state_machine.scripted_groups import filled
-from twisted_kv.constants import MIB, ROWS_CHUNK_BYTES
+from twisted_kv.common.constants import MIB, ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.move_commands import Install

@@ -17,8 +17,8 @@ from tests.state_machine.scripted_groups import (
     settle,
 )
 from tests.support.row_helpers import load_rows, rows_in
-from twisted_kv.codec import Malformed
-from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptControllers,

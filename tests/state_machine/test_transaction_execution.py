@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.keys.key_order import RUN_KEYS, STEP_KEYS
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE, KeyTable

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.keys import transaction_execution
 from twisted_kv.state_machine.keys.key_table import KeyTable

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from twisted_kv.codec import Codec, Malformed
+from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.state_machine.commands import (
     OPERATIONS_PER_REQUEST_MAX,
     TEXT_WRITES,

@@ -7,7 +7,7 @@ import sqlite3
 import pytest
 
 from tests.storage.test_sqlite_file import INSERT, file_size_limit, indices
-from twisted_kv.constants import MIB
+from twisted_kv.common.constants import MIB
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.storage import disk_quota
 from twisted_kv.storage.directory import read_disk_space

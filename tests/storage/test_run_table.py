@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from tests.support.row_helpers import key_counts, key_row, read_rows, write_checkpoint, write_rows
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.rows import BATCH_ROWS, RowKey, batches_of
 from twisted_kv.storage import data_store, run_table, sqlite_file

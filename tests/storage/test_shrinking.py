@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 
 from tests.support.row_helpers import key_row, read_rows, write_checkpoint
+from twisted_kv.common.constants import KIB, MIB
 from twisted_kv.consensus.types import Entry, HardState, Ready
-from twisted_kv.constants import KIB, MIB
 from twisted_kv.state_machine.rows import KEY_SPACE, Batch
 from twisted_kv.storage import conversion, sqlite_file
 from twisted_kv.storage.data_store import DataStore

@@ -12,8 +12,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from twisted_kv.admin.certs import HOSTS, Authority, parse_identities
-from twisted_kv.credentials import Credentials
+from twisted_kv.operations.admin.certs import HOSTS, Authority, parse_identities
+from twisted_kv.settings.credentials import Credentials
 
 Names = Sequence[x509.GeneralName]
 LOOPBACK: Names = (x509.DNSName("localhost"), x509.IPAddress(ip_address("127.0.0.1")))

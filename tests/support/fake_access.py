@@ -7,7 +7,7 @@ from typing import Any
 
 from twisted.internet.defer import succeed
 
-from twisted_kv.access.control import AccessControl
+from twisted_kv.listeners.access.control import AccessControl
 from twisted_kv.state_machine.users import Users
 
 

@@ -8,7 +8,7 @@ from itertools import count, islice
 from unittest.mock import patch
 
 from twisted_kv import GroupFull, testing
-from twisted_kv.constants import MIB
+from twisted_kv.common.constants import MIB
 from twisted_kv.simulation.cluster.cluster import ClusterOptions
 from twisted_kv.state_machine.key_shards import shard_of
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from twisted_kv.admin.local_cluster import MIXED, Child, LocalCluster, free_ports
+from twisted_kv.operations.admin.local_cluster import MIXED, Child, LocalCluster, free_ports
 
 
 class LocalGroups(LocalCluster):

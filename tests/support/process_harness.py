@@ -15,7 +15,7 @@ from twisted.internet.threads import deferToThread
 from tests.support.local_groups import LocalGroups
 from tests.support.real_processes import run_kv
 from twisted_kv import Clerk, ControllerClerk, KVError, OutcomeUnknown
-from twisted_kv.admin.local_cluster import Child, free_ports
+from twisted_kv.operations.admin.local_cluster import Child, free_ports
 
 TEST_SECONDS = 600.0
 TIMEOUT_SECONDS = 120.0

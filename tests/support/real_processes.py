@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from twisted_kv.admin.local_cluster import free_ports, twistd
+from twisted_kv.operations.admin.local_cluster import free_ports, twistd
 
 LIMIT_SECONDS = 300.0
 """Only a bug takes so long, even on a slow machine."""

@@ -15,10 +15,10 @@ from twisted.spread import banana
 from tests.support.local_groups import LocalGroups
 from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, Writer
 from twisted_kv import Clerk, ControllerClerk, Credentials, NotAuthorized
-from twisted_kv.admin import certs
-from twisted_kv.admin.certs import HOSTS, Authority
-from twisted_kv.credentials import load_security, make_login
 from twisted_kv.interfaces import CallNotAuthorized, NotSent
+from twisted_kv.operations.admin import certs
+from twisted_kv.operations.admin.certs import HOSTS, Authority
+from twisted_kv.settings.credentials import load_security, make_login
 from twisted_kv.transport import scram
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.tls import Identity

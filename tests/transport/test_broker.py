@@ -11,7 +11,7 @@ from twisted.logger import globalLogPublisher
 from twisted.spread import pb
 
 from tests.transport.pb_testing import MemoryTransport, Wire, echo, encoded, message
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
 from twisted_kv.errors import BadRequest, KeyTooLong, Overloaded, ValueTooLarge, WrongType
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport.broker import LIMITS, REQUEST, LimitedBroker, Limits

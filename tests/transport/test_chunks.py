@@ -3,7 +3,7 @@
 import pytest
 from twisted.internet.task import Clock
 
-from twisted_kv.constants import OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
+from twisted_kv.common.constants import OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, OutcomeUnknown, Overloaded
 from twisted_kv.transport import chunks
 from twisted_kv.transport.chunks import (

@@ -13,10 +13,16 @@ from twisted.spread import pb
 
 from tests.transport.pb_testing import MemoryTransport, echo
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, MIB, OUTBOX_BYTES_MAX, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
+from twisted_kv.common.constants import (
+    CALL_TIMEOUT_SECONDS,
+    MIB,
+    OUTBOX_BYTES_MAX,
+    WIRE_BODY_BYTES_MAX,
+    WIRE_PART_BYTES,
+)
+from twisted_kv.common.memory.request_memory import request_memory
 from twisted_kv.errors import KeyTooLong, NotAuthorized, Overloaded
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
-from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.transport import chunks
 from twisted_kv.transport.chunks import Uploads
 from twisted_kv.transport.connection import MISSING_SECONDS, TIMEOUTS, Connection

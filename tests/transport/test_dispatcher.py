@@ -5,7 +5,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
 from tests.transport.pb_testing import Wire, echo
-from twisted_kv.constants import WIRE_PART_BYTES
+from twisted_kv.common.constants import WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import NotSent
 from twisted_kv.transport import chunks

@@ -8,7 +8,7 @@ import pytest
 from twisted.internet.protocol import Protocol
 from twisted.internet.tcp import Connection
 
-from twisted_kv.scheduling.twisted_internals import early_writer
+from twisted_kv.common.scheduling.twisted_internals import early_writer
 
 
 class FakeReactor:

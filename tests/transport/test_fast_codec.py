@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from twisted_kv.constants import WIRE_PART_BYTES
+from twisted_kv.common.constants import WIRE_PART_BYTES
 from twisted_kv.transport import fast_codec
 from twisted_kv.transport.banana import Budget, Decoder, ProtocolViolation, encode
 

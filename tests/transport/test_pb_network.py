@@ -18,7 +18,7 @@ from tests.transport.pb_testing import (
     turns,
     until,
 )
-from twisted_kv.constants import MIB, WATCH_POLL_SECONDS
+from twisted_kv.common.constants import MIB, WATCH_POLL_SECONDS
 from twisted_kv.errors import KeyTooLong, StartRefused, Unavailable
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport.broker import LIMITS

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from tests.support.programs import ROOT
 from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, SUSPECT_SECONDS
-from twisted_kv.constants import KIB, LEADER_CHANGE_POLL_SECONDS, LEADER_POLL_SECONDS, WIRE_PART_BYTES
-from twisted_kv.script_api import controller_functions, group_functions
+from twisted_kv.common.constants import KIB, LEADER_CHANGE_POLL_SECONDS, LEADER_POLL_SECONDS, WIRE_PART_BYTES
+from twisted_kv.listeners.script_api import controller_functions, group_functions
 from twisted_kv.transport import chunks, protocol
 from twisted_kv.transport.connection import TIMEOUTS
 from twisted_kv.transport.transfers import WINDOW_BYTES_MIN

@@ -11,10 +11,10 @@ from twisted.internet.defer import succeed
 
 from tests.support.certificates import Certificates
 from tests.transport.pb_testing import reactor_test
-from twisted_kv.access.broker import Authenticator
-from twisted_kv.access.control import AccessControl
-from twisted_kv.credentials import load_security
+from twisted_kv.listeners.access.broker import Authenticator
+from twisted_kv.listeners.access.control import AccessControl
 from twisted_kv.replica.handlers.relay import RelayHandlers
+from twisted_kv.settings.credentials import load_security
 from twisted_kv.state_machine.commands import WRITES, Operation, Write
 from twisted_kv.state_machine.move_commands import DROPS, Drop
 from twisted_kv.transport.network import PBNetwork

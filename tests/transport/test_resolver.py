@@ -25,9 +25,9 @@ from twisted.python.failure import Failure
 from tests.support.certificates import Certificates
 from tests.transport.pb_testing import LoopbackServer, echo, reactor_test
 from tests.transport.tls_server import TLSServer
-from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.errors import StartRefused
-from twisted_kv.hosts.certificates import fetch_authority
+from twisted_kv.operations.hosts.certificates import fetch_authority
+from twisted_kv.settings.credentials import Credentials, load_security
 from twisted_kv.transport.endpoints import client_endpoint
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.resolver import FAILING_MAX, LATE_SECONDS, NAMES_MAX, THREADS_MAX, Resolver, shared_resolver

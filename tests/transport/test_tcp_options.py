@@ -12,9 +12,9 @@ import pytest
 from tests.support.certificates import Certificates
 from tests.support.fake_access import fake_access
 from tests.transport.pb_testing import LoopbackServer, reactor_test, until
-from twisted_kv.credentials import load_security
-from twisted_kv.etcd.server import EtcdServer
+from twisted_kv.listeners.etcd.server import EtcdServer
 from twisted_kv.server.redis_setup import RedisSetup
+from twisted_kv.settings.credentials import load_security
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.web.server import WebServer
 

@@ -17,9 +17,9 @@ from twisted.spread import banana
 from tests.support.certificates import Certificates, Chain
 from tests.transport.pb_testing import reactor_test, until
 from tests.transport.tls_server import TLSServer
-from twisted_kv import credentials
-from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.settings import credentials
+from twisted_kv.settings.credentials import Credentials, load_security
 from twisted_kv.transport import fast_codec, listener
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.tls import Identity, binding_of, identity_from

@@ -21,8 +21,8 @@ from twisted.python.failure import Failure
 from tests.support.certificates import Certificates, Chain
 from tests.transport.pb_testing import LoopbackServer, echo, reactor_test, until
 from tests.transport.tls_server import TLSServer
-from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.interfaces import LostAnswer, NotSent
+from twisted_kv.settings.credentials import Credentials, load_security
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.tls_errors import cause, explain
 

@@ -12,10 +12,10 @@ from cryptography import x509
 from tests.support.certificates import LOOPBACK, Chain
 from tests.transport.pb_testing import LoopbackServer, echo, reactor_test
 from tests.transport.tls_server import TLSServer
-from twisted_kv.admin.certs import Authority, check, names_exactly
-from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.errors import CommandRefused
 from twisted_kv.interfaces import NotSent
+from twisted_kv.operations.admin.certs import Authority, check, names_exactly
+from twisted_kv.settings.credentials import Credentials, load_security
 from twisted_kv.transport import tls_host_names
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.tls import Identity

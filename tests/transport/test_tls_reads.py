@@ -13,7 +13,7 @@ from twisted.internet.testing import AccumulatingProtocol, StringTransport
 from twisted.protocols.tls import TLSMemoryBIOFactory
 
 from tests.support.certificates import Certificates
-from twisted_kv.scheduling.twisted_internals import shorten_tls_reads
+from twisted_kv.common.scheduling.twisted_internals import shorten_tls_reads
 
 
 class Pair:

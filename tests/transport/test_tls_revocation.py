@@ -1,4 +1,4 @@
-"""A server of a removed host is not dialled. tests/access has the other direction."""
+"""A server of a removed host is not dialled. tests/listeners/access has the other direction."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred, succeed
 
 from tests.support.certificates import Certificates
-from twisted_kv.credentials import load_security
 from twisted_kv.interfaces import NotSent
+from twisted_kv.settings.credentials import load_security
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.protocol import PEER_HELLO
 from twisted_kv.transport.tls import Identity

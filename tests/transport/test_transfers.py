@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, DeferredLock, fail, succeed
 from twisted.internet.task import Clock, deferLater
 
-from twisted_kv.constants import WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
+from twisted_kv.common.constants import WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, OutcomeUnknown, Overloaded, Reason
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.simulation.world.links import Conditions

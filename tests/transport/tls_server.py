@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tests.transport.pb_testing import LoopbackServer, echo
-from twisted_kv.credentials import Credentials, load_security
+from twisted_kv.settings.credentials import Credentials, load_security
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.tls import Identity, binding_of, identity_of
 

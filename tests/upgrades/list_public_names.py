@@ -69,8 +69,8 @@ FIRST_PATHS: Final = [
     each for path, methods in IMPORTED.items() for each in (path, *[f"{path}.{method}" for method in methods.split()])
 ]
 PRINTED: Final = {
-    "status": "twisted_kv.cluster_status.report:ClusterReport",
-    "host list": "twisted_kv.hosts.messages:Overview",
+    "status": "twisted_kv.operations.cluster_status.report:ClusterReport",
+    "host list": "twisted_kv.operations.hosts.messages:Overview",
 }
 """Command → the class whose fields it prints as JSON."""
 
@@ -133,7 +133,9 @@ def imports(paths: Iterable[str]) -> dict[str, Any]:
 
 def script_functions() -> dict[str, list[str]]:
     """Return the parameters of each remote name for scripts."""
-    functions = [today(f"twisted_kv.script_api:{server}_functions")(None) for server in ("group", "controller")]
+    functions = [
+        today(f"twisted_kv.listeners.script_api:{server}_functions")(None) for server in ("group", "controller")
+    ]
     return {name: parameters(function) for table in functions for name, function in table.items()}
 
 

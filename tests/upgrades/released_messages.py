@@ -72,7 +72,7 @@ def structs_of(module: str, wanted: tuple[str, ...] | None) -> Iterator[type[msg
 
 def codecs_of(module: str) -> Iterator[tuple[str, Any]]:
     """Yield the codecs that a module defines, with their names."""
-    from twisted_kv.codec import Codec
+    from twisted_kv.common.codec import Codec
 
     return ((name, each) for name, each in vars(import_module(module)).items() if isinstance(each, Codec))
 

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 RENAMED: dict[str, str] = {
     "twisted_kv.admin": "twisted_kv.cli",
-    "twisted_kv.admin.archive": "twisted_kv.admin.backup_directory",
-    "twisted_kv.admin.archive:ShardFacts": "twisted_kv.admin.backup_directory:ShardEntry",
+    "twisted_kv.admin.archive": "twisted_kv.operations.admin.backup_directory",
+    "twisted_kv.admin.archive:ShardFacts": "twisted_kv.operations.admin.backup_directory:ShardEntry",
     "twisted_kv.admin.cli": "twisted_kv.cli.all_commands",
     "twisted_kv.admin.running": "twisted_kv.cli.command_runner",
     "twisted_kv.admin.running:Status": "twisted_kv.cli.command_runner:ExitStatus",

@@ -30,7 +30,7 @@ from tests.support.real_hosts import LIMIT_SECONDS, RealHosts, wait_until
 from tests.support.real_processes import run_kv
 from tests.upgrades.upgrade_client import ACCOUNTS, REDIS_PORT, add_to_collections, connect_to_redis
 from twisted_kv.blocking import Clerk
-from twisted_kv.constants import MIB
+from twisted_kv.common.constants import MIB
 from twisted_kv.settings.client_environment import read_credentials_file
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LARGE_LEVEL, LEADERS_LEVEL
 from twisted_kv.transport.tls import HOST_ATTRIBUTE

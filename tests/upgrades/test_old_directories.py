@@ -40,8 +40,8 @@ from tests.upgrades.write_old_directory import (
     write_store,
 )
 from twisted_kv._version import __version__
-from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 ARCHIVES = sorted(
     path.name.removeprefix("written_by_").removesuffix(".tar.xz") for path in HERE.glob("written_by_*.tar.xz")

@@ -64,7 +64,7 @@ def use_version(monkeypatch, path):
 async def run_old_command(harness, package, *words):
     """Run ``twisted-kv`` of the version in this directory; return its output."""
     [endpoint, *_] = harness.cluster.controller_endpoints
-    command = [sys.executable, "-m", "twisted_kv.admin", "-c", endpoint, "--timeout", "60", *words]
+    command = [sys.executable, "-m", "twisted_kv.operations.admin", "-c", endpoint, "--timeout", "60", *words]
     options = {"env": {**os.environ, "PYTHONPATH": str(package)}, "text": True, "timeout": TIMEOUT_SECONDS}
     return await harness.in_thread(lambda: subprocess.check_output(command, **options))
 

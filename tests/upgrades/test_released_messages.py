@@ -15,7 +15,7 @@ import pytest
 
 from tests.upgrades.released_contents import HERE
 from tests.upgrades.renamed_classes import RENAMED, name_today, today
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine.group.older_commands import OLD_MARK, decode_old
 from twisted_kv.transport.protocol import ROWS_ANSWER
 
@@ -79,13 +79,13 @@ def test_released_state_is_read_and_written_again(name: str, text: str) -> None:
 
 def test_the_manifest_of_a_backup_keeps_its_fields_within_a_format() -> None:
     """The released ``restore`` refuses other fields, with a clear error only for a newer format."""
-    name = "twisted_kv.admin.archive:Manifest"
+    name = "twisted_kv.operations.admin.archive:Manifest"
     manifest = today(name)
-    if today("twisted_kv.admin.archive:FORMAT") > 1:
+    if today("twisted_kv.operations.admin.archive:FORMAT") > 1:
         return
     released = json.loads(STORED[name][0])
     assert {field.encode_name for field in msgspec.structs.fields(manifest)} == released.keys()
-    shard = today("twisted_kv.admin.archive:ShardFacts")
+    shard = today("twisted_kv.operations.admin.archive:ShardFacts")
     assert {field.encode_name for field in msgspec.structs.fields(shard)} == released["shards"][0].keys()
 
 

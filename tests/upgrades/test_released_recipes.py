@@ -20,7 +20,7 @@ import twisted_kv.asyncio
 from tests.upgrades.released_contents import HERE
 from tests.upgrades.released_servers import SECONDS
 from twisted_kv import Closed
-from twisted_kv.constants import WATCH_POLL_SECONDS
+from twisted_kv.common.constants import WATCH_POLL_SECONDS
 from twisted_kv.testing import RealStore, SimulatedCluster
 
 EXAMPLES = dict(re.findall(r"^## (.+?)\n\n```python\n(.*?)^```$", (HERE / "recipes.md").read_text(), re.S | re.M))

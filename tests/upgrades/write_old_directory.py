@@ -22,8 +22,8 @@ from redis import Redis
 
 from tests.support.programs import ROOT, python_path
 from tests.support.real_hosts import RealHosts
-from twisted_kv.admin.local_cluster import free_ports
 from twisted_kv.blocking import Clerk, ControllerClerk
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 HERE = Path(__file__).resolve().parent
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from twisted_kv.cluster_status.poll import StatusSample
-from twisted_kv.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.operations.cluster_status.poll import StatusSample
+from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain
 
 
 def member(gid: int, node: int, leader: int = 1, **fields: Any) -> dict[str, Any]:

@@ -9,9 +9,9 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.logger import LogEvent, globalLogPublisher
 
-from twisted_kv.admin.member_admin import RETRY_SECONDS
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.errors import BadRequest
+from twisted_kv.operations.admin.member_admin import RETRY_SECONDS
 from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.members import GroupMember, ServerChange, encode_report, formed_members, report_of

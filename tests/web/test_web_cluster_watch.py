@@ -9,8 +9,8 @@ from twisted.internet.task import Clock
 
 from tests.web.example_reports import controller, healthy, member
 from twisted_kv.errors import Unavailable
-from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary
 from twisted_kv.interfaces import NotSent
+from twisted_kv.operations.hosts.messages import HostSummary, Overview, ServerSummary
 from twisted_kv.state_machine.hosts import HostEvent, PlacementSettings
 from twisted_kv.web.cluster_watch import SAMPLE_SECONDS, TICK_SECONDS, ClusterWatch
 

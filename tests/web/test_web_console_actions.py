@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
 from tests.support.controller_machine import JOIN_1, JOIN_2, SHARDS, Controller
-from twisted_kv.cluster_status.report import NO_REPORT, Outage
 from twisted_kv.errors import BadRequest, NoSuchGroup, WrongType
-from twisted_kv.hosts.messages import HostSummary, Overview, ServerSummary
+from twisted_kv.operations.cluster_status.report import NO_REPORT, Outage
+from twisted_kv.operations.hosts.messages import HostSummary, Overview, ServerSummary
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import Leave, Move
 from twisted_kv.state_machine.hosts import PlacementSettings

@@ -17,9 +17,10 @@ from twisted.internet.testing import StringTransportWithDisconnection
 
 from tests.support.controller_machine import JOIN_1, JOIN_2, Controller
 from tests.support.fake_access import fake_access
-from twisted_kv.cluster_status.report import NO_REPORT
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import Unavailable
+from twisted_kv.listeners.restricted_http import HttpAnswer, Root, make_factory
+from twisted_kv.operations.cluster_status.report import NO_REPORT
 from twisted_kv.state_machine.commands import RangePage
 from twisted_kv.state_machine.controller_commands import Move
 from twisted_kv.state_machine.users import User, Users
@@ -27,7 +28,6 @@ from twisted_kv.transport import scram
 from twisted_kv.web.console_api import POSTS, ConsoleApi
 from twisted_kv.web.console_auth import SESSION_SECONDS, ConsoleAuth
 from twisted_kv.web.console_files import Console
-from twisted_kv.web.restricted_http import HttpAnswer, Root, make_factory
 
 HOST = "127.0.0.1:9100"
 SALT = b"0123456789abcdef"

@@ -10,9 +10,9 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
 
 from tests.support.fake_access import fake_access
-from twisted_kv.access.control import Login
-from twisted_kv.access.login_throttle import REFUSED_SECONDS
 from twisted_kv.errors import NotAuthorized, Unavailable
+from twisted_kv.listeners.access.control import Login
+from twisted_kv.listeners.access.login_throttle import REFUSED_SECONDS
 from twisted_kv.state_machine.users import OutdatedUsers, User, Users
 from twisted_kv.transport import scram
 from twisted_kv.transport.tls import Identity

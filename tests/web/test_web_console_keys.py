@@ -9,8 +9,8 @@ from msgspec.structs import astuple
 from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.client.calls.key_scans import PageRequest
-from twisted_kv.constants import MIB
-from twisted_kv.entry import Entry
+from twisted_kv.common.constants import MIB
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import BadRequest, NotAuthorized, WrongType
 from twisted_kv.state_machine.commands import RangePage
 from twisted_kv.state_machine.group.range_reads import rest_after

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tests.web.example_reports import healthy, member, report, sample
-from twisted_kv.cluster_status.stalled_moves import find_stalled_moves
+from twisted_kv.operations.cluster_status.stalled_moves import find_stalled_moves
 from twisted_kv.web.console_state import Parts, moving_shards, state_parts
 
 

@@ -24,10 +24,10 @@ from tests.web.fake_server import (
     server_of,
 )
 from twisted_kv import JobCounts
-from twisted_kv.cluster_status.report import BackupStatus, GroupsStatus
 from twisted_kv.consensus.types import Role
-from twisted_kv.hosts.messages import HostSummary, Overview, StepSummary
-from twisted_kv.placement.layout import Action
+from twisted_kv.operations.cluster_status.report import BackupStatus, GroupsStatus
+from twisted_kv.operations.hosts.messages import HostSummary, Overview, StepSummary
+from twisted_kv.operations.placement.layout import Action
 from twisted_kv.replica.stats import Histogram, Throttling
 from twisted_kv.state_machine.hosts import PlacementSettings
 from twisted_kv.transport.protocol import KV_READ, KV_WRITE, ErrorAnswer, NotLeading, Outcomes

@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransportWithDisconnection
 
-from twisted_kv.web.restricted_http import (
+from twisted_kv.listeners.restricted_http import (
     CONNECTIONS_MAX,
     HEADERS,
     IDLE_SECONDS,

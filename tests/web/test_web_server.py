@@ -16,8 +16,8 @@ from twisted.python.failure import Failure
 
 from tests.support.certificates import Certificates
 from tests.web.fake_server import CONTROLLERS, PEERS, FakeNetwork, Port, ReactorLag, Replica, group_view
-from twisted_kv.credentials import load_security
 from twisted_kv.errors import StartRefused
+from twisted_kv.settings.credentials import load_security
 from twisted_kv.web.health import Check
 from twisted_kv.web.server import WebServer, readiness
 from twisted_kv.web.server_view import HostView, ServerView

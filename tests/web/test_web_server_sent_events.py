@@ -9,8 +9,8 @@ import pytest
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransportWithDisconnection
 
+from twisted_kv.listeners.restricted_http import IDLE_SECONDS, HttpAnswer, Root, make_factory
 from twisted_kv.web.console_files import Console
-from twisted_kv.web.restricted_http import IDLE_SECONDS, HttpAnswer, Root, make_factory
 from twisted_kv.web.server_sent_events import UNREAD_SECONDS_MAX, WATCHERS_MAX
 
 

@@ -12,8 +12,8 @@ class _ServerCommand(ServiceMaker):
     def makeService(self, options):
         from twisted.internet import reactor
 
-        from twisted_kv.server_process.garbage import manage_memory
-        from twisted_kv.server_process.reactor_setup import prepare_reactor
+        from twisted_kv.server.process.garbage import manage_memory
+        from twisted_kv.server.process.reactor_setup import prepare_reactor
 
         prepare_reactor(reactor)
         service = super().makeService(options)

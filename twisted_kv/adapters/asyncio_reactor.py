@@ -23,13 +23,13 @@ from twisted.internet.defer import Deferred
 from twisted_kv.adapters import client_log
 from twisted_kv.adapters.deferred import Clerk, redirectable_clients
 from twisted_kv.adapters.steady_clock import seconds_since_boot
-from twisted_kv.scheduling.twisted_internals import (
+from twisted_kv.common.scheduling.twisted_internals import (
     advance_loop_timer,
     cancel_loop_timer,
     has_loop_timer,
     with_tls_clock,
 )
-from twisted_kv.scheduling.undelayed_call import UndelayedCall
+from twisted_kv.common.scheduling.undelayed_call import UndelayedCall
 from twisted_kv.transport.resolver import Resolver
 
 LEASES_CHECK_SECONDS: Final = 1.0

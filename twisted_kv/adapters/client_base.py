@@ -12,7 +12,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.adapters.asyncio_reactor import C_co, LoopClient
 from twisted_kv.adapters.signatures import ClientOptions
-from twisted_kv.credentials import preload_tls
+from twisted_kv.settings.credentials import preload_tls
 from twisted_kv.transport.endpoints import Endpoints
 
 preload_tls()

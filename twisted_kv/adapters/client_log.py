@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 
 from twisted.logger import LogEvent, formatEvent, globalLogPublisher
 
-from twisted_kv.scheduling.twisted_internals import has_log_begun
+from twisted_kv.common.scheduling.twisted_internals import has_log_begun
 
 Deliver = Callable[[Callable[[], object]], object]
 

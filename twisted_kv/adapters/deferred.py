@@ -24,11 +24,11 @@ from twisted_kv.adapters.steady_clock import with_steady_timers
 from twisted_kv.client import clerk, controller_clerk
 from twisted_kv.client.batching.pending_calls import check_timeout
 from twisted_kv.client.calls.router import Router
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS
-from twisted_kv.credentials import Credentials, load_security, make_login
+from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.common.scheduling.twisted_internals import has_log_begun
 from twisted_kv.errors import BadRequest
-from twisted_kv.scheduling.twisted_internals import has_log_begun
 from twisted_kv.settings.connection import ConnectionSettings, client_settings
+from twisted_kv.settings.credentials import Credentials, load_security, make_login
 from twisted_kv.transport.endpoints import Endpoints, check_endpoint, check_secured
 from twisted_kv.transport.network import PBNetwork
 

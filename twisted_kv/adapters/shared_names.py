@@ -6,8 +6,7 @@ from twisted_kv.client.coordination.stored_jobs import StoredJob
 from twisted_kv.client.coordination.watched_changes import Change
 from twisted_kv.client.quota_usage import QuotaStatus
 from twisted_kv.client.typed_clerk import TypedEntry
-from twisted_kv.credentials import Credentials
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import (
     BadRequest,
     Closed,
@@ -29,6 +28,7 @@ from twisted_kv.errors import (
     ValueTooLarge,
     WrongType,
 )
+from twisted_kv.settings.credentials import Credentials
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.keys.job_names import JobCounts
 

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from typing import Any, Final, TypedDict, TypeVar
 
-from twisted_kv.credentials import Credentials
+from twisted_kv.settings.credentials import Credentials
 
 F = TypeVar("F", bound=Callable[..., Any])
 

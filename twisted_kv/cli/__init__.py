@@ -1,8 +1,8 @@
 """The ``twisted-kv`` command line, which parses arguments, runs a command, and prints its result.
 
 Start with the commands, in ``commands``. They get their connections from ``options``, run on the reactor through
-``command_runner``, and print through ``render``. The longer ones do their work in ``twisted_kv.admin``. ``main``
-imports only the requested command, so that simple commands start quickly.
+``command_runner``, and print through ``render``. The longer ones do their work in ``twisted_kv.operations.admin``.
+``main`` imports only the requested command, so that simple commands start quickly.
 """
 
 import gc

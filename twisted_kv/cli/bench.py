@@ -13,8 +13,8 @@ from typing import Any
 from twisted.internet.defer import Deferred, DeferredList
 
 from twisted_kv.client.clerk import Clerk
+from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.errors import KVError
-from twisted_kv.scheduling.waiting import wait_for_all
 
 KEYS = 1000
 CLEANUP_SECONDS = 5.0

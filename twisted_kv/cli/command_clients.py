@@ -14,10 +14,10 @@ from twisted_kv import Clerk, ControllerClerk, Credentials
 from twisted_kv.cli import command_runner
 from twisted_kv.cli.command_runner import write_error
 from twisted_kv.cli.options import ConnectionOptions, pass_connection_options
-from twisted_kv.cluster_status import query
-from twisted_kv.constants import NODE_ENDPOINT, TLS_NODE_ENDPOINT
+from twisted_kv.common.constants import NODE_ENDPOINT, TLS_NODE_ENDPOINT
 from twisted_kv.errors import NotAuthorized, Reason, Unavailable, reason_of
 from twisted_kv.interfaces import NotSent
+from twisted_kv.operations.cluster_status import query
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, QueryConfiguration
 from twisted_kv.transport.network import PBNetwork
 from twisted_kv.transport.protocol import CTL_QUERY

@@ -17,14 +17,14 @@ from typing import Any
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.admin.local_cluster import MIXED, Child, LocalCluster
-from twisted_kv.cluster_status.number_ranges import counted
+from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.errors import CommandRefused, KVError
-from twisted_kv.hosts.host_admin import HostAdmin
-from twisted_kv.hosts.host_directory import HostDirectory, InitRequest
-from twisted_kv.hosts.messages import REPLACE_SECONDS_MIN, HostSummary, Overview
-from twisted_kv.hosts.tokens import VALID_SECONDS_DEFAULT
-from twisted_kv.scheduling.waiting import wait_for_all
+from twisted_kv.operations.admin.local_cluster import MIXED, Child, LocalCluster
+from twisted_kv.operations.cluster_status.number_ranges import counted
+from twisted_kv.operations.hosts.host_admin import HostAdmin
+from twisted_kv.operations.hosts.host_directory import HostDirectory, InitRequest
+from twisted_kv.operations.hosts.messages import REPLACE_SECONDS_MIN, HostSummary, Overview
+from twisted_kv.operations.hosts.tokens import VALID_SECONDS_DEFAULT
 from twisted_kv.state_machine.hosts import PlacementSettings
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.network import PBNetwork

@@ -20,15 +20,15 @@ import click
 from twisted_kv import Credentials
 from twisted_kv.cli.command_runner import write_error
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
-from twisted_kv.constants import (
+from twisted_kv.common.constants import (
     CALL_TIMEOUT_SECONDS,
     NODE_ENDPOINT,
     VALUE_BYTES_CEILING,
 )
-from twisted_kv.credentials import load_security, make_login
 from twisted_kv.errors import BadRequest, CommandRefused, ValueTooLarge
 from twisted_kv.settings import client_environment
 from twisted_kv.settings.connection import VARIABLES, ConnectionSettings
+from twisted_kv.settings.credentials import load_security, make_login
 from twisted_kv.settings.option_values import plain
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.transport.endpoints import check_endpoint, check_secured, split_list

@@ -1,7 +1,7 @@
 """A scheduled backup, run by a controller: ``python -m twisted_kv.cli.regular_backup DIR TARGET CLUSTER KEEP``.
 
 It runs the ``backup`` command on the host in DIR, and then deletes old backups. If KEEP is 0, it only tests the target.
-hosts/backup_process reads its output.
+operations/hosts/backup_process reads its output.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from twisted_kv.admin.backup_folders import ScheduledBackup, try_folder
-from twisted_kv.admin.backup_targets import STORAGE_ERRORS, Target, parse_target
 from twisted_kv.cli import render
 from twisted_kv.cli.command_runner import ExitStatus, error_line, write_error
 from twisted_kv.cli.main import import_commands, main
 from twisted_kv.errors import CommandRefused
-from twisted_kv.hosts.backup_process import COMPLETE_PREFIX
-from twisted_kv.hosts.backup_schedule import TRIAL_SECONDS
-from twisted_kv.hosts.host_directory import HostDirectory
+from twisted_kv.operations.admin.backup_folders import ScheduledBackup, try_folder
+from twisted_kv.operations.admin.backup_targets import STORAGE_ERRORS, Target, parse_target
+from twisted_kv.operations.hosts.backup_process import COMPLETE_PREFIX
+from twisted_kv.operations.hosts.backup_schedule import TRIAL_SECONDS
+from twisted_kv.operations.hosts.host_directory import HostDirectory
 
 CALL_SECONDS: Final = 60
 

@@ -11,18 +11,18 @@ from datetime import timedelta
 from math import ceil
 from typing import Any, Final
 
-from twisted_kv.cluster_status.group_count import group_count_lines
-from twisted_kv.cluster_status.hosts import host_cells
-from twisted_kv.cluster_status.migration_progress import arriving_shards, format_progress
-from twisted_kv.cluster_status.number_ranges import counted, format_ranges
-from twisted_kv.cluster_status.problems import warning_lines
-from twisted_kv.cluster_status.quotas import quota_figures, quota_line
-from twisted_kv.cluster_status.redundancy import survived_lines
-from twisted_kv.cluster_status.report import ClusterReport, MemberStatus, to_plain
-from twisted_kv.cluster_status.scheduled_backups import backup_lines
-from twisted_kv.cluster_status.versions import version_lines
+from twisted_kv.common.entry import Entry
 from twisted_kv.consensus.types import Role
-from twisted_kv.entry import Entry
+from twisted_kv.operations.cluster_status.group_count import group_count_lines
+from twisted_kv.operations.cluster_status.hosts import host_cells
+from twisted_kv.operations.cluster_status.migration_progress import arriving_shards, format_progress
+from twisted_kv.operations.cluster_status.number_ranges import counted, format_ranges
+from twisted_kv.operations.cluster_status.problems import warning_lines
+from twisted_kv.operations.cluster_status.quotas import quota_figures, quota_line
+from twisted_kv.operations.cluster_status.redundancy import survived_lines
+from twisted_kv.operations.cluster_status.report import ClusterReport, MemberStatus, to_plain
+from twisted_kv.operations.cluster_status.scheduled_backups import backup_lines
+from twisted_kv.operations.cluster_status.versions import version_lines
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
 
 MEMBER_COLUMNS = ("node", "role", "term", "leader", "applied", "keys", "bytes", "shards", "migrations", "voter")

@@ -23,8 +23,8 @@ from twisted_kv.cli.command_runner import ExitStatus, last_interrupt, write_erro
 from twisted_kv.client.calls.leases import Lease
 from twisted_kv.client.coordination.locks import Lock
 from twisted_kv.client.coordination.once import Once
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.errors import CommandRefused
-from twisted_kv.scheduling.tasks import Timer
 
 TOKEN_VARIABLE: Final = "TWISTED_KV_TOKEN"
 KILL_SECONDS: Final = 5.0

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from twisted_kv.cli.render import columns, write_line
-from twisted_kv.cluster_status.activity import RATES
-from twisted_kv.cluster_status.number_ranges import counted
+from twisted_kv.operations.cluster_status.activity import RATES
+from twisted_kv.operations.cluster_status.number_ranges import counted
 from twisted_kv.state_machine.users import INTERNAL, USER_PREFIX
 
 HEADER: Final = (

@@ -42,10 +42,10 @@ from twisted_kv.client.coordination.once import Once
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.client.typed_clerk import TypedClerk
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
+from twisted_kv.common.scheduling.tasks import Occurrence
 from twisted_kv.errors import BadRequest, KVError, WrongType, by_name
 from twisted_kv.interfaces import INetwork, Random
-from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.operations import DELETE, PUT, check_key
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (

@@ -30,12 +30,12 @@ from twisted_kv.client.batching.pending_calls import check_timeout, deadline_aft
 from twisted_kv.client.quota_usage import QuotaStatus, ask_leaders, statuses_of
 from twisted_kv.client.routing.controller_list import ControllersClient
 from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
-from twisted_kv.codec import Codec, Malformed
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.common.scheduling.tasks import RunningTasks
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import BadRequest, NotAuthorized, by_name
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, Random
-from twisted_kv.scheduling.tasks import RunningTasks
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.controller_commands import (
@@ -511,7 +511,7 @@ def record_restored_cluster(clerk: ControllerClerk, origin: str, timeout: float)
 
 
 def reserve_revisions(clerk: ControllerClerk, revision: int, timeout: float) -> Deferred[Configuration]:
-    """Record that a restore is about to raise revisions to this number (admin/restore)."""
+    """Record that a restore is about to raise revisions to this number (operations/admin/restore)."""
     return clerk._change(lambda: ReserveRevisions(revision), timeout)
 
 
@@ -534,7 +534,7 @@ async def claim_of(clerk: ControllerClerk, member: GroupEntry, timeout: float) -
 
 
 def abandon_group(clerk: ControllerClerk, member: GroupEntry, timeout: float) -> Deferred[Configuration]:
-    """Give up on a group that is permanently lost (admin/lost_groups)."""
+    """Give up on a group that is permanently lost (operations/admin/lost_groups)."""
     return clerk._change(lambda: Abandon(member.gid, member.joined), timeout)
 
 
@@ -553,7 +553,7 @@ async def group_loads(clerk: ControllerClerk, timeout: float) -> list[GroupLoad]
 
 
 def rotate_secret(clerk: ControllerClerk, change: RotateSecret, timeout: float) -> Deferred[Configuration]:
-    """Replace a user's password, with a grace period for the old one (admin/passwords)."""
+    """Replace a user's password, with a grace period for the old one (operations/admin/passwords)."""
     return clerk._change(lambda: change, timeout)
 
 

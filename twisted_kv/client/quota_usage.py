@@ -11,9 +11,9 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import Overloaded, Unavailable
 from twisted_kv.interfaces import INetwork, Random
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.quotas import Quota
 from twisted_kv.transport.protocol import ADM_LOAD, CUT_REQUEST, CutRequest, GroupLoad, QuotaFigures

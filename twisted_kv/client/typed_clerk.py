@@ -22,7 +22,7 @@ from twisted_kv.client.calls.optimistic import TransactionWrites, Tx
 from twisted_kv.client.calls.value_codecs import Originals, codec_for
 from twisted_kv.client.coordination.job_queue import JobQueue
 from twisted_kv.client.coordination.live_dict import LiveDict
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import WrongType
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value

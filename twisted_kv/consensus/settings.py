@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from twisted_kv import constants
+from twisted_kv.common import constants
 
 
 class CoreSettings(msgspec.Struct, frozen=True):

@@ -16,9 +16,9 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 
-from twisted_kv.admin.app_permissions import app_prefixes
 from twisted_kv.blocking import BadRequest, Clerk, Credentials
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.operations.admin.app_permissions import app_prefixes
 from twisted_kv.settings.default_store import find_test_stores, is_django_testing, listed_test_stores, starters
 
 log: Final = logging.getLogger("twisted_kv.django")
@@ -107,7 +107,7 @@ def _follow_tests() -> None:
         while _withdrawals:
             _withdrawals.pop()()
     elif not listed_test_stores():
-        from twisted_kv.real_store import start_until_exit
+        from twisted_kv.testing.real_store import start_until_exit
 
         _withdrawals.append(start_until_exit())
 

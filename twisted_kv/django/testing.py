@@ -6,7 +6,7 @@ from typing import Any
 
 from django.test.runner import DiscoverRunner, ParallelTestSuite
 
-from twisted_kv.real_store import default_store
+from twisted_kv.testing.real_store import default_store
 
 
 def _run_with_own_store(arguments: Any) -> Any:

@@ -15,13 +15,13 @@ from distributed import Client, Future, KilledWorker, as_completed, futures_of
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KEY_BYTES_MAX, VALUE_BYTES_CEILING
-from twisted_kv.credentials import Credentials
+from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, KEY_BYTES_MAX, VALUE_BYTES_CEILING
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.mapreduce import partitions
 from twisted_kv.mapreduce.functions import Functions, JobFailed, Map, Reduce, decode_results, describe
 from twisted_kv.mapreduce.output import Replaced, check_prefixes, open_output
 from twisted_kv.mapreduce.workers import dask_client
+from twisted_kv.settings.credentials import Credentials
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints
 

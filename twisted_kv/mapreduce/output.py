@@ -23,9 +23,9 @@ from typing import Final, NamedTuple
 
 from twisted_kv.blocking import Clerk, Lease
 from twisted_kv.client.calls.transactions import Delete, Is, Put, Transacted
-from twisted_kv.cluster_status.number_ranges import counted
-from twisted_kv.constants import KIB
+from twisted_kv.common.constants import KIB
 from twisted_kv.errors import BadRequest, GroupFull, KVError, LeaseLost, NotAuthorized, OutcomeUnknown, Unavailable
+from twisted_kv.operations.cluster_status.number_ranges import counted
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import LEVEL_0_STEPS_MAX

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 from twisted_kv.adapters.blocking_client import read_page
 from twisted_kv.blocking import Clerk
 from twisted_kv.client.calls.key_scans import KeyScan, shards_of_prefix
-from twisted_kv.constants import MIB
-from twisted_kv.credentials import Credentials
+from twisted_kv.common.constants import MIB
 from twisted_kv.settings.connection import client_settings
+from twisted_kv.settings.credentials import Credentials
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.transport.endpoints import Endpoints

@@ -10,7 +10,7 @@ from typing import Any
 
 from twisted.python.failure import Failure
 
-from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
+from twisted_kv.common.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, LeaderCall
 from twisted_kv.replica.contention_settings import CONTENTION

@@ -1,6 +1,6 @@
 """The settings with which a leader schedules calls that want the same keys (docs/internals/overload.md).
 
-They affect only speed and fairness. The margins before a call's deadline are in scheduling/budget.
+They affect only speed and fairness. The margins before a call's deadline are in common/scheduling/budget.
 """
 
 from __future__ import annotations
@@ -8,9 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from twisted_kv.constants import LOCK_POLL_SECONDS
+from twisted_kv.common.constants import LOCK_POLL_SECONDS
+from twisted_kv.common.scheduling.budget import lock_wait_seconds, turn_wait_seconds
 from twisted_kv.replica.handlers.long_poll import POLLS_MAX
-from twisted_kv.scheduling.budget import lock_wait_seconds, turn_wait_seconds
 from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN
 from twisted_kv.state_machine.group.cross_shard_transactions import LEVEL_3_OPEN_MAX, OPEN_MAX
 

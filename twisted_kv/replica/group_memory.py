@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
+from twisted_kv.common.memory.process_memory import MemoryReading, can_hold
 from twisted_kv.consensus.types import NodeID
-from twisted_kv.memory.process_memory import MemoryReading, can_hold
 from twisted_kv.transport.protocol import PeerStep
 
 UNLIMITED: Final = 1 << 62

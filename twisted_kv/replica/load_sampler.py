@@ -15,7 +15,7 @@ from heapq import nlargest
 from math import inf, log, log1p
 from typing import Any, Final
 
-from twisted_kv.constants import KIB
+from twisted_kv.common.constants import KIB
 from twisted_kv.replica.request_contents import RequestContents, keys_in, shortened
 from twisted_kv.state_machine.commands import WrongGroup
 from twisted_kv.state_machine.key_shards import shard_of

@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.consensus.types import NodeID
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import Handler, IStateMachine

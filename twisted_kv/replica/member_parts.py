@@ -10,11 +10,11 @@ from typing import Any, Literal, Protocol, cast
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
+from twisted_kv.common.constants import ELECTION_TICKS, REPLACE_SECONDS_DEFAULT, TICK_SECONDS
+from twisted_kv.common.memory.disk_space import DiskSpace
 from twisted_kv.consensus.types import NodeID, Restored
-from twisted_kv.constants import ELECTION_TICKS, REPLACE_SECONDS_DEFAULT, TICK_SECONDS
 from twisted_kv.interfaces import IConsensus, IDataStore, IDisk, ILogStore, INetwork, IStateMachine
-from twisted_kv.memory.disk_space import DiskSpace
 from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.recent_commits import RecentCommits
 from twisted_kv.replica.stats import Stats

@@ -10,8 +10,8 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
-from twisted_kv.codec import Codec, Malformed
-from twisted_kv.constants import KEY_BYTES_MAX, REDIS_PAGE_MARK
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import KEY_BYTES_MAX, REDIS_PAGE_MARK
 from twisted_kv.state_machine.bulk_writes import BULK_KEYS_MAX
 from twisted_kv.state_machine.commands import OPENS, READS, SCANS, ReadAt, ReadRange, ReadSteps, Scan
 from twisted_kv.state_machine.commit_commands import DECISION_READS, TURNS, WAIT_REQUESTS, TakeTurn

@@ -15,8 +15,8 @@ from typing import Any, Final
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from twisted_kv.codec import Malformed
-from twisted_kv.constants import KIB
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import KIB
 from twisted_kv.errors import by_name
 from twisted_kv.replica.handlers.base import Observer
 from twisted_kv.replica.load_sampler import LoadSampler

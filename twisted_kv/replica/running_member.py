@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol, cast
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.python.failure import Failure
 
+from twisted_kv.common.constants import MIB
 from twisted_kv.consensus.types import (
     NOBODY,
     Entry,
@@ -20,7 +21,6 @@ from twisted_kv.consensus.types import (
     SnapshotSource,
     SoftState,
 )
-from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.handlers.long_poll import LongPolls

@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
-from twisted_kv.access import revocations
-from twisted_kv.access.control import AccessControl
 from twisted_kv.adapters.steady_clock import with_steady_timers
-from twisted_kv.memory.process_memory import ProcessMemory
-from twisted_kv.memory.request_memory import request_memory
+from twisted_kv.common.memory.process_memory import ProcessMemory
+from twisted_kv.common.memory.request_memory import request_memory
+from twisted_kv.common.scheduling.tasks import Periodic
+from twisted_kv.listeners.access import revocations
+from twisted_kv.listeners.access.control import AccessControl
 from twisted_kv.replica.member import Member
-from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.server.factory import Failed, make_authenticator, make_network
 from twisted_kv.server.options import ServiceOptions
+from twisted_kv.server.process.directories import Directories
+from twisted_kv.server.process.reactor_lag import ReactorLag
 from twisted_kv.server.server import IRunnable, ListeningServer, ServerParts, close_in_order
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
-from twisted_kv.server_process.directories import Directories
-from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.disk_executor import disk_for_long_work
 

@@ -11,20 +11,20 @@ from typing import Any, ClassVar
 from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.cluster_status.member_status import controller_status
-from twisted_kv.cluster_status.unjoined_groups import UnjoinedGroups
-from twisted_kv.hosts.arranger import Arranger
-from twisted_kv.hosts.backup_process import take_backup
 from twisted_kv.interfaces import INetwork
+from twisted_kv.operations.cluster_status.member_status import controller_status
+from twisted_kv.operations.cluster_status.unjoined_groups import UnjoinedGroups
+from twisted_kv.operations.hosts.arranger import Arranger
+from twisted_kv.operations.hosts.backup_process import take_backup
 from twisted_kv.replica.member import Member
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.factory import Failed, UserTable, fresh_random, make_controller
 from twisted_kv.server.options import PeerOptions, flags_of, parameters_of
+from twisted_kv.server.process.event_buffer import RecentEvents
+from twisted_kv.server.process.reactor_lag import ReactorLag
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
-from twisted_kv.server_process.event_buffer import RecentEvents
-from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.web.monitor import ServerMonitor

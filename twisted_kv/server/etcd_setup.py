@@ -6,16 +6,16 @@ from typing import Any
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
-from twisted_kv.access.client_cache import ClientCache
-from twisted_kv.access.control import AccessControl
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.etcd.members import MemberList, Registration, make_url
-from twisted_kv.etcd.server import EtcdServer
-from twisted_kv.scheduling.tasks import RunningTasks
+from twisted_kv.common.scheduling.tasks import RunningTasks
+from twisted_kv.listeners.access.client_cache import ClientCache
+from twisted_kv.listeners.access.control import AccessControl
+from twisted_kv.listeners.etcd.members import MemberList, Registration, make_url
+from twisted_kv.listeners.etcd.server import EtcdServer
 from twisted_kv.server.advertised_host import advertised_host
+from twisted_kv.server.process.open_files import connections_max
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server.server_clients import ServerClients
-from twisted_kv.server_process.open_files import connections_max
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.users import INTERNAL
 from twisted_kv.transport.endpoints import TLS_SERVERS, host_name_in, is_loopback

@@ -17,30 +17,35 @@ import msgspec
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.access.control import AccessControl
-from twisted_kv.access.refusals import RefusalCounters
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
+from twisted_kv.common.constants import (
+    HISTORY_BYTES_DEFAULT,
+    LOG_BYTES_MAX_DEFAULT,
+    SHARDS_DEFAULT,
+    VALUE_BYTES_DEFAULT,
+)
+from twisted_kv.common.memory.disk_space import DiskSpace
+from twisted_kv.common.memory.process_memory import HISTORY_DIVISOR, LOG_DIVISOR, ProcessMemory, check_resource_limits
 from twisted_kv.consensus.paxos.messages import MESSAGES as PAXOS_MESSAGES
 from twisted_kv.consensus.paxos.node import PaxosNode
 from twisted_kv.consensus.raft.messages import MESSAGES as RAFT_MESSAGES
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.settings import settings_for
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import HISTORY_BYTES_DEFAULT, LOG_BYTES_MAX_DEFAULT, SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
-from twisted_kv.credentials import load_security
 from twisted_kv.errors import BadRequest, StartRefused
 from twisted_kv.interfaces import Handler, INetwork, IStateMachine
-from twisted_kv.memory.disk_space import DiskSpace
-from twisted_kv.memory.process_memory import HISTORY_DIVISOR, LOG_DIVISOR, ProcessMemory, check_resource_limits
+from twisted_kv.listeners.access.control import AccessControl
+from twisted_kv.listeners.access.refusals import RefusalCounters
 from twisted_kv.replica.assembly import assemble_controller, assemble_group
 from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.handlers.history_limits import HistoryLimits
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.server_process.open_files import connections_max
-from twisted_kv.server_process.state_machine_events import event_logger
+from twisted_kv.server.process.open_files import connections_max
+from twisted_kv.server.process.state_machine_events import event_logger
+from twisted_kv.settings.credentials import load_security
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
@@ -100,7 +105,7 @@ def make_authenticator(
     access.users = users
     if settings.credentials is None:
         return None
-    from twisted_kv.access.broker import Authenticator
+    from twisted_kv.listeners.access.broker import Authenticator
     from twisted_kv.transport.tls import HOST_PREFIX
 
     security: Any = network.security

@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from twisted.python.failure import Failure
 
-from twisted_kv.cluster_status.member_status import group_activity, group_loads, group_machine, group_status
-from twisted_kv.cluster_status.unjoined_groups import UnjoinedAnnouncer
-from twisted_kv.memory.process_memory import ProcessMemory
+from twisted_kv.common.memory.process_memory import ProcessMemory
+from twisted_kv.listeners.script_api import ScriptFunction
+from twisted_kv.operations.cluster_status.member_status import group_activity, group_loads, group_machine, group_status
+from twisted_kv.operations.cluster_status.unjoined_groups import UnjoinedAnnouncer
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
-from twisted_kv.script_api import ScriptFunction
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.factory import UserTable, make_group_member
 from twisted_kv.server.options import ControllersOption, PeerOptions, flags_of, parameters_of
+from twisted_kv.server.process.event_buffer import RecentEvents
+from twisted_kv.server.process.reactor_lag import ReactorLag
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
-from twisted_kv.server_process.event_buffer import RecentEvents
-from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.transport.local_calls import LocalCalls
 

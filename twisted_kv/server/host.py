@@ -18,31 +18,31 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.credentials import Credentials, load_security
 from twisted_kv.errors import StartRefused
-from twisted_kv.hosts.gateway import HostGateway
-from twisted_kv.hosts.host_directory import HostDirectory
-from twisted_kv.hosts.host_options import host_settings
-from twisted_kv.hosts.host_start import HostStart
-from twisted_kv.hosts.processes import STOP_SECONDS, ChildProcesses
-from twisted_kv.hosts.supervisor import HostRecord, ServerAddresses, Supervisor
-from twisted_kv.hosts.tokens import JOIN_VARIABLE
+from twisted_kv.operations.hosts.gateway import HostGateway
+from twisted_kv.operations.hosts.host_directory import HostDirectory
+from twisted_kv.operations.hosts.host_options import host_settings
+from twisted_kv.operations.hosts.host_start import HostStart
+from twisted_kv.operations.hosts.processes import STOP_SECONDS, ChildProcesses
+from twisted_kv.operations.hosts.supervisor import HostRecord, ServerAddresses, Supervisor
+from twisted_kv.operations.hosts.tokens import JOIN_VARIABLE
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.factory import Failed, fresh_random
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
+from twisted_kv.server.process.reactor_lag import ReactorLag
 from twisted_kv.server.server import ListeningServer, ServerParts, close_in_order
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
 from twisted_kv.server.web_setup import make_web_server
-from twisted_kv.server_process.process_list import hide_argument
-from twisted_kv.server_process.reactor_lag import ReactorLag
+from twisted_kv.settings.credentials import Credentials, load_security
+from twisted_kv.settings.process_list import hide_argument
 from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.network import PBNetwork
 
 if TYPE_CHECKING:  # it needs the extra tls
-    from twisted_kv.hosts.certificates import HostCertificates
+    from twisted_kv.operations.hosts.certificates import HostCertificates
 
 PASSED_ON = (
     "log-bytes-max",
@@ -188,7 +188,7 @@ class HostServer:
             return
         security = None
         if self._start.will_use_tls():
-            from twisted_kv.hosts.certificates import TemporaryCertificate
+            from twisted_kv.operations.hosts.certificates import TemporaryCertificate
 
             security = TemporaryCertificate()
         web = make_web_server(self._settings.web, self._reactor, security)

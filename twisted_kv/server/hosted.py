@@ -1,6 +1,6 @@
 """A ``kv-controller`` or ``kv-group`` as a child of a host: ``python -m twisted_kv.server.hosted KIND DIR``.
 
-hosts/processes describes the pipes. DIR is unused, and only identifies the server in a process list.
+operations/hosts/processes describes the pipes. DIR is unused, and only identifies the server in a process list.
 """
 
 from __future__ import annotations
@@ -20,9 +20,11 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import LogEvent, LogLevel, globalLogBeginner
 from twisted.python.failure import Failure
 
-from twisted_kv.hosts.machine import ProcessCores
-from twisted_kv.hosts.memory_shares import claim_of
-from twisted_kv.hosts.processes import (
+from twisted_kv.common.memory.process_memory import ProcessMemory
+from twisted_kv.common.memory.request_memory import request_memory
+from twisted_kv.operations.hosts.machine import ProcessCores
+from twisted_kv.operations.hosts.memory_shares import claim_of
+from twisted_kv.operations.hosts.processes import (
     CHECK_SECONDS,
     CLAIM_PREFIX,
     CORES_PREFIX,
@@ -31,19 +33,17 @@ from twisted_kv.hosts.processes import (
     PROBLEM_PREFIX,
     REPORT_FD,
 )
-from twisted_kv.memory.process_memory import ProcessMemory
-from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.membership.removal import REMOVED, MemberRemoved
 from twisted_kv.replica.tasks.consistency_check import DataDiffers
 from twisted_kv.server.controller import controller_server
 from twisted_kv.server.group import group_server
+from twisted_kv.server.process.garbage import manage_memory
+from twisted_kv.server.process.json_log import format_event
+from twisted_kv.server.process.log_stream import without_blocking
+from twisted_kv.server.process.reactor_setup import prepare_reactor
+from twisted_kv.server.process.sd_notify import WATCHDOG_MESSAGES, Describe, SupervisorNotifier, one_line
 from twisted_kv.server.server import ListeningServer
 from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
-from twisted_kv.server_process.garbage import manage_memory
-from twisted_kv.server_process.json_log import format_event
-from twisted_kv.server_process.log_stream import without_blocking
-from twisted_kv.server_process.reactor_setup import prepare_reactor
-from twisted_kv.server_process.sd_notify import WATCHDOG_MESSAGES, Describe, SupervisorNotifier, one_line
 from twisted_kv.settings.server_settings import Kind, settings_from
 from twisted_kv.web.monitor import ServerMonitor
 

@@ -25,24 +25,29 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.cluster_status.member_status import controller_status, group_activity, group_loads, group_status
-from twisted_kv.cluster_status.unjoined_groups import UnjoinedGroups
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import Handler
+from twisted_kv.listeners.script_api import ScriptFunction
+from twisted_kv.operations.cluster_status.member_status import (
+    controller_status,
+    group_activity,
+    group_loads,
+    group_status,
+)
+from twisted_kv.operations.cluster_status.unjoined_groups import UnjoinedGroups
 from twisted_kv.replica.membership.fencing import Moment, refusal_of
 from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
-from twisted_kv.script_api import ScriptFunction
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.controller import make_arranger
 from twisted_kv.server.factory import UserTable, make_controller, make_group_member
 from twisted_kv.server.options import ServiceOptions, flags_of, parameters_of
+from twisted_kv.server.process.event_buffer import RecentEvents
+from twisted_kv.server.process.reactor_lag import ReactorLag
 from twisted_kv.server.server import ListeningServer, ServerParts
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
-from twisted_kv.server_process.event_buffer import RecentEvents
-from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer

@@ -15,7 +15,7 @@ from twisted.logger import ILogObserver
 from twisted.python import usage
 
 from twisted_kv._version import __version__, program_name
-from twisted_kv.server_process.json_log import JsonLogUnsupported, json_observer, text_observer
+from twisted_kv.server.process.json_log import JsonLogUnsupported, json_observer, text_observer
 from twisted_kv.settings.server_settings import BadSettings, Kind, Settings, options_of, settings_from
 from twisted_kv.storage.text_files import read_toml
 

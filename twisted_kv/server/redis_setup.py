@@ -11,20 +11,20 @@ from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred, succ
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
-from twisted_kv.access.client_cache import ClientCache
-from twisted_kv.access.control import AccessControl
 from twisted_kv.adapters.steady_clock import seconds_since_boot
-from twisted_kv.redis.connection import RedisFactory
-from twisted_kv.redis.execution.background import ListenerTasks
-from twisted_kv.redis.execution.group_clock import ASK_SECONDS, GroupClock
-from twisted_kv.redis.execution.listeners import ListenerAddress
-from twisted_kv.redis.execution.shared import SharedParts
-from twisted_kv.redis.state import RedisListener
-from twisted_kv.redis.store import RedisStore
+from twisted_kv.listeners.access.client_cache import ClientCache
+from twisted_kv.listeners.access.control import AccessControl
+from twisted_kv.listeners.redis.connection import RedisFactory
+from twisted_kv.listeners.redis.execution.background import ListenerTasks
+from twisted_kv.listeners.redis.execution.group_clock import ASK_SECONDS, GroupClock
+from twisted_kv.listeners.redis.execution.listeners import ListenerAddress
+from twisted_kv.listeners.redis.execution.shared import SharedParts
+from twisted_kv.listeners.redis.state import RedisListener
+from twisted_kv.listeners.redis.store import RedisStore
 from twisted_kv.server.advertised_host import advertised_host
+from twisted_kv.server.process.open_files import connections_max
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server.server_clients import ServerClients
-from twisted_kv.server_process.open_files import connections_max
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.users import INTERNAL
 from twisted_kv.transport.endpoints import bind_option, host_name_in

@@ -13,11 +13,11 @@ from typing import Any, Protocol
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.python.failure import Failure
 
-from twisted_kv.access.client_cache import IClosable
 from twisted_kv.interfaces import Handler
+from twisted_kv.listeners.access.client_cache import IClosable
+from twisted_kv.listeners.script_api import ScriptFunction
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.script_api import ScriptFunction
-from twisted_kv.server_process.directories import Directories
+from twisted_kv.server.process.directories import Directories
 from twisted_kv.state_machine.users import ANONYMOUS, OutdatedUsers, Users
 from twisted_kv.transport.dispatcher import Authenticate
 from twisted_kv.transport.listener import ListeningPort

@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from twisted_kv.access.client_cache import FunctionCache
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.errors import Unavailable
 from twisted_kv.interfaces import INetwork
+from twisted_kv.listeners.access.client_cache import FunctionCache
+from twisted_kv.listeners.script_api import controller_functions, group_functions
 from twisted_kv.replica.member import Member
-from twisted_kv.script_api import controller_functions, group_functions
 from twisted_kv.server import factory
 from twisted_kv.transport.endpoints import check_endpoint
 

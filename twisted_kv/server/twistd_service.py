@@ -24,11 +24,11 @@ from twisted.logger import ILogObserver, Logger
 from twisted.python.failure import Failure
 
 from twisted_kv._version import __version__
+from twisted_kv.common.memory.process_memory import ProcessMemory
 from twisted_kv.errors import StartRefused
-from twisted_kv.memory.process_memory import ProcessMemory
+from twisted_kv.server.process.log_stream import drain_all, without_blocking
+from twisted_kv.server.process.sd_notify import SupervisorNotifier, notifier_from
 from twisted_kv.server.server import IRunnable
-from twisted_kv.server_process.log_stream import drain_all, without_blocking
-from twisted_kv.server_process.sd_notify import SupervisorNotifier, notifier_from
 
 STOP_SECONDS = 8.0
 """The time limit for stopping. The process must exit within 10 s of SIGTERM."""

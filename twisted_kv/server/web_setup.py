@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
-from twisted_kv.access.client_cache import FunctionCache, IClosable
-from twisted_kv.access.control import AccessControl
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.errors import StartRefused
-from twisted_kv.hosts.host_admin import HostAdmin
-from twisted_kv.hosts.messages import Overview
-from twisted_kv.hosts.processes import ChildProcesses
-from twisted_kv.hosts.supervisor import Supervisor
 from twisted_kv.interfaces import LeaderCall
+from twisted_kv.listeners.access.client_cache import FunctionCache, IClosable
+from twisted_kv.listeners.access.control import AccessControl
+from twisted_kv.operations.hosts.host_admin import HostAdmin
+from twisted_kv.operations.hosts.messages import Overview
+from twisted_kv.operations.hosts.processes import ChildProcesses
+from twisted_kv.operations.hosts.supervisor import Supervisor
 from twisted_kv.replica.member import Member
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
+from twisted_kv.server.process.reactor_lag import ReactorLag
 from twisted_kv.server.server import close_in_order
 from twisted_kv.server.server_clients import ServerClients
-from twisted_kv.server_process.reactor_lag import ReactorLag
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.status import ShardStats

@@ -15,9 +15,9 @@ from typing import Final
 
 import msgspec
 
-from twisted_kv.constants import KIB
-from twisted_kv.credentials import Credentials, with_source
+from twisted_kv.common.constants import KIB
 from twisted_kv.errors import BadRequest
+from twisted_kv.settings.credentials import Credentials, with_source
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.storage.text_files import decode_text, read_toml
 

@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Final, NamedTuple, Self
 
-from twisted_kv.constants import CONTROLLERS_VARIABLE, NODE_ENDPOINT, TLS_NODE_ENDPOINT
-from twisted_kv.credentials import Credentials
+from twisted_kv.common.constants import CONTROLLERS_VARIABLE, NODE_ENDPOINT, TLS_NODE_ENDPOINT
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.settings.client_environment import read_credentials_file, read_secret, with_secret_file
+from twisted_kv.settings.credentials import Credentials
 from twisted_kv.settings.default_store import find_test_stores
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.transport.endpoints import Endpoints, split_list

@@ -1,12 +1,12 @@
-"""Reads the addresses and the administrator's certificate from a host's directory (hosts/host_directory)."""
+"""Reads the addresses and the administrator's certificate from a host's directory (operations/hosts/host_directory)."""
 
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from twisted_kv.credentials import Credentials
 from twisted_kv.errors import BadRequest
+from twisted_kv.settings.credentials import Credentials
 from twisted_kv.state_machine.hosts import HostRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.storage.home_paths import expand_home

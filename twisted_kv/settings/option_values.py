@@ -15,10 +15,10 @@ from typing import Any, Final
 
 from twisted.internet.endpoints import quoteStringArgument
 
-from twisted_kv.constants import (
+from twisted_kv.common.constants import (
     MIB,
 )
-from twisted_kv.memory.process_memory import LIMIT_BYTES_MIN
+from twisted_kv.common.memory.process_memory import LIMIT_BYTES_MIN
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.storage.path_checks import is_file
 from twisted_kv.transport.endpoints import (

@@ -13,8 +13,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, Literal
 
-from twisted_kv.consensus.paxos.ballots import NODES_MAX
-from twisted_kv.constants import (
+from twisted_kv.common.constants import (
     CONNECTIONS_DEFAULT_MAX,
     CONNECTIONS_DEFAULT_MIN,
     HISTORY_BYTES_DEFAULT,
@@ -29,7 +28,8 @@ from twisted_kv.constants import (
     VALUE_BYTES_CEILING,
     VALUE_BYTES_DEFAULT,
 )
-from twisted_kv.credentials import Credentials
+from twisted_kv.consensus.paxos.ballots import NODES_MAX
+from twisted_kv.settings.credentials import Credentials
 from twisted_kv.settings.option_values import (
     number,
     one_of,
@@ -198,7 +198,7 @@ def settings_from(kind: Kind, given: Mapping[str, Any], config: Mapping[str, Any
 
 
 def _check_together(settings: Settings) -> None:
-    if settings.kind == "host":  # the other checks depend on its directory (hosts/host_start)
+    if settings.kind == "host":  # the other checks depend on its directory (operations/hosts/host_start)
         if settings.join_token and settings.join_file:
             raise BadSettings("--join and --join-file exclude each other: give the token in one way")
         return

@@ -13,8 +13,8 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from twisted_kv.codec import Codec, Malformed
-from twisted_kv.constants import MIB
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import MIB
 from twisted_kv.state_machine.commands import ErrorOutcome, Operation
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX

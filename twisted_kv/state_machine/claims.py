@@ -19,7 +19,7 @@ from typing import Final, cast
 
 import msgspec
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine.members import Members, Membership
 
 CLAIM_SPACE: Final = "claim"  # gid.joined → identity

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from twisted_kv.codec import Codec, Malformed
-from twisted_kv.constants import COMMAND_BYTES_MAX, SHARDS_MAX
-from twisted_kv.entry import Entry as Entry
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import COMMAND_BYTES_MAX, SHARDS_MAX
+from twisted_kv.common.entry import Entry as Entry
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.fragments import Fragment

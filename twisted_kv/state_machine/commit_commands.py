@@ -12,8 +12,8 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from twisted_kv.codec import Codec
-from twisted_kv.constants import COMMAND_BYTES_MAX, KIB, SHARDS_MAX
+from twisted_kv.common.codec import Codec
+from twisted_kv.common.constants import COMMAND_BYTES_MAX, KIB, SHARDS_MAX
 from twisted_kv.state_machine.outcomes import Done, ErrorOutcome
 
 BATCH_STEPS_MAX: Final = 10_000

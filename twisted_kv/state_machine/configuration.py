@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from twisted_kv.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
+from twisted_kv.common.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.state_machine.key_shards import shard_of as shard_of
 
 NO_GROUP = 0

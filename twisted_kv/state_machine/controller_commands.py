@@ -6,8 +6,8 @@ from typing import Annotated
 
 import msgspec
 
-from twisted_kv.codec import Codec
-from twisted_kv.constants import COMMAND_BYTES_MAX, SHARDS_MAX
+from twisted_kv.common.codec import Codec
+from twisted_kv.common.constants import COMMAND_BYTES_MAX, SHARDS_MAX
 from twisted_kv.state_machine.claims import GroupVoters
 from twisted_kv.state_machine.commands import RaiseLevel, SetMembers
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
@@ -308,7 +308,7 @@ class QueryConfiguration(msgspec.Struct, frozen=True, array_like=True, tag="q"):
             another change.
         identity, epoch: the identity and epoch of the sender's group (state_machine/members). A long poll ends if the
             controllers do not know the voters of this epoch.
-        capacity_bytes, needs: the group's capacity (memory/group_room), and each shard with its size in KiB.
+        capacity_bytes, needs: the group's capacity (common/memory/group_room), and each shard with its size in KiB.
         level: the group's feature level.
         leader: the peer endpoint of the sender, which leads its group, and its position among the members by node.
     """

@@ -15,7 +15,7 @@ import zlib
 from hashlib import sha256
 from typing import Final
 
-from twisted_kv.constants import KIB
+from twisted_kv.common.constants import KIB
 
 EDITED_BYTES_MAX: Final = 32 * KIB
 """The size limit for the old and the new value, which is DEFLATE's window size."""

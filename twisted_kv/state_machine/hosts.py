@@ -12,8 +12,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from twisted_kv.codec import Malformed
-from twisted_kv.constants import BALANCE_SECONDS_DEFAULT, HOST_PORT_DEFAULT, REPLACE_SECONDS_DEFAULT
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import BALANCE_SECONDS_DEFAULT, HOST_PORT_DEFAULT, REPLACE_SECONDS_DEFAULT
 
 HEADER_SPACE: Final = "hosts"  # "header" → HostsHeader
 HOST_SPACE: Final = "host"  # id → HostRow
@@ -158,7 +158,7 @@ class BackupSettings(msgspec.Struct, frozen=True):
     """Where and how often the cluster takes backups.
 
     Attributes:
-        target: the path of a directory, or a URL without secrets (admin/backup_targets).
+        target: the path of a directory, or a URL without secrets (operations/admin/backup_targets).
         keep: the number of recent backups to keep.
         since: when the target was chosen, in seconds since 1970.
     """

@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from twisted_kv.constants import REDIS_PAGE_MARK
+from twisted_kv.common.constants import REDIS_PAGE_MARK
 
 _LEVEL: Final = re.compile(f"[^{REDIS_PAGE_MARK}][^/:{REDIS_PAGE_MARK}]*[/:]")
 _NAMED: Final = re.compile(r"(?:\{(?:etcd|redis):|((?:queue|lock|semaphore|election|once)/)\{)[^}]*")

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.errors import Reason
 
 RECOVERIES_SPACE: Final = "members"

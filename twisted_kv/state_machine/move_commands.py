@@ -6,7 +6,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.state_machine.configuration import NO_GROUP, ShardOwner
 from twisted_kv.state_machine.rows import BEGINNING, Cursor
 from twisted_kv.state_machine.runs import Run

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
-from twisted_kv.constants import KEY_BYTES_MAX
+from twisted_kv.common.constants import KEY_BYTES_MAX
 from twisted_kv.state_machine.edits import apply_edit
 from twisted_kv.state_machine.feature_level import BULK_LEVEL, CROSS_SHARD_LEVEL, EDITS_LEVEL, JOBS_LEVEL
 from twisted_kv.state_machine.outcomes import Done, ErrorOutcome, Outcome

@@ -12,13 +12,13 @@ from typing import Final
 
 import msgspec
 
-from twisted_kv.constants import REDIS_PAGE_MARK
+from twisted_kv.common.constants import REDIS_PAGE_MARK
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.quotas import Quota
 
 NO_QUOTA: Final = 0
 RESTORE_MARKS: Final = "unfinished-restore/"
-"""While a restore runs, each group has a key with this prefix (admin/restore_marks)."""
+"""While a restore runs, each group has a key with this prefix (operations/admin/restore_marks)."""
 PROTECTED_PREFIXES: Final = (
     *[f"{kind}/{{" for kind in ("lock", "semaphore", "election", "once", "queue")],
     *[f"{{redis:{name}}}" for name in ("channels", "listeners", "paged", "waiting")],

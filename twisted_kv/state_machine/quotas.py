@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from twisted_kv.constants import SHARDS_MAX
+from twisted_kv.common.constants import SHARDS_MAX
 
 QUOTAS_MAX: Final = 256
 MEMORY_MIN: Final = 1024

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 
 REVISION_MAX: Final = 1 << 62
 REVISION_GAP: Final = 1 << 40

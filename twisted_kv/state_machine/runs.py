@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 from zlib_ng.zlib_ng import crc32
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine.packed_records import unpack
 from twisted_kv.state_machine.rows import BATCH_BYTES, KEY_SPACE, Batch
 

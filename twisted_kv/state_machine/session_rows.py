@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.state_machine.commands import Done, ErrorOutcome
 
 Result = tuple[int, Done | ErrorOutcome]

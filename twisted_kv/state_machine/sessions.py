@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from twisted_kv.codec import Malformed
-from twisted_kv.constants import SESSION_RESULT_BYTES_MAX, SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import SESSION_RESULT_BYTES_MAX, SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired, Operation, Outcome
 from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.operations import LEVELS

@@ -22,7 +22,7 @@ from itertools import chain, islice
 from operator import is_
 from typing import Any, Final
 
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
 from twisted_kv.state_machine.rows import SORTED_AT_ONCE, sorted_run
 
 type Work[T] = Generator[int, None, T]

@@ -15,8 +15,8 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from twisted_kv.codec import Codec, Malformed
-from twisted_kv.constants import COMMAND_BYTES_MAX, MIB, VALUE_BYTES_CEILING
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import COMMAND_BYTES_MAX, MIB, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import Operation
 from twisted_kv.state_machine.feature_level import CROSS_SHARD_LEVEL, LARGE_LEVEL

@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from twisted_kv.constants import MIB, VALUE_BYTES_CEILING
+from twisted_kv.common.constants import MIB, VALUE_BYTES_CEILING
 from twisted_kv.errors import KVError, NotAuthorized, Unavailable
 from twisted_kv.state_machine.quotas import Quota
 

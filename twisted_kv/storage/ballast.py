@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import os
 
-from twisted_kv.constants import KIB
+from twisted_kv.common.constants import KIB
 from twisted_kv.storage.errors import is_disk_full
 
 

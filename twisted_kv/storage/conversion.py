@@ -24,7 +24,7 @@ from typing import Any, BinaryIO, Final
 import msgspec
 from twisted.logger import Logger
 
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.errors import StartRefused
 from twisted_kv.state_machine.feature_level import LEVEL_ROW, LEVEL_SPACE

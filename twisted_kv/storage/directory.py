@@ -22,11 +22,11 @@ from typing import Final
 
 from twisted.logger import Logger
 
+from twisted_kv.common.constants import KIB, MIB
+from twisted_kv.common.memory.disk_space import DiskReading
 from twisted_kv.consensus.types import Position
-from twisted_kv.constants import KIB, MIB
 from twisted_kv.errors import MOVE_AWAY_ADVICE, REPLACE_DIRECTORY_ADVICE, StartRefused
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.memory.disk_space import DiskReading
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
 from twisted_kv.storage.ballast import Ballast
 from twisted_kv.storage.conversion import convert_directory, enable_shrinking

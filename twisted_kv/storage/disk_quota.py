@@ -17,7 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
 
-from twisted_kv.constants import MIB
+from twisted_kv.common.constants import MIB
 
 PROBE_BYTES: Final = 4 * MIB
 """A write that fails for a quota leaves less space than this, even if the file system has released some since."""

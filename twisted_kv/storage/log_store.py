@@ -13,9 +13,9 @@ import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from twisted_kv.codec import Codec, Malformed
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import MIB
 from twisted_kv.consensus.types import Entry, HardState, Position, Ready, Restored
-from twisted_kv.constants import MIB
 from twisted_kv.storage.schema import LOG, checksum
 from twisted_kv.storage.sqlite_file import SqliteFile, Statement, check_pages, damaged, insertions, reading
 

@@ -20,7 +20,7 @@ from mmap import ACCESS_READ, mmap
 from typing import Any, Final, Literal
 from urllib.parse import quote
 
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
 from twisted_kv.errors import MOVE_AWAY_ADVICE, REPLACE_DIRECTORY_ADVICE, StartRefused
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.storage import wal

@@ -13,7 +13,7 @@ import tomllib
 import unicodedata
 from typing import Any, BinaryIO, Final
 
-from twisted_kv.constants import MIB
+from twisted_kv.common.constants import MIB
 from twisted_kv.storage.home_paths import expand_home
 
 TOML_BYTES_MAX: Final = MIB

@@ -30,11 +30,11 @@ from twisted.python.failure import Failure
 from twisted.spread import banana, pb
 from zope.interface import classImplements
 
-from twisted_kv.constants import MIB, WIRE_PART_BYTES
+from twisted_kv.common.constants import MIB, WIRE_PART_BYTES
+from twisted_kv.common.memory.request_memory import request_memory
+from twisted_kv.common.scheduling.twisted_internals import FastDeferred, early_writer, shorten_tls_reads
 from twisted_kv.errors import BadRequest, KVError, Overloaded, ValueTooLarge, WrongType
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.memory.request_memory import request_memory
-from twisted_kv.scheduling.twisted_internals import FastDeferred, early_writer, shorten_tls_reads
 from twisted_kv.transport import fast_codec
 from twisted_kv.transport.banana import Budget, Decoder, Expression, ProtocolViolation, encode
 from twisted_kv.transport.chunks import PING

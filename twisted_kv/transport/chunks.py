@@ -28,9 +28,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, fail
 
-from twisted_kv.constants import MIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
+from twisted_kv.common.constants import MIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
+from twisted_kv.common.memory.request_memory import request_memory
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Overloaded
-from twisted_kv.memory.request_memory import request_memory
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IReactorTime

@@ -32,18 +32,18 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.spread import pb
 
-from twisted_kv.constants import (
+from twisted_kv.common.constants import (
     CALL_TIMEOUT_SECONDS,
     LEADER_CHANGE_POLL_SECONDS,
     OUTBOX_BYTES_MAX,
     WIRE_BODY_BYTES_MAX,
 )
+from twisted_kv.common.scheduling.backoff import FAILED_SERVER
+from twisted_kv.common.scheduling.budget import CallBudget
+from twisted_kv.common.scheduling.deadlines import Deadlines
+from twisted_kv.common.scheduling.tasks import ROUNDING_SECONDS, CancelledUnsent, Occurrence, Timer
 from twisted_kv.errors import KVError, NotAuthorized, Reason
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
-from twisted_kv.scheduling.backoff import FAILED_SERVER
-from twisted_kv.scheduling.budget import CallBudget
-from twisted_kv.scheduling.deadlines import Deadlines
-from twisted_kv.scheduling.tasks import ROUNDING_SECONDS, CancelledUnsent, Occurrence, Timer
 from twisted_kv.transport import chunks
 from twisted_kv.transport.broker import LimitedBroker
 from twisted_kv.transport.chunks import FORGET, PING, TRANSFER_IDLE_SECONDS, WHOLE

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 from twisted.internet.defer import Deferred
 from twisted.spread import pb
 
+from twisted_kv.common.scheduling.callers import Caller
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, OutcomeUnknown, Reason, WrongType
 from twisted_kv.interfaces import Handler
-from twisted_kv.scheduling.callers import Caller
 from twisted_kv.transport import chunks
 from twisted_kv.transport.chunks import Answers, MemoryBudget, Uploads, UploadSlots
 from twisted_kv.transport.jelly import Jelly, PlainValue, from_jelly, to_jelly

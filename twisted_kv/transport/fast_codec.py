@@ -10,7 +10,7 @@ import re
 from functools import cache
 from typing import Any, Final
 
-from twisted_kv.constants import WIRE_PART_BYTES
+from twisted_kv.common.constants import WIRE_PART_BYTES
 from twisted_kv.transport.banana import INT, LIST, STRING, VOCABULARY, Budget, encode, token
 
 ITEMS: Final = 10

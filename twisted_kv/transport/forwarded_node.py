@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.transport.protocol import ANSWERS
 

@@ -13,8 +13,8 @@ from twisted.internet.error import ConnectingCancelledError, ConnectionRefusedEr
 from twisted.python.failure import Failure
 from twisted.spread import pb
 
-from twisted_kv.constants import CONNECTION_REFUSED, PING_AFTER_SECONDS, PING_SECONDS
-from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.common.constants import CONNECTION_REFUSED, PING_AFTER_SECONDS, PING_SECONDS
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.transport.broker import LIMITS, LimitedBroker
 from twisted_kv.transport.jelly import PlainOnly
 

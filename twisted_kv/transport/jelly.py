@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from twisted.spread.jelly import SecurityOptions
 
-from twisted_kv.constants import KIB
+from twisted_kv.common.constants import KIB
 from twisted_kv.errors import BadRequest, ValueTooLarge, WrongType
 from twisted_kv.transport.banana import EncodedList
 from twisted_kv.transport.rate_limited_log import short_name

@@ -26,9 +26,9 @@ from twisted.logger import Logger
 from twisted.protocols.policies import WrappingFactory
 from twisted.spread import pb
 
-from twisted_kv.constants import CONNECTIONS_DEFAULT_MIN
-from twisted_kv.scheduling.tasks import Occurrence, Timer
-from twisted_kv.scheduling.waiting import gather
+from twisted_kv.common.constants import CONNECTIONS_DEFAULT_MIN
+from twisted_kv.common.scheduling.tasks import Occurrence, Timer
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.transport.broker import LIMITS, LimitedBroker, Limits, Unread
 from twisted_kv.transport.dispatcher import ConnectionRoot, Dispatcher
 from twisted_kv.transport.jelly import PlainOnly

@@ -11,9 +11,9 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.common.scheduling.callers import Caller
+from twisted_kv.common.scheduling.twisted_internals import FastDeferred
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, connections_of
-from twisted_kv.scheduling.callers import Caller
-from twisted_kv.scheduling.twisted_internals import FastDeferred
 
 
 class LocalCalls:

@@ -16,9 +16,9 @@ from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred, fail
 
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, IConnections, NotSent, Random
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.transport.connection import TIMEOUTS, Connection
 from twisted_kv.transport.dispatcher import Authenticate, Dispatcher, PlainFunction
 from twisted_kv.transport.endpoints import IServerTls, ITlsClient, client_endpoint, server_endpoint

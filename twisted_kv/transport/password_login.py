@@ -20,8 +20,8 @@ from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
+from twisted_kv.common.scheduling.backoff import REJECTED_PASSWORD
 from twisted_kv.errors import KVError, NotAuthorized, Unavailable
-from twisted_kv.scheduling.backoff import REJECTED_PASSWORD
 from twisted_kv.transport import scram
 
 LOGIN: Final = "login"  # user, nonce, channel binding flag (default: UNBOUND) → nonce, salt, cost

@@ -14,7 +14,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from twisted_kv.constants import KIB
+from twisted_kv.common.constants import KIB
 from twisted_kv.transport.broker import LIMITS
 
 POLLS_MAX: Final = LIMITS.calls_max // 2

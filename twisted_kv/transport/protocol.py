@@ -9,7 +9,7 @@ Every verb takes one message and returns one. Expected refusals (``NotLeading``,
 
 Requests name their cluster, and requests between members also name their group or directory, so a request that reaches
 the wrong server has no effect. A server that has authenticated a client overwrites the ``caller`` field, so no client
-can act as another user. A server with certificates also enforces who may call each verb (access/roles).
+can act as another user. A server with certificates also enforces who may call each verb (listeners/access/roles).
 
 Called by members, and by servers that are waiting to be added:
 
@@ -84,9 +84,14 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from twisted_kv.codec import Codec
-from twisted_kv.constants import CONFIGURATION_POLL_SECONDS, LOCK_POLL_SECONDS, WATCH_POLL_SECONDS, WIRE_BODY_BYTES_MAX
-from twisted_kv.memory.group_room import KEY_BYTES, GroupRoom
+from twisted_kv.common.codec import Codec
+from twisted_kv.common.constants import (
+    CONFIGURATION_POLL_SECONDS,
+    LOCK_POLL_SECONDS,
+    WATCH_POLL_SECONDS,
+    WIRE_BODY_BYTES_MAX,
+)
+from twisted_kv.common.memory.group_room import KEY_BYTES, GroupRoom
 from twisted_kv.state_machine.commands import (
     ChangesPage,
     Done,
@@ -415,7 +420,7 @@ class PeerStep(msgspec.Struct, frozen=True, array_like=True):
         capacity_bytes, limit_bytes, demanded_bytes: the sender's memory figures (replica/group_memory), or 0 if
             unknown.
         applied: the index that the sender has applied, or None if unknown.
-        disk_spare_bytes: the sender's disk space for new data (memory/disk_space), or None if unknown.
+        disk_spare_bytes: the sender's disk space for new data (common/memory/disk_space), or None if unknown.
     """
 
     gid: int

@@ -36,7 +36,7 @@ from twisted.python.failure import Failure
 from twisted.python.threadpool import ThreadPool
 from zope.interface import implementer
 
-from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.common.scheduling.tasks import Timer
 
 LATE_SECONDS: Final = 0.5
 """A lookup that takes longer than this is late, and the previously found addresses are used in the meantime."""

@@ -1,9 +1,9 @@
 """TLS for both ends of a connection, and the identity that a certificate names.
 
 TLS 1.2 or newer is required. A server's certificate must be issued by a trusted CA, and must name the host that was
-dialed. A client may present no certificate and log in instead (access/control), but any certificate that it presents
-must be issued by a trusted CA. Each connection uses the current files, so certificates can be renewed without a
-restart. The certificates of a removed host are rejected in both directions (hosts/certificates).
+dialed. A client may present no certificate and log in instead (listeners/access/control), but any certificate that it
+presents must be issued by a trusted CA. Each connection uses the current files, so certificates can be renewed without
+a restart. The certificates of a removed host are rejected in both directions (operations/hosts/certificates).
 
 This module needs pyOpenSSL and service-identity, from the ``tls`` extra.
 """

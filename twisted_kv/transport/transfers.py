@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
-from twisted_kv.constants import KIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
+from twisted_kv.common.constants import KIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError, Overloaded
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport import chunks

@@ -13,13 +13,13 @@ from twisted.internet.defer import CancelledError, Deferred, DeferredLock
 from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
 
-from twisted_kv.cluster_status.activity import Activity, collect_activity, slow_requests
-from twisted_kv.cluster_status.collector import StatusCollector
-from twisted_kv.cluster_status.poll import StatusSample, poll_status
-from twisted_kv.cluster_status.query import IPlainNetwork, query_all
-from twisted_kv.cluster_status.report import NO_REPORT, ClusterReport, representative_member
 from twisted_kv.errors import CommandRefused, KVError
-from twisted_kv.hosts.messages import Overview
+from twisted_kv.operations.cluster_status.activity import Activity, collect_activity, slow_requests
+from twisted_kv.operations.cluster_status.collector import StatusCollector
+from twisted_kv.operations.cluster_status.poll import StatusSample, poll_status
+from twisted_kv.operations.cluster_status.query import IPlainNetwork, query_all
+from twisted_kv.operations.cluster_status.report import NO_REPORT, ClusterReport, representative_member
+from twisted_kv.operations.hosts.messages import Overview
 from twisted_kv.web.console_state import Parts, placement_part, state_parts
 from twisted_kv.web.request_rates import request_rates
 from twisted_kv.web.timeline import Timeline

@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 
 from twisted_kv.client.admin_arguments import leave_command, move_command
-from twisted_kv.cluster_status.change_plan import change_warnings, plan_change, plan_lines, with_warnings
-from twisted_kv.cluster_status.report import ClusterReport
-from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines, server_warnings
 from twisted_kv.errors import BadRequest, WrongType
-from twisted_kv.hosts.messages import Overview
+from twisted_kv.operations.cluster_status.change_plan import change_warnings, plan_change, plan_lines, with_warnings
+from twisted_kv.operations.cluster_status.report import ClusterReport
+from twisted_kv.operations.cluster_status.server_plan import plan_servers, server_plan_lines, server_warnings
+from twisted_kv.operations.hosts.messages import Overview
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import Leave, Move
 from twisted_kv.state_machine.members import MembersReport, ServerChange

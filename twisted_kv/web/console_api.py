@@ -16,14 +16,14 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.web.server import Request
 
-from twisted_kv.access.control import Login
-from twisted_kv.cluster_status.activity import Activity, visible_to
-from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, Overloaded
+from twisted_kv.listeners.access.control import Login
+from twisted_kv.listeners.restricted_http import HttpAnswer, Page, header_text
+from twisted_kv.operations.cluster_status.activity import Activity, visible_to
+from twisted_kv.operations.cluster_status.report import ClusterReport
 from twisted_kv.web.console_actions import ControllerFunctions, list_servers, make_change, plan
 from twisted_kv.web.console_auth import ConsoleAuth
 from twisted_kv.web.console_keys import KeyFunctions, change_job, read_failed_jobs, read_keys, read_queues, read_value
-from twisted_kv.web.restricted_http import HttpAnswer, Page, header_text
 
 JSON: Final = b"application/json"
 HEADER: Final = "x-twisted-kv"

@@ -14,8 +14,8 @@ import secrets
 from collections import Counter, OrderedDict
 from typing import Any, Final
 
-from twisted_kv.access.control import LOGIN_FAILED, AccessControl, Login
 from twisted_kv.errors import NotAuthorized
+from twisted_kv.listeners.access.control import LOGIN_FAILED, AccessControl, Login
 from twisted_kv.state_machine.users import ANONYMOUS, USER_PREFIX
 
 SESSIONS_MAX: Final = 100

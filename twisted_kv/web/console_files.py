@@ -10,9 +10,9 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.web.resource import Resource
 from twisted.web.server import Request
 
+from twisted_kv.listeners.restricted_http import NOT_FOUND, HttpAnswer, Page, PageResource, header_text
 from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.console_auth import is_address_or_localhost
-from twisted_kv.web.restricted_http import NOT_FOUND, HttpAnswer, Page, PageResource, header_text
 from twisted_kv.web.server_sent_events import EventStream
 
 INDEX: Final = "index.html"

@@ -18,8 +18,8 @@ from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.calls.transactions import queue_prefix
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.coordination.stored_queue import count_queues
-from twisted_kv.constants import MIB
-from twisted_kv.entry import Entry
+from twisted_kv.common.constants import MIB
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import BadRequest, NotAuthorized
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.rows import Value

@@ -11,14 +11,14 @@ from typing import Any, Final
 
 import msgspec
 
-from twisted_kv.cluster_status.group_count import group_count_lines
-from twisted_kv.cluster_status.hosts import dead_hosts, host_cells, host_of
-from twisted_kv.cluster_status.memory import fill_of, fullest_member
-from twisted_kv.cluster_status.poll import StatusSample
-from twisted_kv.cluster_status.problems import Problem, ProblemKind, Severity, problems
-from twisted_kv.cluster_status.quotas import quota_figures, quota_warning
-from twisted_kv.cluster_status.redundancy import survival_text, survived_texts
-from twisted_kv.cluster_status.report import (
+from twisted_kv.operations.cluster_status.group_count import group_count_lines
+from twisted_kv.operations.cluster_status.hosts import dead_hosts, host_cells, host_of
+from twisted_kv.operations.cluster_status.memory import fill_of, fullest_member
+from twisted_kv.operations.cluster_status.poll import StatusSample
+from twisted_kv.operations.cluster_status.problems import Problem, ProblemKind, Severity, problems
+from twisted_kv.operations.cluster_status.quotas import quota_figures, quota_warning
+from twisted_kv.operations.cluster_status.redundancy import survival_text, survived_texts
+from twisted_kv.operations.cluster_status.report import (
     ClusterReport,
     GroupName,
     HostReport,
@@ -29,10 +29,10 @@ from twisted_kv.cluster_status.report import (
     representative_member,
     to_plain,
 )
-from twisted_kv.cluster_status.scheduled_backups import backup_lines
-from twisted_kv.cluster_status.top import group_line
-from twisted_kv.hosts.messages import Overview
-from twisted_kv.hosts.overview import judge
+from twisted_kv.operations.cluster_status.scheduled_backups import backup_lines
+from twisted_kv.operations.cluster_status.top import group_line
+from twisted_kv.operations.hosts.messages import Overview
+from twisted_kv.operations.hosts.overview import judge
 from twisted_kv.state_machine.members import PAIR
 
 _GROUP_TROUBLES: Final = (

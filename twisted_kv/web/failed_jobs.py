@@ -16,7 +16,7 @@ from twisted_kv.client.calls.new_jobs import id_key
 from twisted_kv.client.calls.transactions import Delete, Is, queue_prefix
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.coordination.stored_jobs import FailedJob, StoredJobs, failed_keys
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import BadRequest, KeyTooLong, NotAuthorized
 from twisted_kv.state_machine.keys.job_names import id_of
 from twisted_kv.state_machine.keys.job_partitions import (

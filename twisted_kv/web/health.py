@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from twisted_kv.cluster_status.report import MemberStatus, from_plain
+from twisted_kv.common.constants import BEHIND_ENTRIES_MAX
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import BEHIND_ENTRIES_MAX
+from twisted_kv.operations.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.web.peer_probes import Probes
 from twisted_kv.web.server_view import MemberView, ServerView

@@ -17,12 +17,12 @@ from typing import Final, NamedTuple
 import twisted
 from twisted_kv._version import __version__
 from twisted_kv.client.coordination.stored_jobs import JOB_STATES
-from twisted_kv.cluster_status.redundancy import count_ready_spares
-from twisted_kv.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.consensus.types import NOBODY, Role
-from twisted_kv.hosts.messages import Overview
-from twisted_kv.hosts.overview import judge
-from twisted_kv.placement.layout import Action
+from twisted_kv.operations.cluster_status.redundancy import count_ready_spares
+from twisted_kv.operations.cluster_status.report import MemberStatus, from_plain
+from twisted_kv.operations.hosts.messages import Overview
+from twisted_kv.operations.hosts.overview import judge
+from twisted_kv.operations.placement.layout import Action
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.stats import Histogram, Stats
 from twisted_kv.state_machine.commands import ErrorOutcome, Expired, WrongGroup

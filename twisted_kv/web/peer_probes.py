@@ -11,9 +11,9 @@ from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
+from twisted_kv.common.scheduling.tasks import Periodic, RunningTasks
 from twisted_kv.interfaces import INetwork
 from twisted_kv.replica.stats import ITERATION_SECONDS, LONG_SECONDS, Histogram
-from twisted_kv.scheduling.tasks import Periodic, RunningTasks
 from twisted_kv.transport.protocol import WHO, WHO_REQUEST, Who
 
 PROBE_SECONDS: Final = 5.0

@@ -17,8 +17,9 @@ from twisted.logger import Logger
 from twisted.web.server import Request
 
 from twisted_kv._version import __version__
-from twisted_kv.cluster_status.activity import Activity
-from twisted_kv.cluster_status.report import NO_REPORT, ClusterReport
+from twisted_kv.listeners.restricted_http import HttpAnswer, Page, Root, make_factory
+from twisted_kv.operations.cluster_status.activity import Activity
+from twisted_kv.operations.cluster_status.report import NO_REPORT, ClusterReport
 from twisted_kv.transport.endpoints import IServerTls, bind_option
 from twisted_kv.web.cluster_watch import ClusterWatch
 from twisted_kv.web.console_actions import ControllerFunctions
@@ -29,7 +30,6 @@ from twisted_kv.web.console_keys import KeyFunctions
 from twisted_kv.web.exposition import CONTENT_TYPE, Exposition, merge_texts
 from twisted_kv.web.health import Check, all_passed
 from twisted_kv.web.monitor import ServerMonitor
-from twisted_kv.web.restricted_http import HttpAnswer, Page, Root, make_factory
 from twisted_kv.web.server_view import ServerView
 
 INDEX: Final = b"""twisted-kv

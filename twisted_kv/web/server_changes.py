@@ -15,11 +15,11 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.admin.group_servers import GroupServers, open_group
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.interfaces import INetwork, LeaderCall
-from twisted_kv.scheduling.tasks import RunningTasks
+from twisted_kv.operations.admin.group_servers import GroupServers, open_group
 from twisted_kv.state_machine.members import MembersReport, ServerChange
 
 TIMEOUT_SECONDS: Final = 5.0

@@ -15,9 +15,9 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request
 from zope.interface import implementer
 
-from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.common.scheduling.tasks import Timer
+from twisted_kv.listeners.restricted_http import NOT_FOUND, HttpAnswer, PageResource
 from twisted_kv.web.cluster_watch import ClusterWatch
-from twisted_kv.web.restricted_http import NOT_FOUND, HttpAnswer, PageResource
 
 WATCHERS_MAX: Final = 32
 """Browsers beyond this limit are refused."""

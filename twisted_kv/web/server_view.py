@@ -13,7 +13,7 @@ from typing import Protocol
 
 from twisted.internet.defer import Deferred
 
-from twisted_kv.hosts.messages import Overview
+from twisted_kv.operations.hosts.messages import Overview
 from twisted_kv.replica.member import Member
 from twisted_kv.state_machine.shards.status import ShardStats
 from twisted_kv.transport.listener import ListeningPort
@@ -22,7 +22,7 @@ from twisted_kv.web.queue_counts import QueueCounts
 
 
 class IRedisListener(Protocol):
-    """The listener of ``--redis`` (redis/state)."""
+    """The listener of ``--redis`` (listeners/redis/state)."""
 
     @property
     def clients(self) -> Sized: ...
@@ -31,7 +31,7 @@ class IRedisListener(Protocol):
 
 
 class IReactorLag(Protocol):
-    """For how long the reactor was blocked, in seconds (server_process/reactor_lag)."""
+    """For how long the reactor was blocked, in seconds (server/process/reactor_lag)."""
 
     @property
     def longest(self) -> float: ...
@@ -48,7 +48,7 @@ class ICertificateState(Protocol):
 
 
 class IEtcdListener(Protocol):
-    """The listener of ``--etcd`` (etcd/server)."""
+    """The listener of ``--etcd`` (listeners/etcd/server)."""
 
     @property
     def connections(self) -> int: ...
@@ -57,7 +57,7 @@ class IEtcdListener(Protocol):
 
 
 class IRefusalCounters(Protocol):
-    """Number of refusals (access/refusals)."""
+    """Number of refusals (listeners/access/refusals)."""
 
     @property
     def refused(self) -> Mapping[tuple[str, str], int]: ...

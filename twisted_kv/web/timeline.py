@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from twisted_kv.cluster_status.number_ranges import counted, format_ranges
-from twisted_kv.cluster_status.report import group_title
+from twisted_kv.operations.cluster_status.number_ranges import counted, format_ranges
+from twisted_kv.operations.cluster_status.report import group_title
 from twisted_kv.state_machine.configuration import NO_GROUP
 from twisted_kv.web.console_state import Parts
 

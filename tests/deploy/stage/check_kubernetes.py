@@ -19,7 +19,7 @@ from tests.deploy.deployed_server_checks import pod_arguments, settings_of
 from tests.deploy.manual_steps import KUBERNETES, steps
 from tests.deploy.stage.containers import VOLUMES, Container
 from tests.deploy.stage.sandbox import FILES, RUN, check_log, in_background, log_of, run
-from tests.etcd.run_kubernetes import ApiServer
+from tests.listeners.etcd.run_kubernetes import ApiServer
 
 NAMESPACE = "twisted-kv"
 PROGRAMS = FILES / "kubernetes" / "bin"

@@ -19,36 +19,6 @@ import click
 import msgspec
 from twisted.internet.defer import CancelledError
 
-from twisted_kv.admin import import_export
-from twisted_kv.admin.atomic_file import write_atomically
-from twisted_kv.admin.backup import Backup, read_users
-from twisted_kv.admin.backup_directory import Archive, ArchiveWriter, Manifest, open_archive
-from twisted_kv.admin.backup_folders import find_backups, is_scheduled
-from twisted_kv.admin.backup_targets import MANIFEST, parse_target
-from twisted_kv.admin.cluster_time import Age, ClusterTime, read_cluster_time, time_text
-from twisted_kv.admin.directory_keys import read_keys
-from twisted_kv.admin.import_export import leased_text
-from twisted_kv.admin.import_formats import read_lines
-from twisted_kv.admin.key_pages import encode_page
-from twisted_kv.admin.passwords import wait_for_servers
-from twisted_kv.admin.quota_changes import restore_quotas
-from twisted_kv.admin.recover import last_written
-from twisted_kv.admin.redis_copy import RedisCopy
-from twisted_kv.admin.restore import (
-    RestoreCounts,
-    RestoredUsers,
-    RestoreMode,
-    announce_revision,
-    differing_users,
-    following_revision,
-    raise_revisions,
-    record_restore,
-    restore,
-    restore_users,
-    wait_for_a_group,
-)
-from twisted_kv.admin.restore_comparison import KeySelection, check_restore
-from twisted_kv.admin.restore_marks import delete_marks, find_marks, put_marks
 from twisted_kv.cli import command_runner, render
 from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_runner import (
@@ -65,9 +35,39 @@ from twisted_kv.cli.options import ConnectionOptions, FileParameter, PathParamet
 from twisted_kv.cli.stdio import make_output_private
 from twisted_kv.client.calls.transactions import queue_prefix
 from twisted_kv.client.controller_clerk import ControllerClerk
-from twisted_kv.cluster_status.number_ranges import counted, format_ranges
 from twisted_kv.errors import CommandRefused, GroupFull, NotAuthorized
-from twisted_kv.server_process.process_list import hide_argument
+from twisted_kv.operations.admin import import_export
+from twisted_kv.operations.admin.atomic_file import write_atomically
+from twisted_kv.operations.admin.backup import Backup, read_users
+from twisted_kv.operations.admin.backup_directory import Archive, ArchiveWriter, Manifest, open_archive
+from twisted_kv.operations.admin.backup_folders import find_backups, is_scheduled
+from twisted_kv.operations.admin.backup_targets import MANIFEST, parse_target
+from twisted_kv.operations.admin.cluster_time import Age, ClusterTime, read_cluster_time, time_text
+from twisted_kv.operations.admin.directory_keys import read_keys
+from twisted_kv.operations.admin.import_export import leased_text
+from twisted_kv.operations.admin.import_formats import read_lines
+from twisted_kv.operations.admin.key_pages import encode_page
+from twisted_kv.operations.admin.passwords import wait_for_servers
+from twisted_kv.operations.admin.quota_changes import restore_quotas
+from twisted_kv.operations.admin.recover import last_written
+from twisted_kv.operations.admin.redis_copy import RedisCopy
+from twisted_kv.operations.admin.restore import (
+    RestoreCounts,
+    RestoredUsers,
+    RestoreMode,
+    announce_revision,
+    differing_users,
+    following_revision,
+    raise_revisions,
+    record_restore,
+    restore,
+    restore_users,
+    wait_for_a_group,
+)
+from twisted_kv.operations.admin.restore_comparison import KeySelection, check_restore
+from twisted_kv.operations.admin.restore_marks import delete_marks, find_marks, put_marks
+from twisted_kv.operations.cluster_status.number_ranges import counted, format_ranges
+from twisted_kv.settings.process_list import hide_argument
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.keys.job_partitions import other_partitions_prefix
 from twisted_kv.state_machine.quotas import Quota

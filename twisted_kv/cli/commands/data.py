@@ -7,16 +7,16 @@ from typing import Any, BinaryIO
 
 import click
 
-from twisted_kv.admin import import_export
-from twisted_kv.admin.import_formats import read_json
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, error_line, interruptible_file, write_error
 from twisted_kv.cli.options import ConnectionOptions, FileParameter, IntegerRange, pass_connection_options, read_value
 from twisted_kv.client.calls.plain_transactions import parse_transaction
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import BadRequest, CommandRefused
+from twisted_kv.operations.admin import import_export
+from twisted_kv.operations.admin.import_formats import read_json
 
 DATA = cli.add_section("Data")
 

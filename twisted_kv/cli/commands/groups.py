@@ -10,7 +10,6 @@ from random import Random
 import click
 import msgspec
 
-from twisted_kv.admin import group_changes, lost_groups
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
@@ -25,12 +24,13 @@ from twisted_kv.cli.options import (
 from twisted_kv.client.admin_arguments import join_command, leave_command, move_command
 from twisted_kv.client.controller_clerk import abandon_group
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.cluster_status import change_plan, collector
-from twisted_kv.cluster_status.number_ranges import counted
-from twisted_kv.cluster_status.query import QUERY_SECONDS
-from twisted_kv.constants import SHARDS_MAX
+from twisted_kv.common.constants import SHARDS_MAX
 from twisted_kv.errors import CommandRefused, KVError
-from twisted_kv.hosts.host_admin import HostAdmin
+from twisted_kv.operations.admin import group_changes, lost_groups
+from twisted_kv.operations.cluster_status import change_plan, collector
+from twisted_kv.operations.cluster_status.number_ranges import counted
+from twisted_kv.operations.cluster_status.query import QUERY_SECONDS
+from twisted_kv.operations.hosts.host_admin import HostAdmin
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationChange, Join, Leave
 from twisted_kv.state_machine.hosts import GroupsSetting

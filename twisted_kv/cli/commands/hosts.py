@@ -28,20 +28,19 @@ from twisted_kv.cli.options import (
     pass_connection_options,
 )
 from twisted_kv.cli.stdio import make_output_private
-from twisted_kv.cluster_status.group_count import group_count_lines
-from twisted_kv.cluster_status.number_ranges import counted
-from twisted_kv.cluster_status.problems import Severity, problems, warning_lines, worst_severity
-from twisted_kv.cluster_status.redundancy import survival_text
-from twisted_kv.cluster_status.report import NO_REPORT
-from twisted_kv.cluster_status.scheduled_backups import backup_lines
-from twisted_kv.cluster_status.versions import version_lines
-from twisted_kv.constants import SHARDS_DEFAULT, SHARDS_MAX, VALUE_BYTES_CEILING
-from twisted_kv.credentials import load_security
+from twisted_kv.common.constants import SHARDS_DEFAULT, SHARDS_MAX, VALUE_BYTES_CEILING
 from twisted_kv.errors import CommandRefused, NotAuthorized, Unavailable
-from twisted_kv.hosts.backup_schedule import TRIAL_SECONDS
-from twisted_kv.hosts.host_admin import HostAdmin
-from twisted_kv.hosts.host_directory import START_ADVICE, HostDirectory, InitRequest
-from twisted_kv.hosts.messages import (
+from twisted_kv.operations.cluster_status.group_count import group_count_lines
+from twisted_kv.operations.cluster_status.number_ranges import counted
+from twisted_kv.operations.cluster_status.problems import Severity, problems, warning_lines, worst_severity
+from twisted_kv.operations.cluster_status.redundancy import survival_text
+from twisted_kv.operations.cluster_status.report import NO_REPORT
+from twisted_kv.operations.cluster_status.scheduled_backups import backup_lines
+from twisted_kv.operations.cluster_status.versions import version_lines
+from twisted_kv.operations.hosts.backup_schedule import TRIAL_SECONDS
+from twisted_kv.operations.hosts.host_admin import HostAdmin
+from twisted_kv.operations.hosts.host_directory import START_ADVICE, HostDirectory, InitRequest
+from twisted_kv.operations.hosts.messages import (
     BACKUP_SECONDS_MIN,
     BACKUPS_KEPT_MAX,
     MAINTENANCE_SECONDS_DEFAULT,
@@ -57,9 +56,10 @@ from twisted_kv.hosts.messages import (
     is_named,
     token_id,
 )
-from twisted_kv.hosts.tokens import VALID_SECONDS_DEFAULT, parse_token
-from twisted_kv.placement.layout import Action, group_text
-from twisted_kv.server_process.process_list import hide_argument
+from twisted_kv.operations.hosts.tokens import VALID_SECONDS_DEFAULT, parse_token
+from twisted_kv.operations.placement.layout import Action, group_text
+from twisted_kv.settings.credentials import load_security
+from twisted_kv.settings.process_list import hide_argument
 from twisted_kv.state_machine.hosts import BackupSettings, PlacementSettings
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.state_machine.users import NAME_PATTERN
@@ -282,7 +282,7 @@ async def _make_token(admin: HostAdmin, options: ConnectionOptions, seconds: flo
     make_output_private()
     fingerprint = b""
     if (security := load_security(options.credentials)) is not None:
-        from twisted_kv.hosts.certificates import fingerprint_of
+        from twisted_kv.operations.hosts.certificates import fingerprint_of
 
         fingerprint = fingerprint_of(security.authorities().encode())
     return (await admin.make_token(secrets.token_urlsafe(SECRET_BYTES), seconds, fingerprint)).text

@@ -7,7 +7,12 @@ from pathlib import Path
 
 import click
 
-from twisted_kv.admin.server_configurations import (
+from twisted_kv.cli import render
+from twisted_kv.cli.command_groups import cli
+from twisted_kv.cli.command_runner import ExitStatus, error_line, write_error
+from twisted_kv.cli.options import PathParameter
+from twisted_kv.errors import CommandRefused
+from twisted_kv.operations.admin.server_configurations import (
     EXAMPLE,
     STEPS_FILE,
     InvalidDescription,
@@ -20,11 +25,6 @@ from twisted_kv.admin.server_configurations import (
     read_description,
     write_files,
 )
-from twisted_kv.cli import render
-from twisted_kv.cli.command_groups import cli
-from twisted_kv.cli.command_runner import ExitStatus, error_line, write_error
-from twisted_kv.cli.options import PathParameter
-from twisted_kv.errors import CommandRefused
 
 SETUP = cli.add_section("Setup")
 

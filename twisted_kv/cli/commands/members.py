@@ -10,7 +10,6 @@ from typing import Any, Final
 import click
 from twisted.internet.defer import CancelledError
 
-from twisted_kv.admin.group_servers import GroupServers, open_group
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_groups import cli
@@ -18,12 +17,13 @@ from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.commands.groups import plan
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, pass_connection_options
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.cluster_status.change_plan import with_warnings
-from twisted_kv.cluster_status.collector import StatusCollector
-from twisted_kv.cluster_status.report import ClusterReport
-from twisted_kv.cluster_status.server_plan import plan_servers, server_plan_lines, server_warnings
-from twisted_kv.hosts.host_admin import HostAdmin
 from twisted_kv.interfaces import LeaderCall
+from twisted_kv.operations.admin.group_servers import GroupServers, open_group
+from twisted_kv.operations.cluster_status.change_plan import with_warnings
+from twisted_kv.operations.cluster_status.collector import StatusCollector
+from twisted_kv.operations.cluster_status.report import ClusterReport
+from twisted_kv.operations.cluster_status.server_plan import plan_servers, server_plan_lines, server_warnings
+from twisted_kv.operations.hosts.host_admin import HostAdmin
 from twisted_kv.settings.option_values import split_numbered
 from twisted_kv.state_machine.members import CONTROLLERS, PAIR, MembersReport, ServerChange
 from twisted_kv.transport.endpoints import check_endpoint

@@ -17,11 +17,11 @@ from twisted_kv.cli import render
 from twisted_kv.cli.command_runner import ExitStatus, run, write_error
 from twisted_kv.cli.commands.status import STATUS
 from twisted_kv.cli.options import ConnectionOptions, parse_endpoint, pass_connection_options
-from twisted_kv.cluster_status.query import IPlainNetwork
-from twisted_kv.constants import BEHIND_ENTRIES_MAX
+from twisted_kv.common.constants import BEHIND_ENTRIES_MAX
 from twisted_kv.errors import NotAuthorized, Unavailable
-from twisted_kv.hosts.host_directory import HostDirectory
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
+from twisted_kv.operations.cluster_status.query import IPlainNetwork
+from twisted_kv.operations.hosts.host_directory import HostDirectory
 from twisted_kv.settings.host_access import read_access
 from twisted_kv.storage.home_paths import expand_home
 

@@ -8,19 +8,19 @@ from functools import partial
 import click
 import msgspec
 
-from twisted_kv.admin import passwords
-from twisted_kv.admin.app_permissions import REDIS_CHANNELS, app_prefixes, redis_prefixes
-from twisted_kv.admin.prefix_usage import Size, measure_usage
-from twisted_kv.admin.quota_changes import predict_evictions
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, ask_for, write_error
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, pass_connection_options
 from twisted_kv.client.controller_clerk import group_loads
-from twisted_kv.cluster_status.quotas import format_size, quota_line
-from twisted_kv.constants import REDIS_PREFIXES
+from twisted_kv.common.constants import REDIS_PREFIXES
 from twisted_kv.errors import BadRequest, CommandRefused
+from twisted_kv.operations.admin import passwords
+from twisted_kv.operations.admin.app_permissions import REDIS_CHANNELS, app_prefixes, redis_prefixes
+from twisted_kv.operations.admin.prefix_usage import Size, measure_usage
+from twisted_kv.operations.admin.quota_changes import predict_evictions
+from twisted_kv.operations.cluster_status.quotas import format_size, quota_line
 from twisted_kv.settings.option_values import read_size
 from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.controller.quota_changes import apply_quota_change

@@ -13,8 +13,6 @@ from typing import Any, Final
 import click
 from twisted.internet.defer import succeed
 
-from twisted_kv.admin.group_changes import find_majority
-from twisted_kv.admin.recover import LostGroup
 from twisted_kv.cli import command_runner, render
 from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_runner import ExitStatus, ask_for, write_error
@@ -28,10 +26,12 @@ from twisted_kv.errors import (
     StartRefused,
     UnusableDirectory,
 )
-from twisted_kv.hosts.host_admin import HostAdmin
-from twisted_kv.hosts.host_directory import HostDirectory
-from twisted_kv.hosts.host_recovery import HostRecovery
 from twisted_kv.interfaces import SaveRefused
+from twisted_kv.operations.admin.group_changes import find_majority
+from twisted_kv.operations.admin.recover import LostGroup
+from twisted_kv.operations.hosts.host_admin import HostAdmin
+from twisted_kv.operations.hosts.host_directory import HostDirectory
+from twisted_kv.operations.hosts.host_recovery import HostRecovery
 from twisted_kv.storage.home_paths import expand_home
 
 NOT_ASKED: Final = "warning: this command has not checked whether the other servers still run"

@@ -9,14 +9,14 @@ from typing import Any
 
 import click
 
-from twisted_kv.admin.compare_replicas import ReplicaComparison, leave_out_listeners
-from twisted_kv.admin.inspect import find_replicas, inspect_replica, read_table
 from twisted_kv.cli import command_runner, render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients
 from twisted_kv.cli.command_runner import ExitStatus, exiting_when_interrupted
 from twisted_kv.cli.commands.status import STATUS
 from twisted_kv.cli.options import ConnectionOptions, PathParameter
-from twisted_kv.cluster_status.number_ranges import format_ranges
+from twisted_kv.operations.admin.compare_replicas import ReplicaComparison, leave_out_listeners
+from twisted_kv.operations.admin.inspect import find_replicas, inspect_replica, read_table
+from twisted_kv.operations.cluster_status.number_ranges import format_ranges
 
 
 @STATUS.command("hash")

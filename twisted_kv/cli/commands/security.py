@@ -17,9 +17,6 @@ from typing import Any
 import click
 import msgspec
 
-from twisted_kv.admin import passwords
-from twisted_kv.admin.app_permissions import app_prefixes, redis_prefixes
-from twisted_kv.admin.credentials_files import make_file, read_replaced_file, replacing_file
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
@@ -27,11 +24,14 @@ from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, PathParameter, pass_connection_options, read_secret
 from twisted_kv.cli.stdio import make_output_private
 from twisted_kv.client.controller_clerk import find_user
-from twisted_kv.cluster_status.query import query_statuses
-from twisted_kv.cluster_status.report import MemberStatus
-from twisted_kv.constants import REDIS_PREFIXES
+from twisted_kv.common.constants import REDIS_PREFIXES
 from twisted_kv.errors import BadRequest, CommandRefused, Unavailable
-from twisted_kv.hosts.host_admin import HostAdmin
+from twisted_kv.operations.admin import passwords
+from twisted_kv.operations.admin.app_permissions import app_prefixes, redis_prefixes
+from twisted_kv.operations.admin.credentials_files import make_file, read_replaced_file, replacing_file
+from twisted_kv.operations.cluster_status.query import query_statuses
+from twisted_kv.operations.cluster_status.report import MemberStatus
+from twisted_kv.operations.hosts.host_admin import HostAdmin
 from twisted_kv.state_machine.audit import find_broken_record, parse_record
 from twisted_kv.state_machine.controller_commands import RotateSecret
 from twisted_kv.state_machine.feature_level import RATES_LEVEL
@@ -95,7 +95,7 @@ def certs(
     if new_authority and drop_old_authority:
         raise click.UsageError("use --drop-old-authority later, when all certificates are renewed")
     try:
-        from twisted_kv.admin import certs as certificates
+        from twisted_kv.operations.admin import certs as certificates
     except ImportError:
         write_error(TLS_MISSING)
         return ExitStatus.NO

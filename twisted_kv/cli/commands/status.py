@@ -10,18 +10,18 @@ from functools import partial
 import click
 from twisted.internet.defer import CancelledError
 
-from twisted_kv.admin import explain_shard
 from twisted_kv.cli import render, top_view
 from twisted_kv.cli.command_clients import CommandClients, pass_clients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.options import ConnectionOptions, NumberRange, pass_connection_options
 from twisted_kv.client.batching.pending_calls import SECONDS_MAX
-from twisted_kv.cluster_status import activity, collector, poll, top
-from twisted_kv.cluster_status.problems import Severity, worst_severity
-from twisted_kv.cluster_status.read_check import ReadKey
-from twisted_kv.cluster_status.report import ClusterReport
 from twisted_kv.errors import Overloaded, Unavailable
+from twisted_kv.operations.admin import explain_shard
+from twisted_kv.operations.cluster_status import activity, collector, poll, top
+from twisted_kv.operations.cluster_status.problems import Severity, worst_severity
+from twisted_kv.operations.cluster_status.read_check import ReadKey
+from twisted_kv.operations.cluster_status.report import ClusterReport
 
 STATUS = cli.add_section("Status")
 

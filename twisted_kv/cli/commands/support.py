@@ -13,18 +13,18 @@ import click
 import msgspec
 from click.shell_completion import get_completion_class
 
-from twisted_kv.admin import debug_bundle
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.options import ConnectionOptions, PathParameter
-from twisted_kv.cluster_status import collector
-from twisted_kv.cluster_status import query as asking
-from twisted_kv.cluster_status.report import to_plain
+from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.errors import KVError, Overloaded, Unavailable
-from twisted_kv.hosts.host_admin import HostAdmin
-from twisted_kv.scheduling.waiting import wait_for_all
+from twisted_kv.operations.admin import debug_bundle
+from twisted_kv.operations.cluster_status import collector
+from twisted_kv.operations.cluster_status import query as asking
+from twisted_kv.operations.cluster_status.report import to_plain
+from twisted_kv.operations.hosts.host_admin import HostAdmin
 
 SUPPORT = cli.add_section("Support")
 

@@ -12,15 +12,15 @@ import click
 
 from twisted_kv import Clerk, ControllerClerk
 from twisted_kv._version import is_compiled
-from twisted_kv.admin.local_cluster import MIXED
 from twisted_kv.cli import bench, command_runner, render
 from twisted_kv.cli import demo as tour
 from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange, NumberRange, PathParameter, pass_connection_options
-from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.common.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import CommandRefused
+from twisted_kv.operations.admin.local_cluster import MIXED
 
 TESTS = cli.add_section("Tests")
 

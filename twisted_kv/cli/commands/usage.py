@@ -9,17 +9,17 @@ from typing import Any, Final
 import click
 import msgspec
 
-from twisted_kv.admin.prefix_usage import Size, UsageReport, measure_usage
 from twisted_kv.cli import render
 from twisted_kv.cli.command_clients import CommandClients, pass_clients
 from twisted_kv.cli.command_runner import ExitStatus, write_error
 from twisted_kv.cli.commands.data import DATA
 from twisted_kv.cli.options import ConnectionOptions, IntegerRange
 from twisted_kv.client.quota_usage import QuotaStatus
-from twisted_kv.cluster_status.collector import StatusCollector
-from twisted_kv.cluster_status.quotas import format_size, quota_line
-from twisted_kv.cluster_status.throttled_users import ThrottledUser, throttled_users
 from twisted_kv.errors import KVError
+from twisted_kv.operations.admin.prefix_usage import Size, UsageReport, measure_usage
+from twisted_kv.operations.cluster_status.collector import StatusCollector
+from twisted_kv.operations.cluster_status.quotas import format_size, quota_line
+from twisted_kv.operations.cluster_status.throttled_users import ThrottledUser, throttled_users
 
 _OWNERS: Final = {
     r"redis:": "Redis database 0",

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from twisted_kv.client.batching.pending_calls import Call
+from twisted_kv.common.scheduling.backoff import ABORTED_TRANSACTION, FULL_COORDINATOR, FULL_KEY_QUEUE
+from twisted_kv.common.scheduling.budget import CROSS_GROUP_WRITES
 from twisted_kv.interfaces import Random
-from twisted_kv.scheduling.backoff import ABORTED_TRANSACTION, FULL_COORDINATOR, FULL_KEY_QUEUE
-from twisted_kv.scheduling.budget import CROSS_GROUP_WRITES
 from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED, Abort, AbortKind
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.transactions import with_redirects

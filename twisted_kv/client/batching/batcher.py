@@ -34,10 +34,10 @@ from twisted_kv.client.routing.failed_attempts import (
     outcome_unknown,
 )
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, MIB, OUTBOX_BYTES_MAX
+from twisted_kv.common.constants import ENTRY_BYTES_MAX, KIB, MIB, OUTBOX_BYTES_MAX
+from twisted_kv.common.scheduling.budget import SEND_SECONDS, poll_seconds, request_seconds, seconds_needed
+from twisted_kv.common.scheduling.tasks import ROUNDING_SECONDS
 from twisted_kv.errors import Reason, by_name
-from twisted_kv.scheduling.budget import SEND_SECONDS, poll_seconds, request_seconds, seconds_needed
-from twisted_kv.scheduling.tasks import ROUNDING_SECONDS
 from twisted_kv.state_machine.abort_reasons import Abort
 from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import WAIT_REQUESTS, WaitKind, WaitRequest

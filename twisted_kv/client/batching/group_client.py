@@ -15,7 +15,7 @@ from twisted_kv.client.batching.pending_calls import READ_VERBS, Call, Session
 from twisted_kv.client.batching.read_batcher import ReadBatcher
 from twisted_kv.client.batching.write_batcher import WriteBatcher
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import KIB
+from twisted_kv.common.constants import KIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, CloseSessions
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE

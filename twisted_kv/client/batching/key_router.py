@@ -42,12 +42,12 @@ from twisted_kv.client.routing.failed_attempts import (
     outcome_unknown,
 )
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
+from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
+from twisted_kv.common.scheduling.backoff import UNSERVED_SHARD
+from twisted_kv.common.scheduling.budget import poll_seconds
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.errors import KVError, Unavailable, by_name
 from twisted_kv.interfaces import INetwork, Random
-from twisted_kv.scheduling.backoff import UNSERVED_SHARD
-from twisted_kv.scheduling.budget import poll_seconds
-from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.abort_reasons import Abort
 from twisted_kv.state_machine.commands import SCANS, ErrorOutcome, RangePage, ReadRange, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration, is_other_cluster, shard_of

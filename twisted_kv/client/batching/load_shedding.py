@@ -12,7 +12,7 @@ from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.scheduling.budget import queue_seconds
+from twisted_kv.common.scheduling.budget import queue_seconds
 
 QUEUE_CALLS_MIN: Final = 64
 """Shorter queues are neither measured nor limited: their rate depends on the caller, not on the group."""

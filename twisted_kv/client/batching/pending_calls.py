@@ -20,12 +20,12 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MAX
 from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
-from twisted_kv.constants import EXPIRING_NONCE, LOCK_POLL_SECONDS, SESSION_RESULTS_MAX
+from twisted_kv.common.constants import EXPIRING_NONCE, LOCK_POLL_SECONDS, SESSION_RESULTS_MAX
+from twisted_kv.common.scheduling.budget import CallBudget
+from twisted_kv.common.scheduling.deadlines import Deadlines
+from twisted_kv.common.scheduling.twisted_internals import FastDeferred
 from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable, WrongType, by_name
 from twisted_kv.interfaces import Random
-from twisted_kv.scheduling.budget import CallBudget
-from twisted_kv.scheduling.deadlines import Deadlines
-from twisted_kv.scheduling.twisted_internals import FastDeferred
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, TakeJob
 from twisted_kv.state_machine.operations import CHANGE_JOB
 from twisted_kv.state_machine.outcomes import ErrorOutcome

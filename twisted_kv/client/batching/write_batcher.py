@@ -25,9 +25,9 @@ from twisted_kv.client.routing.failed_attempts import (
     outcome_unknown,
 )
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.errors import by_name
-from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.abort_reasons import AbortKind, parse_abort
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,

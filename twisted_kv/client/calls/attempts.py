@@ -17,11 +17,11 @@ from twisted_kv.client.calls.key_scans import PageRequest
 from twisted_kv.client.calls.lock_blocks import transact
 from twisted_kv.client.calls.transactions import TOO_MANY_PARTS, AnyStep, Enqueue, encode_transaction
 from twisted_kv.client.calls.turns import Turn, Wanted
-from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.entry import Entry
+from twisted_kv.common.constants import VALUE_BYTES_CEILING
+from twisted_kv.common.entry import Entry
+from twisted_kv.common.scheduling.backoff import CONFLICT
+from twisted_kv.common.scheduling.budget import CROSS_GROUP_WRITES, CallBudget, request_seconds
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable, ValueTooLarge, by_name
-from twisted_kv.scheduling.backoff import CONFLICT
-from twisted_kv.scheduling.budget import CROSS_GROUP_WRITES, CallBudget, request_seconds
 from twisted_kv.state_machine.commands import ErrorOutcome, PageAt, RangePage, ReadAt
 from twisted_kv.state_machine.commit_commands import TURN_SECONDS_MAX
 from twisted_kv.state_machine.key_ranges import merge_ranges, rest_after

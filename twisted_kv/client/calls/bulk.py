@@ -32,8 +32,10 @@ from twisted_kv.client.calls.router import BulkWindow, Router
 from twisted_kv.client.calls.transactions import Delete, Put
 from twisted_kv.client.routing.failed_attempts import RATE_LIMITED, RATE_LIMITED_SECONDS
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.codec import Malformed
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, KIB, MIB
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, KIB, MIB
+from twisted_kv.common.scheduling.budget import poll_seconds
+from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.errors import (
     BadRequest,
     GroupFull,
@@ -46,8 +48,6 @@ from twisted_kv.errors import (
     by_name,
     reason_of,
 )
-from twisted_kv.scheduling.budget import poll_seconds
-from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import READS, Done, Read
 from twisted_kv.state_machine.feature_level import BULK_LEVEL

@@ -14,10 +14,10 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
+from twisted_kv.common.scheduling.budget import poll_seconds
+from twisted_kv.common.scheduling.tasks import Occurrence
 from twisted_kv.errors import KVError, NotAuthorized
-from twisted_kv.scheduling.budget import poll_seconds
-from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.keys.jobs import job_keys, range_of_kind
 from twisted_kv.state_machine.operations import DELETE, PUT
 from twisted_kv.state_machine.transactions import READ_STEP, Condition, Step, Transaction, TransactionResult

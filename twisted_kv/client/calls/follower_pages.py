@@ -9,9 +9,9 @@ from twisted.internet.defer import CancelledError
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.interfaces import INetwork, LostAnswer, NotSent
-from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
 from twisted_kv.transport.protocol import ANSWERS, KV_SCAN
 

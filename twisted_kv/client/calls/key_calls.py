@@ -30,8 +30,8 @@ from twisted_kv.client.calls.transactions import (
     PutHash,
     Transacted,
 )
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS
-from twisted_kv.entry import Entry
+from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import Conflict, KVError, WrongType
 from twisted_kv.state_machine.commands import Scan, Scanned
 from twisted_kv.state_machine.configuration import Configuration

@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from twisted_kv.constants import KIB, WIRE_PART_BYTES
+from twisted_kv.common.constants import KIB, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, NotAuthorized, WrongType
 from twisted_kv.state_machine.commands import KeyRange, RangePage
 from twisted_kv.state_machine.key_ranges import end_of_prefix, rest_after

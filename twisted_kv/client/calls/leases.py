@@ -21,10 +21,10 @@ from twisted.python.failure import Failure
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.routing.leader_monitor import CHECK_SECONDS, SUSPECT_SECONDS
 from twisted_kv.client.shared_work import SharedWork
-from twisted_kv.constants import PING_AFTER_SECONDS, PING_SECONDS
+from twisted_kv.common.constants import PING_AFTER_SECONDS, PING_SECONDS
+from twisted_kv.common.scheduling.tasks import Occurrence, Timer
+from twisted_kv.common.scheduling.twisted_internals import has_callbacks
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, OutcomeUnknown, Reason, WrongType, reason_of
-from twisted_kv.scheduling.tasks import Occurrence, Timer
-from twisted_kv.scheduling.twisted_internals import has_callbacks
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
 

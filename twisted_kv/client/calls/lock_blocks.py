@@ -19,10 +19,10 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted_kv.client.calls.leases import Lease
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import AnyStep, Get, Is, Transacted, encode_transaction
-from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.entry import Entry
+from twisted_kv.common.constants import VALUE_BYTES_CEILING
+from twisted_kv.common.entry import Entry
+from twisted_kv.common.scheduling.tasks import Occurrence
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, Unavailable
-from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag
 from twisted_kv.state_machine.keys.transaction_checks import CROSS_SHARD

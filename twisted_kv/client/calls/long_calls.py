@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from typing import Final
 
 from twisted_kv.client.batching.key_router import KeyRouter
-from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
-from twisted_kv.scheduling.tasks import ROUNDING_SECONDS, Timer
+from twisted_kv.common.constants import ELECTION_TICKS, TICK_SECONDS
+from twisted_kv.common.scheduling.tasks import ROUNDING_SECONDS, Timer
 
 CHECKS_PER_TIMEOUT: Final = 4
 STEP_DOWN_SECONDS: Final = 2 * ELECTION_TICKS * TICK_SECONDS

@@ -12,8 +12,8 @@ from twisted_kv.client.calls.leases import Seconds, in_seconds, to_ms
 from twisted_kv.client.calls.queue_layouts import KnownQueue, KnownQueues, has_value, id_kind
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import AnyStep, Enqueue, Increment, Is, Put
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import BadRequest, WrongType, by_name
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.keys.job_names import NUMBER_BITS, job_name
 from twisted_kv.state_machine.keys.job_partitions import PARTITIONS_MAX, partition_of_id
 from twisted_kv.state_machine.keys.jobs import job_keys

@@ -21,9 +21,9 @@ from twisted_kv.client.calls.leases import AnyLease, Seconds
 from twisted_kv.client.calls.lock_blocks import Fence
 from twisted_kv.client.calls.new_counters import counter_keys, expand_counters
 from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Increment, Put
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
+from twisted_kv.common.scheduling.budget import CROSS_GROUP_WRITES
 from twisted_kv.errors import BadRequest, KVError, LeaseLost, Unavailable, WrongType
-from twisted_kv.scheduling.budget import CROSS_GROUP_WRITES
 from twisted_kv.state_machine.rows import Value
 
 T = TypeVar("T")

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from twisted_kv.client.calls.transactions import AnyStep, Append, Delete, Enqueue, Get, Increment, Is, Put, Transacted
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import BadRequest
 
 _PARTS: Final = ("when", "then", "otherwise")

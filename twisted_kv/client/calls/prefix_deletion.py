@@ -20,11 +20,11 @@ from twisted_kv.client.calls.lock_blocks import Fences
 from twisted_kv.client.calls.long_calls import silence_limit
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import KEY_BYTES_MAX
+from twisted_kv.common.constants import KEY_BYTES_MAX
+from twisted_kv.common.scheduling.budget import poll_seconds
+from twisted_kv.common.scheduling.tasks import Timer
+from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown
-from twisted_kv.scheduling.budget import poll_seconds
-from twisted_kv.scheduling.tasks import Timer
-from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of

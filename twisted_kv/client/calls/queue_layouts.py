@@ -26,11 +26,11 @@ from twisted.python.failure import Failure
 from twisted_kv.client.batching.pending_calls import READ
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import Delete, Is, Put, queue_prefix
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
+from twisted_kv.common.scheduling.budget import poll_seconds
+from twisted_kv.common.scheduling.tasks import Occurrence
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import BadRequest, KeyTooLong, KVError, NotAuthorized, Unavailable
-from twisted_kv.scheduling.budget import poll_seconds
-from twisted_kv.scheduling.tasks import Occurrence
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.job_partitions import (
     LAYOUT_KEY,

@@ -21,10 +21,10 @@ from twisted_kv.client.batching.pending_calls import refusal_error
 from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.key_scans import LONG_PAGES, PAGE_BYTES, PageRequest, forbidden_range, merge_pages
 from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.common.scheduling.budget import poll_seconds
+from twisted_kv.common.scheduling.tasks import Timer
+from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.errors import Closed, KVError, NoSuchShard, Overloaded, Unavailable, by_name
-from twisted_kv.scheduling.budget import poll_seconds
-from twisted_kv.scheduling.tasks import Timer
-from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import (
     SCAN_BYTES_MAX,
     SCANS,

@@ -14,7 +14,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.failed_attempts import closed_error
-from twisted_kv.scheduling.deadlines import Deadlines
+from twisted_kv.common.scheduling.deadlines import Deadlines
 
 T = TypeVar("T")
 

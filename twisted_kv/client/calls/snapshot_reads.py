@@ -19,9 +19,9 @@ from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.calls.range_reader import RangeReader
 from twisted_kv.client.calls.turns import HotKeys
 from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.common.scheduling.budget import can_try_reads, poll_seconds
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import KVError
-from twisted_kv.scheduling.budget import can_try_reads, poll_seconds
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import READS, SCAN_BYTES_MAX, SCANS, UNCHANGED, Done, Read, ReadSteps
 from twisted_kv.state_machine.commit_commands import BranchResults, Vote
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL

@@ -9,9 +9,9 @@ import msgspec
 
 from twisted_kv.client.batching.pending_calls import plain_text
 from twisted_kv.client.calls.leases import AnyLease, Lease, Seconds, to_ms
-from twisted_kv.codec import Malformed
-from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.entry import Entry
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import VALUE_BYTES_CEILING
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import (
     BadRequest,
     KVError,

@@ -23,9 +23,9 @@ from twisted_kv.client.calls.transactions import Is, Put
 from twisted_kv.client.coordination.locks import NUMBER_MAX, Lock, QueuePosition, first_of
 from twisted_kv.client.coordination.partition_search import PartitionSearch, Section, Survey
 from twisted_kv.client.coordination.watch_requests import Positions, WatchRequests
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import KVError
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.operations import to_number
 from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction

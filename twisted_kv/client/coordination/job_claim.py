@@ -24,7 +24,7 @@ from twisted_kv.client.coordination.stored_jobs import (
     JobError,
     steps_to_fail,
 )
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import GroupFull
 from twisted_kv.state_machine.keys.jobs import TakenJob, job_keys
 from twisted_kv.state_machine.transactions import Condition

@@ -46,7 +46,7 @@ from twisted_kv.client.coordination.stored_queue import StoredQueue
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import checked_wait
 from twisted_kv.client.routing.failed_attempts import closed_error
-from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.common.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import (
     BadRequest,
     Closed,

@@ -13,8 +13,8 @@ from twisted.logger import Logger
 from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.calls.value_codecs import PLAIN, PlainCodec, V
 from twisted_kv.client.coordination.watches import KeyWatch
+from twisted_kv.common.scheduling.tasks import Occurrence, Timer
 from twisted_kv.errors import BadRequest, Closed, NotAuthorized
-from twisted_kv.scheduling.tasks import Occurrence, Timer
 
 log: Final = Logger("twisted_kv.client.live_dict")
 CHECK_SECONDS: Final = 1.0

@@ -28,8 +28,8 @@ from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watched_changes import encode_position
 from twisted_kv.client.coordination.watches import KeyWatch, checked_wait
 from twisted_kv.client.routing.failed_attempts import closed_error
-from twisted_kv.constants import VALUE_BYTES_CEILING
-from twisted_kv.entry import Entry
+from twisted_kv.common.constants import VALUE_BYTES_CEILING
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import (
     BadRequest,
     KVError,

@@ -11,7 +11,7 @@ from typing import Final
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.leases import Lease
 from twisted_kv.client.calls.transactions import Delete, Get, Is, Put
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.keys.jobs import FinishedJob, FinishJob, NoJob, TakenJob, job_keys, range_of_kind
 from twisted_kv.state_machine.transactions import READ_STEP, ByAge, Step, Transaction, TransactionResult
 

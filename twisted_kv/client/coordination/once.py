@@ -18,7 +18,7 @@ from twisted_kv.client.calls.lock_blocks import unfenced
 from twisted_kv.client.calls.transactions import Is, Put, Transacted, queue_prefix
 from twisted_kv.client.coordination.locks import Lock
 from twisted_kv.client.coordination.watch_requests import WatchRequests
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import LeaseLost
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
 

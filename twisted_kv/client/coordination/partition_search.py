@@ -16,10 +16,10 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.calls.queue_layouts import KnownQueue, counting
 from twisted_kv.client.coordination.watch_requests import Positions, WatchAnswer, WatchRequests
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
+from twisted_kv.common.scheduling.tasks import Occurrence
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import KVError, Unavailable
-from twisted_kv.scheduling.tasks import Occurrence
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ShardPosition
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.jobs import range_of_kind

@@ -18,8 +18,8 @@ from twisted_kv.client.calls.router import Router
 from twisted_kv.client.coordination.idle_workers import IdleWorker
 from twisted_kv.client.coordination.locks import REPEAT_SECONDS, first_of
 from twisted_kv.client.coordination.partition_search import PATIENCE_SECONDS, PartitionSearch, Section, Survey
+from twisted_kv.common.scheduling.tasks import Occurrence
 from twisted_kv.errors import Closed, LeaseLost, OutcomeUnknown, Overloaded, Unavailable
-from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.keys.jobs import NoJob
 
 LOOKS_MAX: Final = 3

@@ -17,7 +17,7 @@ from twisted_kv.client.calls.lock_blocks import Fences
 from twisted_kv.client.calls.new_jobs import ID_SECONDS, id_key
 from twisted_kv.client.calls.prefix_deletion import delete_ranges
 from twisted_kv.client.calls.transactions import Delete, Put
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import by_name
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.job_names import (

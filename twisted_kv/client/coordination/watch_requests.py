@@ -23,8 +23,8 @@ from twisted.python.failure import Failure
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.client.routing.failed_attempts import closed_error
-from twisted_kv.constants import WATCH_POLL_SECONDS
-from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.common.constants import WATCH_POLL_SECONDS
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, KeyRange, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_ranges import merge_ranges, range_of
 from twisted_kv.state_machine.keys.listener_keys import is_omitted

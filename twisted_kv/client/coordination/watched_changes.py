@@ -10,7 +10,7 @@ import msgspec
 
 from twisted_kv.client.coordination.watch_permissions import UNREPORTED, Readable
 from twisted_kv.client.coordination.watch_requests import Positions
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.commands import ShardChange, ShardPosition
 

@@ -45,10 +45,10 @@ from twisted_kv.client.coordination.watched_changes import (
 )
 from twisted_kv.client.routing.failed_attempts import closed_error
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
+from twisted_kv.common.scheduling.tasks import Occurrence
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import BadRequest, Closed, Unavailable, WrongType
-from twisted_kv.scheduling.tasks import Occurrence
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import FROM_NOW_ON, RangePage, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.listener_keys import is_omitted

@@ -24,10 +24,10 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.failed_attempts import NotReached, deadline_error, decode_answer, is_silence
-from twisted_kv.constants import NO_CLUSTER
+from twisted_kv.common.constants import NO_CLUSTER
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.errors import Reason, Unavailable, reason_in
 from twisted_kv.interfaces import INetwork, LeaderCall, connections_of
-from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.transport.protocol import (
     CTL_QUERY,

@@ -18,9 +18,9 @@ from twisted.internet.interfaces import IReactorTime
 from twisted_kv.client.routing.cluster_vote import find_cluster
 from twisted_kv.client.routing.current_endpoints import CurrentEndpoints
 from twisted_kv.client.routing.leader_client import LeaderClient
-from twisted_kv.constants import LEADER_POLL_SECONDS
+from twisted_kv.common.constants import LEADER_POLL_SECONDS
+from twisted_kv.common.scheduling.tasks import Occurrence
 from twisted_kv.interfaces import INetwork, Random
-from twisted_kv.scheduling.tasks import Occurrence
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.transport.protocol import (
     ANSWERS,

@@ -7,9 +7,9 @@ from typing import Any, Final
 import msgspec
 from twisted.python.failure import Failure
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import CONNECTION_REFUSED, CONTROLLERS_VARIABLE
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import CONNECTION_REFUSED, CONTROLLERS_VARIABLE
 from twisted_kv.errors import Closed, KVError, OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
 from twisted_kv.transport.protocol import ANSWERS, Busy, ErrorAnswer, NotLeading, Unsettled

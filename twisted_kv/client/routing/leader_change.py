@@ -21,11 +21,11 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.failed_attempts import decode_answer
 from twisted_kv.client.routing.leader_monitor import ROUND_TRIP_SECONDS_MAX, KnownServer, LeaderMonitor
+from twisted_kv.common.constants import LEADER_CHANGE_POLL_SECONDS
+from twisted_kv.common.scheduling.backoff import LEADER_CHANGE
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import LEADER_CHANGE_POLL_SECONDS
 from twisted_kv.interfaces import INetwork, Random, connections_of
-from twisted_kv.scheduling.backoff import LEADER_CHANGE
-from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.transport.protocol import FIND_LEADER, FIND_LEADERS, FindLeader, ReachableLeader
 
 BUSY_FACTOR: Final = 4

@@ -38,13 +38,13 @@ from twisted_kv.client.routing.leader_monitor import (
     LeaderMonitor,
     LeaderRoute,
 )
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.scheduling.backoff import busy_leader
+from twisted_kv.common.scheduling.budget import request_seconds
+from twisted_kv.common.scheduling.tasks import CancelledUnsent, RunningTasks, Timer
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.errors import KVError, Reason, by_name, reason_in
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, Random
-from twisted_kv.scheduling.backoff import busy_leader
-from twisted_kv.scheduling.budget import request_seconds
-from twisted_kv.scheduling.tasks import CancelledUnsent, RunningTasks, Timer
 from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.outcomes import WrongGroup

@@ -31,11 +31,11 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.failed_attempts import NotReached, decode_answer, is_silence
+from twisted_kv.common.constants import KIB, LEADER_POLL_SECONDS, PING_AFTER_SECONDS
+from twisted_kv.common.scheduling.backoff import FAILED_GROUP, FAILED_SERVER, UNREADY_SERVER
+from twisted_kv.common.scheduling.tasks import ROUNDING_SECONDS, Timer
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import KIB, LEADER_POLL_SECONDS, PING_AFTER_SECONDS
 from twisted_kv.interfaces import INetwork, Random, connections_of
-from twisted_kv.scheduling.backoff import FAILED_GROUP, FAILED_SERVER, UNREADY_SERVER
-from twisted_kv.scheduling.tasks import ROUNDING_SECONDS, Timer
 from twisted_kv.transport.protocol import (
     FIND_LEADER,
     FIND_LEADERS,

@@ -10,9 +10,9 @@ from typing import Final
 
 import msgspec
 
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
+from twisted_kv.common.constants import WIRE_BODY_BYTES_MAX
 from twisted_kv.consensus.types import Entry, NodeID, Position, WireInt
-from twisted_kv.constants import WIRE_BODY_BYTES_MAX
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True):

@@ -15,10 +15,11 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.python.failure import Failure
 
 from twisted_kv._version import mypyc_attr
-from twisted_kv.codec import Codec, Malformed
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import OUTCOMES_CHARACTERS_MAX, VALUE_BYTES_CEILING, WIRE_BODY_BYTES_MAX
+from twisted_kv.common.entry import Entry
+from twisted_kv.common.scheduling.callers import CALLER, Caller
 from twisted_kv.consensus.types import CoreStatus, NotLeader, SoftState
-from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, VALUE_BYTES_CEILING, WIRE_BODY_BYTES_MAX
-from twisted_kv.entry import Entry
 from twisted_kv.errors import Overloaded, Reason
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.long_poll import LongPolls
@@ -26,7 +27,6 @@ from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAban
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import Conflicts, always
 from twisted_kv.replica.stats import Stats
-from twisted_kv.scheduling.callers import CALLER, Caller
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, GroupCommand, Outcome, WrongGroup
 from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.state_machine.members import Members

@@ -15,12 +15,12 @@ import msgspec
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.python.failure import Failure
 
-from twisted_kv.codec import Codec, Malformed
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import CONFIGURATION_POLL_SECONDS, NO_CLUSTER
+from twisted_kv.common.memory.group_room import OVERFLOW_ADVICE, find_overflow
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import CONFIGURATION_POLL_SECONDS, NO_CLUSTER
 from twisted_kv.errors import Reason
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
-from twisted_kv.memory.group_room import OVERFLOW_ADVICE, find_overflow
 from twisted_kv.replica.handlers.base import (
     NOT_READY_SECONDS,
     HandlerContext,

@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from twisted_kv.codec import Codec
-from twisted_kv.constants import REDIS_PAGE_MARK, VALUE_BYTES_CEILING
+from twisted_kv.common.codec import Codec
+from twisted_kv.common.constants import REDIS_PAGE_MARK, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.bulk_writes import BulkWrite
 from twisted_kv.state_machine.group.extents import Extent
 from twisted_kv.state_machine.key_prefixes import whole_levels

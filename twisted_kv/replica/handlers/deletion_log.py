@@ -20,7 +20,8 @@ from typing import Any, Final
 from twisted.internet.defer import ensureDeferred
 from twisted.logger import Logger
 
-from twisted_kv.constants import REDIS_PAGE_MARK
+from twisted_kv.common.constants import REDIS_PAGE_MARK
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.deletion_counts import (
     MASS_KEYS,
@@ -30,7 +31,6 @@ from twisted_kv.replica.handlers.deletion_counts import (
     deleted_by_transaction,
 )
 from twisted_kv.replica.log.work_queue import run_in_slices
-from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.bulk_writes import BulkWrite
 from twisted_kv.state_machine.commands import LOGGED_CHARACTERS_MAX, Done, Outcome, RestoreReport, Undecided, Write
 from twisted_kv.state_machine.commit_commands import ReadDecisions, TransactionId

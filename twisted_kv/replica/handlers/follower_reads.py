@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.consensus.types import NodeID, NotLeader, Role
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent

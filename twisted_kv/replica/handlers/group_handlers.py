@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.constants import MIB
+from twisted_kv.common.constants import MIB
+from twisted_kv.common.scheduling.callers import BEGUN_WORK, CALLER, Caller
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import (
     NOT_READY_SECONDS,
@@ -28,7 +29,6 @@ from twisted_kv.replica.handlers.older_groups import OlderGroups
 from twisted_kv.replica.log.fair_queue import WAIT_SECONDS, FairQueue
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import run_in_slices
-from twisted_kv.scheduling.callers import BEGUN_WORK, CALLER, Caller
 from twisted_kv.state_machine.commands import (
     CLOSE_SESSIONS,
     GROUP_COMMANDS,

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Final
 
-from twisted_kv.constants import CONFIGURATION_POLL_SECONDS, KIB
-from twisted_kv.memory.group_room import GroupRoom
+from twisted_kv.common.constants import CONFIGURATION_POLL_SECONDS, KIB
+from twisted_kv.common.memory.group_room import GroupRoom
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer, QueryConfiguration
 

@@ -21,7 +21,8 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.task import deferLater
 
-from twisted_kv.constants import KIB, VALUE_BYTES_CEILING, WIRE_PART_BYTES
+from twisted_kv.common.constants import KIB, VALUE_BYTES_CEILING, WIRE_PART_BYTES
+from twisted_kv.common.scheduling.callers import BEGUN_WORK, CALLER, Caller
 from twisted_kv.errors import Overloaded, Reason
 from twisted_kv.replica.handlers.base import (
     HandlerContext,
@@ -37,7 +38,6 @@ from twisted_kv.replica.log.fair_queue import WAIT_SECONDS
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import never, run_in_slices
-from twisted_kv.scheduling.callers import BEGUN_WORK, CALLER, Caller
 from twisted_kv.state_machine.bulk_writes import check_bulk_write
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,

@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.constants import HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT, MIB
-from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.common.constants import HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT, MIB
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.slices import Work
 

@@ -14,15 +14,15 @@ from typing import Any, Final
 
 from twisted.internet.defer import Deferred, succeed
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import LEADER_CHANGE_POLL_SECONDS, LEADER_POLL_SECONDS
+from twisted_kv.common.scheduling.deadlines import Deadlines
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import LEADER_CHANGE_POLL_SECONDS, LEADER_POLL_SECONDS
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS
 from twisted_kv.replica.handlers.long_poll import POLLS_MAX, LongPolls
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.scheduling.deadlines import Deadlines
-from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.transport.protocol import (
     ANSWERS,
     FIND_LEADERS,

@@ -22,15 +22,15 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 
-from twisted_kv.constants import LOCK_POLL_SECONDS
+from twisted_kv.common.constants import LOCK_POLL_SECONDS
+from twisted_kv.common.scheduling.budget import turn_wait_seconds
+from twisted_kv.common.scheduling.deadlines import Deadlines
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.replica.contention_settings import QueueSettings
 from twisted_kv.replica.handlers.conflicts import COPIED_NAMES_MAX, EXCLUSIVE, WAITS_FOR, CallKind, CallSet, QueuedCall
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_poll import POLLS_MAX, LongPolls
 from twisted_kv.replica.handlers.turn_index import QueuedTurn, TurnIndex
-from twisted_kv.scheduling.budget import turn_wait_seconds
-from twisted_kv.scheduling.deadlines import Deadlines
-from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commit_commands import contended
 from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet

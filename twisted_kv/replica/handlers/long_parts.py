@@ -21,14 +21,14 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
-from twisted_kv.constants import MIB
+from twisted_kv.common.constants import MIB
+from twisted_kv.common.scheduling.callers import BEGUN_WORK
+from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.conflicts import QueuedCall
 from twisted_kv.replica.handlers.group_handlers import NOTHING, GroupHandlers
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import run_in_slices
-from twisted_kv.scheduling.callers import BEGUN_WORK
-from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, LOCKED, UNDECIDED, Done, Outcome
 from twisted_kv.state_machine.commit_commands import VOTES, CommitSteps, Decide, FinishPart, LockPart, TransactionId
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL

@@ -25,10 +25,10 @@ from typing import Final, NamedTuple
 
 from twisted.internet.task import deferLater
 
+from twisted_kv.common.scheduling.budget import CallBudget
+from twisted_kv.common.scheduling.callers import Caller
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.scheduling.budget import CallBudget
-from twisted_kv.scheduling.callers import Caller
 from twisted_kv.state_machine.group.extents import piece_keys
 
 PIECES_MAX: Final = 10

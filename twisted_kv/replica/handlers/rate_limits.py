@@ -25,8 +25,10 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.task import deferLater
 
-from twisted_kv.codec import Codec, Malformed
-from twisted_kv.constants import COMMAND_BYTES_MAX, MIB
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import COMMAND_BYTES_MAX, MIB
+from twisted_kv.common.scheduling.callers import CALLER, Caller, UserUsage
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers import request_costs
 from twisted_kv.replica.handlers.base import HandlerContext
@@ -35,8 +37,6 @@ from twisted_kv.replica.handlers.lock_queue import limit_poll
 from twisted_kv.replica.handlers.request_costs import UNIT_BYTES
 from twisted_kv.replica.log.fair_queue import RETRY_SECONDS, WAIT_SECONDS
 from twisted_kv.replica.stats import Throttling
-from twisted_kv.scheduling.callers import CALLER, Caller, UserUsage
-from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, READS, SCANS, Operation, Write, decode_write
 from twisted_kv.state_machine.commit_commands import WAIT_REQUESTS, WaitRequest
 from twisted_kv.state_machine.outcomes import THROTTLED, TOO_MANY_THROTTLED, Done, Outcome, WrongGroup

@@ -2,7 +2,7 @@
 
 The leader receives the original request, so it is relayed only once, and a repeated write is recognized by its session.
 If the caller was authenticated, the leader also receives its name, and checks its permissions as for a direct call
-(access/broker).
+(listeners/access/broker).
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import MIB, WATCH_POLL_SECONDS, WIRE_BODY_BYTES_MAX
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import MIB, WATCH_POLL_SECONDS, WIRE_BODY_BYTES_MAX
 from twisted_kv.interfaces import CallNotAuthorized, Handler, LostAnswer, NotSent
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.transport.protocol import (

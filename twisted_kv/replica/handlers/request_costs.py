@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from twisted_kv.codec import Codec, Malformed
-from twisted_kv.constants import KIB
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import KIB
 from twisted_kv.replica.request_contents import count_bulk_keys
 from twisted_kv.state_machine.commands import (
     Done,

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from twisted.internet.defer import Deferred, succeed
 
-from twisted_kv.constants import LOCK_POLL_SECONDS
+from twisted_kv.common.constants import LOCK_POLL_SECONDS
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.handlers.conflicts import CallKind, shards_used
 from twisted_kv.replica.handlers.lock_ages import LockAges

@@ -10,6 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred
 
+from twisted_kv.common.scheduling.budget import seconds_left_of_poll
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.handlers.conflicts import CallKind, QueuedCall, shards_used
@@ -17,7 +18,6 @@ from twisted_kv.replica.handlers.group_handlers import GroupHandlers, ScanQuery
 from twisted_kv.replica.handlers.lock_queue import LockQueue, limit_poll
 from twisted_kv.replica.handlers.long_work import WaitBudget
 from twisted_kv.replica.handlers.turns import TurnHandlers
-from twisted_kv.scheduling.budget import seconds_left_of_poll
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     LOCKED,

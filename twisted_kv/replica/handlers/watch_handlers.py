@@ -15,14 +15,14 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
 
-from twisted_kv.constants import WATCH_POLL_SECONDS
+from twisted_kv.common.constants import WATCH_POLL_SECONDS
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits, HistoryTrimmer
 from twisted_kv.replica.handlers.watched_ranges import WatchedRanges
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.work_queue import never
-from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     WATCHES,

@@ -15,7 +15,7 @@ from typing import Final
 
 from twisted.logger import Logger
 
-from twisted_kv.constants import KIB
+from twisted_kv.common.constants import KIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.retention import GIVEN_UP_FROM, Lag, LogRetention, TransferId
 from twisted_kv.replica.member_parts import MemberParts

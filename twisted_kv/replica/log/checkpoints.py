@@ -23,8 +23,8 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.common.constants import MIB
 from twisted_kv.consensus.types import Entry, SnapshotSource
-from twisted_kv.constants import MIB
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import (
     ICheckpoint,

@@ -1,4 +1,4 @@
-"""Keeps obsolete records from filling a disk that is short of space (memory/disk_space).
+"""Keeps obsolete records from filling a disk that is short of space (common/memory/disk_space).
 
 A full group still accepts deletions and overwrites, and both grow the data file until it is compacted. So a member that
 is short of space compacts even small amounts of obsolete data, and the leader slows writes down while its compaction
@@ -13,14 +13,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from twisted_kv.constants import KIB
+from twisted_kv.common.constants import KIB
+from twisted_kv.common.memory.disk_space import DATA_DIVISOR
+from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.errors import Overloaded
-from twisted_kv.memory.disk_space import DATA_DIVISOR
 from twisted_kv.replica.log.catch_up import RETRY_SECONDS_MAX, SMALL_BYTES
 from twisted_kv.replica.log.checkpoints import NEVER, Checkpoints
 from twisted_kv.replica.log.retention import LogRetention
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 
 CHECK_SECONDS: Final = 0.5

@@ -26,11 +26,11 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
+from twisted_kv.common.memory.request_memory import request_memory
+from twisted_kv.common.scheduling.callers import Share
 from twisted_kv.errors import Overloaded
-from twisted_kv.memory.request_memory import request_memory
 from twisted_kv.replica.log.work_queue import Conflicts, never
-from twisted_kv.scheduling.callers import Share
 
 REQUEST_BYTES: Final = 256
 """The cost of a request besides its bytes."""

@@ -7,7 +7,7 @@ from functools import partial
 
 from twisted.internet.task import deferLater
 
-from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.common.constants import ROWS_CHUNK_BYTES
 from twisted_kv.interfaces import IDisk
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.rows import take_batches

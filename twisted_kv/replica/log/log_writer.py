@@ -10,11 +10,11 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.common.constants import ELECTION_TICKS, MIB, TICK_SECONDS
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.consensus.types import DiskFull, Ready, SaveResumed, SaveStalled
-from twisted_kv.constants import ELECTION_TICKS, MIB, TICK_SECONDS
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.scheduling.tasks import Timer
 
 _log: Final = Logger("twisted_kv.replica.log_writer.LogWriter")
 STALL_SECONDS = ELECTION_TICKS * TICK_SECONDS

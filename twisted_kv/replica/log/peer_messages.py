@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.consensus.paxos import messages as paxos
 from twisted_kv.consensus.raft import messages as raft
 from twisted_kv.consensus.types import NodeID

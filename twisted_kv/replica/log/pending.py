@@ -11,9 +11,9 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
+from twisted_kv.common.scheduling.twisted_internals import FastDeferred
 from twisted_kv.consensus.types import NOBODY, NodeID, Ticket
 from twisted_kv.replica.stats import Stats
-from twisted_kv.scheduling.twisted_internals import FastDeferred
 
 
 class Overwritten(Exception):

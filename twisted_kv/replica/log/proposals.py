@@ -23,13 +23,13 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.python.failure import Failure
 
-from twisted_kv.codec import Codec, Malformed
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import ELECTION_TICKS, KIB
+from twisted_kv.common.scheduling.callers import BEGUN_WORK, Caller
 from twisted_kv.consensus.types import NotLeader, Ticket
-from twisted_kv.constants import ELECTION_TICKS, KIB
 from twisted_kv.replica.log.fair_queue import FairQueue
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, PendingCommands
 from twisted_kv.replica.member_parts import IShardedMachine, MemberParts
-from twisted_kv.scheduling.callers import BEGUN_WORK, Caller
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers, Write
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment

@@ -21,6 +21,10 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.common.constants import HEARTBEAT_TICKS, TICK_SECONDS
+from twisted_kv.common.scheduling.callers import BEGUN_WORK, Caller
+from twisted_kv.common.scheduling.tasks import Periodic
+from twisted_kv.common.scheduling.twisted_internals import FastDeferred
 from twisted_kv.consensus.types import (
     NOBODY,
     CoreStatus,
@@ -37,7 +41,6 @@ from twisted_kv.consensus.types import (
     Ticket,
     TransferLeadership,
 )
-from twisted_kv.constants import HEARTBEAT_TICKS, TICK_SECONDS
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import IConsensus
 from twisted_kv.replica.log.log_writer import LogWriter
@@ -46,9 +49,6 @@ from twisted_kv.replica.log.pending import LeadershipLost, PendingCommands, Pend
 from twisted_kv.replica.log.proposals import Hold, Proposals
 from twisted_kv.replica.log.work_queue import Conflicts, WorkQueue, always
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.scheduling.callers import BEGUN_WORK, Caller
-from twisted_kv.scheduling.tasks import Periodic
-from twisted_kv.scheduling.twisted_internals import FastDeferred
 from twisted_kv.state_machine.commands import Done, SetMembers
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.slices import STEP_WORK, Work, returning

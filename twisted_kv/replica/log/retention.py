@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final, NamedTuple
 
+from twisted_kv.common.constants import MIB
 from twisted_kv.consensus.types import PeerStatus
-from twisted_kv.constants import MIB
 from twisted_kv.replica.member_parts import MemberParts
 
 GIVEN_UP_FROM: Final = 5

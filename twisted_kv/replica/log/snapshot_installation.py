@@ -16,9 +16,9 @@ from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import STREAM_CHUNK_BYTES
 from twisted_kv.consensus.types import SnapshotFailed, SnapshotInstalled, SnapshotSource
-from twisted_kv.constants import STREAM_CHUNK_BYTES
 from twisted_kv.interfaces import (
     ICheckpoint,
     LostAnswer,

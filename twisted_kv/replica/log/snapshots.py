@@ -22,13 +22,13 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from twisted_kv.codec import Malformed
-from twisted_kv.constants import STREAM_CHUNK_BYTES
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import STREAM_CHUNK_BYTES
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import IDataStore, IDisk, ISnapshot
 from twisted_kv.replica.log.retention import SentChunk
 from twisted_kv.replica.stats import Stats
-from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.rows import Row, RowKey
 from twisted_kv.state_machine.runs import Run
 from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest

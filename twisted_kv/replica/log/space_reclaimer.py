@@ -14,11 +14,11 @@ from typing import Final
 
 from twisted.internet.defer import Deferred
 
-from twisted_kv.constants import MIB
-from twisted_kv.memory.heap import return_free_memory
+from twisted_kv.common.constants import MIB
+from twisted_kv.common.memory.heap import return_free_memory
+from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.memory_need import memory_need
 

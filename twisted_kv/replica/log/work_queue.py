@@ -19,10 +19,10 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from twisted_kv.memory.heap import visit_new_objects
+from twisted_kv.common.memory.heap import visit_new_objects
+from twisted_kv.common.scheduling.tasks import Timer
+from twisted_kv.common.scheduling.twisted_internals import FastDeferred
 from twisted_kv.replica.log.pending import ReadAbandoned
-from twisted_kv.scheduling.tasks import Timer
-from twisted_kv.scheduling.twisted_internals import FastDeferred
 from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.slices import Work
 

@@ -21,13 +21,13 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
+from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.replica.member_parts import AskControllers, MemberParts
 from twisted_kv.replica.membership.committed_report import READ_SECONDS
 from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
-from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.members import PAIR, Members, Membership, formed_members
 from twisted_kv.transport.protocol import CTL_QUERY, Hello

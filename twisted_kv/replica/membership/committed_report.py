@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import TICK_SECONDS
 from twisted_kv.consensus.types import Position, Restored
-from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.member_parts import AskControllers

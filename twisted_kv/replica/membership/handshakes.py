@@ -13,12 +13,12 @@ import msgspec
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.logger import Logger
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.fencing import Evidence, Moment, StopReason, must_stop
 from twisted_kv.replica.membership.member_record import MemberRecord
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
 

@@ -18,8 +18,10 @@ from twisted.internet.defer import ensureDeferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.common.constants import TICK_SECONDS
+from twisted_kv.common.scheduling.tasks import Periodic
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.consensus.types import NOBODY, LearnerSeen, NodeID, NotLeader
-from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.errors import KVError, Overloaded
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.committed_report import READ_SECONDS
@@ -30,8 +32,6 @@ from twisted_kv.replica.membership.lost_servers import lost_endpoints
 from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.recent_commits import CAUGHT_UP_SECONDS
-from twisted_kv.scheduling.tasks import Periodic
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.members import Members, Relation

@@ -13,9 +13,10 @@ import msgspec
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import ELECTION_TICKS, TICK_SECONDS
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.consensus.types import NOBODY, NodeID, TransferLeadership
-from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
 from twisted_kv.interfaces import CallNotAuthorized, Handler, LostAnswer, NotSent
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.log.ready_loop import Replica
@@ -23,7 +24,6 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.handshakes import CALL_SECONDS, Handshakes, group_name
 from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.replica.membership.member_record import MemberRecord
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, ErrorOutcome, SetMembers
 from twisted_kv.state_machine.members import GroupMember, Members, ServerProgress, encode_report, report_of
 from twisted_kv.transport.protocol import (

@@ -22,13 +22,13 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.common.constants import TICK_SECONDS
+from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.epochs import Epochs
 from twisted_kv.replica.membership.member_record import MemberRecord
-from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.controller_commands import END_EPOCHS, EndEpoch
 from twisted_kv.state_machine.members import PAIR, parse_membership

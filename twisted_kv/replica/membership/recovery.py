@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from twisted_kv.codec import Codec, Malformed
+from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.consensus.paxos.ballots import next_ballot
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import NOBODY, Entry, HardState, NodeID, Position, Restored

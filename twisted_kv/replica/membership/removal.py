@@ -12,12 +12,12 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
+from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
-from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.members import REMOVED_FACT, Relation
 from twisted_kv.transport.protocol import Hello
 

@@ -14,7 +14,9 @@ from typing import Final
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from twisted_kv.constants import KIB, REDIS_PAGE_MARK, REDIS_PREFIXES
+from twisted_kv.common.constants import KIB, REDIS_PAGE_MARK, REDIS_PREFIXES
+from twisted_kv.common.scheduling.tasks import RunningTasks
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.work_queue import never
@@ -22,8 +24,6 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.quota_ledger import QuotaLedger
 from twisted_kv.replica.tasks.orphan_pages import OrphanPages
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
-from twisted_kv.scheduling.tasks import RunningTasks
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done
 from twisted_kv.state_machine.group.evictions import can_evict, collection_of
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -76,7 +76,7 @@ def _nothing_evicted(failure: Failure) -> Done:
 
 
 def _has_stray_braces(key: str) -> bool:
-    """Return whether the pages of a Redis key would be in other shards (redis_values/stored_keys)."""
+    """Return whether the pages of a Redis key would be in other shards (state_machine/redis_values/stored_keys)."""
     return not has_whole_tag(key) and ("{" in key or "}" in key)
 
 

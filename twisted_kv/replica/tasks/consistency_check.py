@@ -19,7 +19,9 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.scheduling.tasks import Timer
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import NodeID
 from twisted_kv.errors import START_AGAIN_ADVICE, StartRefused
@@ -28,8 +30,6 @@ from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.scheduling.tasks import Timer
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import (

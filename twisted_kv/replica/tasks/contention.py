@@ -18,13 +18,13 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
+from twisted_kv.common.scheduling.budget import CallBudget, can_be_served, poll_seconds
+from twisted_kv.common.scheduling.deadlines import Deadlines
+from twisted_kv.common.scheduling.tasks import ROUNDING_SECONDS
 from twisted_kv.replica.contention_settings import CoordinatorSettings
 from twisted_kv.replica.tasks.key_queues import KeyQueues
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.replica.tasks.voting import Voting
-from twisted_kv.scheduling.budget import CallBudget, can_be_served, poll_seconds
-from twisted_kv.scheduling.deadlines import Deadlines
-from twisted_kv.scheduling.tasks import ROUNDING_SECONDS
 from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED, QUEUE_IS_FULL, REDIRECT
 from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN, TransactionId
 from twisted_kv.state_machine.group.shard_group import GroupMachine

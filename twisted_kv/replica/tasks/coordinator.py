@@ -26,7 +26,10 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.constants import ENTRY_BYTES_MAX, VALUE_BYTES_CEILING
+from twisted_kv.common.constants import ENTRY_BYTES_MAX, VALUE_BYTES_CEILING
+from twisted_kv.common.scheduling.budget import lock_wait_seconds, old_clerk_seconds, poll_seconds
+from twisted_kv.common.scheduling.tasks import Periodic
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.replica.contention_settings import CoordinatorSettings
 from twisted_kv.replica.handlers.lock_ages import LockAges, SeenLock
 from twisted_kv.replica.handlers.long_work import LongWork
@@ -35,9 +38,6 @@ from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.replica.tasks.contention import Contention
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.replica.tasks.voting import WAITS_FOR_LOCK, Voting
-from twisted_kv.scheduling.budget import lock_wait_seconds, old_clerk_seconds, poll_seconds
-from twisted_kv.scheduling.tasks import Periodic
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED, REDIRECT
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Outcome, Undecided, WrongGroup
 from twisted_kv.state_machine.commit_commands import (

@@ -17,11 +17,11 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
+from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdvanceClock
 from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.group.extents import in_pieces, is_long

@@ -11,8 +11,9 @@ import msgspec
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
+from twisted_kv.common.constants import CONFIGURATION_POLL_SECONDS
+from twisted_kv.common.scheduling.tasks import ROUNDING_SECONDS
 from twisted_kv.consensus.types import Entry
-from twisted_kv.constants import CONFIGURATION_POLL_SECONDS
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses
@@ -31,7 +32,6 @@ from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, REPEATED_ERRORS, 
 from twisted_kv.replica.tasks.reporter import Reporter
 from twisted_kv.replica.tasks.session_eviction import SessionEviction
 from twisted_kv.replica.tasks.shard_pulls import ShardPulls
-from twisted_kv.scheduling.tasks import ROUNDING_SECONDS
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptControllers,

@@ -15,11 +15,11 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv._version import __version__
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.consensus.types import NodeID, NotLeader
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.scheduling.tasks import Timer
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, RaiseLevel
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 

@@ -8,11 +8,11 @@ from typing import Final
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
+from twisted_kv.common.scheduling.tasks import Occurrence, RunningTasks
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import AskControllers
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS, NotReady
-from twisted_kv.scheduling.tasks import Occurrence, RunningTasks
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import newest_member
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, Claim, ConfigurationAnswer

@@ -6,7 +6,7 @@ docs/operate/memory.md.
 The leader compares the capacity that a majority of the members has with an estimate based on key and byte counts. The
 resident size is unsuitable, because Python keeps freed memory, so the group would stay full after a deletion.
 
-A group is also full while no majority has disk space to spare (memory/disk_space).
+A group is also full while no majority has disk space to spare (common/memory/disk_space).
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from typing import Any, Final
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.common.constants import KIB, MIB, TICK_SECONDS
+from twisted_kv.common.memory.disk_space import MEASURE_BYTES
+from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.consensus.types import Entry, NotLeader
-from twisted_kv.constants import KIB, MIB, TICK_SECONDS
 from twisted_kv.errors import DISK_LIMIT_BYTES, Overloaded
-from twisted_kv.memory.disk_space import MEASURE_BYTES
 from twisted_kv.replica.group_memory import UNLIMITED, Capacity
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetFull
 from twisted_kv.state_machine.feature_level import MEMORY_LEVEL, SAFE_DEFAULTS_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine

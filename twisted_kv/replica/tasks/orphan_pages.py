@@ -1,8 +1,9 @@
 """Finds the pages of Redis collections that no longer exist, so that a cache can evict them (cache_eviction).
 
 Pages usually leave with their collection. But the pages of a key with stray braces are spread over all shards
-(redis_values/stored_keys), so each group must find out that the collection is gone. A page is written together with the
-key that refers to it. A page that existed before that key was seen to be absent is therefore never used again.
+(state_machine/redis_values/stored_keys), so each group must find out that the collection is gone. A page is written
+together with the key that refers to it. A page that existed before that key was seen to be absent is therefore never
+used again.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from typing import Final
 
 from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.constants import REDIS_PAGE_MARK
+from twisted_kv.common.constants import REDIS_PAGE_MARK
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.work_queue import never
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.state_machine.commands import SCANS, PageAt, ReadAt
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_ranges import end_of_prefix

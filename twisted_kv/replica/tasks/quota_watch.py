@@ -13,8 +13,9 @@ from typing import Final
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from twisted_kv.common.constants import MIB
+from twisted_kv.common.scheduling.tasks import Periodic, Timer
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.constants import MIB
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
@@ -22,7 +23,6 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.quota_ledger import QuotaLedger
 from twisted_kv.replica.tasks.cache_eviction import CacheEviction
 from twisted_kv.replica.tasks.usage_exchange import UsageExchange
-from twisted_kv.scheduling.tasks import Periodic, Timer
 from twisted_kv.state_machine.commands import GROUP_COMMANDS
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.quota_meters import KEY_BYTES, GroupMeter, ShardMeter, total_size

@@ -15,12 +15,12 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.consensus.types import Entry, NotLeader
 from twisted_kv.errors import KVError
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.leader_tasks import AskDrop, HandOver, Pull
 
 _log: Final = Logger("twisted_kv.replica.reconciler.Reconciler")

@@ -12,7 +12,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from twisted_kv.constants import COPY_CHUNK_BYTES
+from twisted_kv.common.constants import COPY_CHUNK_BYTES
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.move_commits import Commit

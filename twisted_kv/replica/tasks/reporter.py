@@ -9,12 +9,12 @@ from typing import Final
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
+from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.consensus.types import NodeID
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import AskControllers
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
-from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.claims import voters_of
 from twisted_kv.state_machine.commands import Read
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, Claim, ConfigurationAnswer

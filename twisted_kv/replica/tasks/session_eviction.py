@@ -16,13 +16,13 @@ from typing import Final
 
 from twisted.python.failure import Failure
 
+from twisted_kv.common.constants import EXPIRING_NONCE
+from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.consensus.types import NotLeader
-from twisted_kv.constants import EXPIRING_NONCE
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.scheduling.tasks import Periodic
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, EvictSessions
 from twisted_kv.state_machine.feature_level import EVICTION_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine

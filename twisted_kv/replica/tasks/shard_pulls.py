@@ -11,7 +11,8 @@ from twisted.internet.defer import Deferred, DeferredList, ensureDeferred, succe
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from twisted_kv.constants import COPY_CHUNK_BYTES
+from twisted_kv.common.constants import COPY_CHUNK_BYTES
+from twisted_kv.common.scheduling.callers import BEGUN_WORK
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses
@@ -25,7 +26,6 @@ from twisted_kv.replica.tasks.old_owners import ASK_SECONDS, FetchConfiguration,
 from twisted_kv.replica.tasks.reconciler import NotReady, task_key
 from twisted_kv.replica.tasks.recovered_shards import NO_ROWS, RecoveredShards
 from twisted_kv.replica.tasks.stale_copies import StaleCopies
-from twisted_kv.scheduling.callers import BEGUN_WORK
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     Done,

@@ -12,13 +12,13 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from twisted_kv.constants import ENTRY_BYTES_MAX, KIB, LOCK_POLL_SECONDS
+from twisted_kv.common.constants import ENTRY_BYTES_MAX, KIB, LOCK_POLL_SECONDS
+from twisted_kv.common.scheduling.tasks import RunningTasks
+from twisted_kv.common.scheduling.twisted_internals import FastDeferred
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.transaction_handlers import STEP_VERBS
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
-from twisted_kv.scheduling.tasks import RunningTasks
-from twisted_kv.scheduling.twisted_internals import FastDeferred
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
     COMMIT_STEPS,

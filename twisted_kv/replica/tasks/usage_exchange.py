@@ -10,11 +10,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.quota_ledger import QuotaLedger
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
-from twisted_kv.scheduling.tasks import RunningTasks
 from twisted_kv.state_machine.configuration import GroupEntry
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import SHARD_USAGE, USAGE_REQUESTS, UsageAnswer, UsageRequest

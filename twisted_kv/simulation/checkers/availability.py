@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from itertools import combinations
 from typing import Any, Final, Protocol
 
-from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
+from twisted_kv.common.constants import ELECTION_TICKS, TICK_SECONDS
 from twisted_kv.simulation.checkers.checkers import MAJORITY_HAS_LEADER, ReportViolation
 from twisted_kv.simulation.world.disk import NORMAL_SECONDS, SimulatedDisk
 from twisted_kv.simulation.world.links import RELIABLE, UNRELIABLE

@@ -22,9 +22,9 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
+from twisted_kv.common.constants import ELECTION_TICKS, TICK_SECONDS
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import Ready, Role
-from twisted_kv.constants import ELECTION_TICKS, TICK_SECONDS
 from twisted_kv.interfaces import Handler, IDisk, INetwork, LostAnswer, SaveRefused
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.replica.log.ready_loop import Replica

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.consensus.types import HardState, NodeID
 from twisted_kv.simulation.checkers.core_event_coverage import CoreCoverage
 

@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.simulation.checkers.independent_rules import is_permitted, shard_of_key
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, Done, KeyRange, Read, ReadChanges, ShardPosition
 from twisted_kv.state_machine.keys import history

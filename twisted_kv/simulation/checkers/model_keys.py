@@ -13,8 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from twisted_kv.entry import Entry
-from twisted_kv.redis_values.stored_keys import from_stored
+from twisted_kv.common.entry import Entry
 from twisted_kv.simulation.checkers.independent_rules import ENDS_TTL, execute, job_of_key, room_needed
 from twisted_kv.simulation.checkers.model_history import ModelHistory
 from twisted_kv.simulation.checkers.model_quotas import NO_QUOTAS, ExhaustedQuotas
@@ -31,6 +30,7 @@ from twisted_kv.state_machine.keys.jobs import (
     TakenJob,
 )
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LeaseChange
+from twisted_kv.state_machine.redis_values.stored_keys import from_stored
 from twisted_kv.state_machine.transactions import (
     TRANSACTION_RESULTS,
     TRANSACTIONS,

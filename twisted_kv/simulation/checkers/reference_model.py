@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
-from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
+from twisted_kv.common.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
 from twisted_kv.simulation.checkers.checkers import (
     DECIDED_ONCE,
     EVICTIONS,

@@ -1,6 +1,6 @@
 """Simulates client authentication: the server replaces the caller that a client claims with the real one.
 
-A client is either a user in front of a server that authenticates it (access/roles.py), or a server that calls
+A client is either a user in front of a server that authenticates it (listeners/access/roles.py), or a server that calls
 on behalf of a user and is trusted. Every call is reported to ``PermissionChecker`` when it is sent, so that its real
 caller is known whatever happens to it on the way.
 """
@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from twisted.internet.defer import Deferred
 
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.interfaces import INetwork, connections_of
 from twisted_kv.simulation.checkers.permissions import PermissionChecker
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, OPENS, READS, SCANS, WATCHES, WRITES

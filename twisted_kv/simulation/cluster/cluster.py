@@ -19,13 +19,13 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.errors import KVError, Overloaded, StartRefused
 from twisted_kv.interfaces import INetwork
+from twisted_kv.operations.admin.member_admin import MemberAdmin
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.simulation.checkers.behaviour_during_faults import check_stopped
 from twisted_kv.simulation.checkers.checkers import ONE_WRITER

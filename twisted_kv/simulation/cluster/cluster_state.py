@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from twisted_kv.common.constants import HEARTBEAT_TICKS
 from twisted_kv.consensus.types import Role
-from twisted_kv.constants import HEARTBEAT_TICKS
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.membership.epochs import ALL_ENTRIES
 from twisted_kv.replica.membership.recovery import until_epoch_ends

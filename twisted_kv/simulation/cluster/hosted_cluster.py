@@ -19,13 +19,13 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.hosts.arranger import Arranger
-from twisted_kv.hosts.backup_schedule import BackupOutcome
-from twisted_kv.hosts.gateway import HostGateway
-from twisted_kv.hosts.messages import Assignment
-from twisted_kv.hosts.supervisor import HostRecord, ProcessState, ServerAddresses, Supervisor
-from twisted_kv.hosts.tokens import JoinToken
-from twisted_kv.placement.layout import HostUsage
+from twisted_kv.operations.hosts.arranger import Arranger
+from twisted_kv.operations.hosts.backup_schedule import BackupOutcome
+from twisted_kv.operations.hosts.gateway import HostGateway
+from twisted_kv.operations.hosts.messages import Assignment
+from twisted_kv.operations.hosts.supervisor import HostRecord, ProcessState, ServerAddresses, Supervisor
+from twisted_kv.operations.hosts.tokens import JoinToken
+from twisted_kv.operations.placement.layout import HostUsage
 from twisted_kv.replica.membership.admission import NumberRemoved
 from twisted_kv.replica.membership.removal import MemberRemoved
 from twisted_kv.simulation.checkers.checkers import PLACEMENT

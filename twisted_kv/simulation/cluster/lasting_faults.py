@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from twisted_kv.constants import MIB
+from twisted_kv.common.constants import MIB
 from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.world import one_of, shuffled

@@ -14,10 +14,10 @@ from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.common.memory.process_memory import MemoryReading, limit_for
 from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.interfaces import ICheckpoint, IConsensus, IMaintenance, LeaderCall
-from twisted_kv.memory.process_memory import MemoryReading, limit_for
 from twisted_kv.replica.assembly import assemble_controller, assemble_group
 from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.member import Member

@@ -6,7 +6,7 @@ immediately. The cluster is used through the protocol ``TargetCluster``.
 
 from __future__ import annotations
 
-from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.simulation.nemesis.crash_points import CrashPoints
 from twisted_kv.simulation.nemesis.crashes import Crashes
 from twisted_kv.simulation.nemesis.fault_base import TargetCluster

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.common.constants import ROWS_CHUNK_BYTES
 from twisted_kv.simulation.world.links import RELIABLE, UNRELIABLE, Conditions
 
 STORM: Final = Conditions(

@@ -16,9 +16,7 @@ from unittest.mock import patch
 import msgspec
 from twisted.internet.defer import Deferred
 
-from twisted_kv.admin import backup_snapshots
-from twisted_kv.consensus.settings import CoreSettings
-from twisted_kv.constants import (
+from twisted_kv.common.constants import (
     ELECTION_TICKS,
     ROWS_CHUNK_BYTES,
     SESSION_RESULTS_MAX,
@@ -26,7 +24,9 @@ from twisted_kv.constants import (
     WIRE_BODY_BYTES_MAX,
     WIRE_PART_BYTES,
 )
+from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.interfaces import INetwork
+from twisted_kv.operations.admin import backup_snapshots
 from twisted_kv.replica.handlers import controller_handlers
 from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits

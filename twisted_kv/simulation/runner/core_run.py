@@ -14,8 +14,8 @@ from typing import Final
 
 import msgspec
 
+from twisted_kv.common.constants import ELECTION_TICKS
 from twisted_kv.consensus.settings import CoreSettings
-from twisted_kv.constants import ELECTION_TICKS
 from twisted_kv.simulation.checkers.checkers import CALLS_RETURN, ONE_ELECTION, RUN_COMPLETED, SETTLES
 from twisted_kv.simulation.checkers.core_kinds import CoreKind
 from twisted_kv.simulation.cluster.member_factory import CORE_KINDS

@@ -25,11 +25,11 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.consensus.settings import settings_for
 from twisted_kv.errors import KVError
-from twisted_kv.hosts.host_admin import HostAdmin
-from twisted_kv.hosts.messages import REPLACE_SECONDS_MIN, SILENT_SECONDS, Overview
-from twisted_kv.hosts.tokens import JoinToken
-from twisted_kv.placement import balance, growth
-from twisted_kv.placement.layout import Action
+from twisted_kv.operations.hosts.host_admin import HostAdmin
+from twisted_kv.operations.hosts.messages import REPLACE_SECONDS_MIN, SILENT_SECONDS, Overview
+from twisted_kv.operations.hosts.tokens import JoinToken
+from twisted_kv.operations.placement import balance, growth
+from twisted_kv.operations.placement.layout import Action
 from twisted_kv.simulation.checkers import checkers
 from twisted_kv.simulation.checkers.checkers import PLACEMENT, Violation
 from twisted_kv.simulation.checkers.history import CallHistory

@@ -10,10 +10,10 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
-from twisted_kv.hosts.host_admin import HostAdmin
-from twisted_kv.hosts.messages import REPLACE_SECONDS_MIN, Overview
-from twisted_kv.hosts.observer import SERVER_SECONDS_MIN
-from twisted_kv.placement.layout import Action
+from twisted_kv.operations.hosts.host_admin import HostAdmin
+from twisted_kv.operations.hosts.messages import REPLACE_SECONDS_MIN, Overview
+from twisted_kv.operations.hosts.observer import SERVER_SECONDS_MIN
+from twisted_kv.operations.placement.layout import Action
 from twisted_kv.simulation.checkers.checkers import PLACEMENT
 from twisted_kv.simulation.cluster.hosted_cluster import HostedCluster, SimulatedMachine
 from twisted_kv.simulation.world.links import Conditions

@@ -19,7 +19,7 @@ from unittest.mock import patch
 import msgspec
 from twisted.internet.defer import ensureDeferred
 
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS, SHARDS_DEFAULT
+from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, SHARDS_DEFAULT
 from twisted_kv.replica.log import work_queue
 from twisted_kv.simulation.checkers.checkers import LARGE_WORK_ENDS, LIGHT_CALLS, Violation
 from twisted_kv.simulation.checkers.history import CallHistory

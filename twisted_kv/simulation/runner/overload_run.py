@@ -15,7 +15,7 @@ import msgspec
 from twisted.internet.defer import ensureDeferred
 from twisted.python.failure import Failure
 
-from twisted_kv.constants import SHARDS_DEFAULT
+from twisted_kv.common.constants import SHARDS_DEFAULT
 from twisted_kv.replica.log import proposals
 from twisted_kv.simulation.checkers.checkers import ALL_ADVANCE, LIGHT_CALLS, Violation
 from twisted_kv.simulation.checkers.history import CallHistory

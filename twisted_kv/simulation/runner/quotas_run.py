@@ -22,10 +22,10 @@ import msgspec
 from twisted.internet.defer import ensureDeferred, succeed
 from twisted.python.failure import Failure
 
-from twisted_kv.admin.quota_changes import restore_quotas
-from twisted_kv.admin.restore import restore
-from twisted_kv.constants import KIB, MIB, ROWS_CHUNK_BYTES
+from twisted_kv.common.constants import KIB, MIB, ROWS_CHUNK_BYTES
 from twisted_kv.errors import QuotaExceeded
+from twisted_kv.operations.admin.quota_changes import restore_quotas
+from twisted_kv.operations.admin.restore import restore
 from twisted_kv.replica import quota_ledger
 from twisted_kv.replica.tasks import cache_eviction, quota_watch
 from twisted_kv.simulation.checkers.checkers import QUOTA_ACCOUNTING, QUOTAS_ENFORCED, Violation

@@ -24,7 +24,7 @@ from typing import Any, Final
 from twisted.internet.defer import ensureDeferred
 from twisted.python.failure import Failure
 
-from twisted_kv.constants import CONFIGURATION_POLL_SECONDS, ELECTION_TICKS, MIB, TICK_SECONDS
+from twisted_kv.common.constants import CONFIGURATION_POLL_SECONDS, ELECTION_TICKS, MIB, TICK_SECONDS
 from twisted_kv.errors import KVError
 from twisted_kv.simulation.checkers.checkers import (
     CALLS_RETURN,

@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from twisted_kv.constants import COMMAND_BYTES_MAX
+from twisted_kv.common.constants import COMMAND_BYTES_MAX
 from twisted_kv.replica.log.proposals import FRAGMENT_BYTES
 from twisted_kv.simulation.cluster.member_factory import CORE_KINDS
 from twisted_kv.simulation.nemesis.plans import MIXED, Plan, ShapeHints

@@ -17,13 +17,13 @@ from typing import Final
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.admin.backup import Backup
-from twisted_kv.admin.backup_directory import Archive, ArchiveWriter
 from twisted_kv.client.calls.optimistic import Tx
 from twisted_kv.client.calls.transactions import Append, Get, Increment, Put
 from twisted_kv.client.clerk import Clerk
+from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.errors import CommandRefused, KVError
-from twisted_kv.scheduling.waiting import wait_for_all
+from twisted_kv.operations.admin.backup import Backup
+from twisted_kv.operations.admin.backup_directory import Archive, ArchiveWriter
 from twisted_kv.simulation.checkers.serializability import TransactionHistory
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
 from twisted_kv.simulation.workloads.keys import SharedKeys

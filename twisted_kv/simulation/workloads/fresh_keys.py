@@ -14,8 +14,8 @@ from twisted.internet.defer import TimeoutError, ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.transactions import Increment
+from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.errors import KVError
-from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.simulation.workloads import cross_shard
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
 from twisted_kv.simulation.world.world import between, one_of

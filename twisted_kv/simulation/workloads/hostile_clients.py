@@ -19,8 +19,8 @@ from twisted.python.failure import Failure
 from twisted.spread import pb
 from twisted.spread.banana import encode
 
-from twisted_kv.constants import KIB, WIRE_PART_BYTES
-from twisted_kv.scheduling.tasks import Timer
+from twisted_kv.common.constants import KIB, WIRE_PART_BYTES
+from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.simulation.world.tcp_reactor import HostReactor
 from twisted_kv.simulation.world.world import between, one_of, shuffled
 from twisted_kv.transport.banana import Decoder

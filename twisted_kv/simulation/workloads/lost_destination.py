@@ -16,10 +16,10 @@ from typing import Any, Final
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.admin.lost_groups import find_lost_member
-from twisted_kv.admin.restore import announce_revision, raise_revisions
 from twisted_kv.client.controller_clerk import abandon_group
 from twisted_kv.errors import CommandRefused, KVError
+from twisted_kv.operations.admin.lost_groups import find_lost_member
+from twisted_kv.operations.admin.restore import announce_revision, raise_revisions
 from twisted_kv.replica.handlers.move_commits import COMMIT_SECONDS
 from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
 from twisted_kv.simulation.checkers.checkers import CALLS_RETURN, UNFROZEN_AVAILABLE

@@ -13,10 +13,10 @@ from typing import Final
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.admin.group_changes import find_recovered
 from twisted_kv.client.controller_clerk import ControllerClerk, NewClaim
 from twisted_kv.errors import BadRequest, CommandRefused, StartRefused, Unavailable
 from twisted_kv.interfaces import Handler
+from twisted_kv.operations.admin.group_changes import find_recovered
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster
 from twisted_kv.simulation.cluster.lost_majority import recover_alone

@@ -14,8 +14,8 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.transactions import Increment, Put
+from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.errors import KVError
-from twisted_kv.scheduling.waiting import wait_for_all
 from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.cluster.lasting_faults import Speeds
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext

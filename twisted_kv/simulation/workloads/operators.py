@@ -8,11 +8,11 @@ from typing import Any, Final
 
 from twisted.internet.task import deferLater
 
-from twisted_kv.admin import group_changes
-from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.constants import CALL_TIMEOUT_SECONDS
+from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.errors import CommandRefused, KVError, Unavailable
+from twisted_kv.operations.admin import group_changes
+from twisted_kv.operations.admin.member_admin import MemberAdmin
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.checkers.migrations import LostWrites

@@ -16,12 +16,12 @@ from unittest.mock import patch
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
-from twisted_kv.admin.backup_snapshots import GroupSnapshots
-from twisted_kv.admin.member_admin import MemberAdmin
 from twisted_kv.client.calls.transactions import Get, Put
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.errors import GroupFull, KVError
+from twisted_kv.operations.admin.backup_snapshots import GroupSnapshots
+from twisted_kv.operations.admin.member_admin import MemberAdmin
 from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.workloads.actor import Actor, ClientContext
 from twisted_kv.simulation.workloads.cross_shard import taking_backup

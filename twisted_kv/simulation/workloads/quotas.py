@@ -8,13 +8,13 @@ from typing import Any, Final
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.transactions import Delete, Put
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
 from twisted_kv.errors import GroupFull, KVError, QuotaExceeded
-from twisted_kv.redis_values.stored_keys import prefix_of_pages
 from twisted_kv.simulation.cluster.cluster import Cluster
 from twisted_kv.simulation.workloads.actor import Actor, ClerkOwner, ClientContext
 from twisted_kv.simulation.world.world import between, chance, one_of
 from twisted_kv.state_machine.quotas import Quota
+from twisted_kv.state_machine.redis_values.stored_keys import prefix_of_pages
 
 SHOP: Final = Quota("shop", ("lock/{shop", "queue/{shop", "shop/"), 16 * KIB)
 CACHE: Final = Quota("cache", ("lock/{pages", "queue/{pages", "redis:", "shop/cache/"), 12 * KIB, evict=True)

@@ -18,9 +18,9 @@ from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
+from twisted_kv.common.scheduling.callers import Caller
 from twisted_kv.errors import Reason
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
-from twisted_kv.scheduling.callers import Caller
 from twisted_kv.simulation.world.links import RELIABLE, Conditions, Links
 from twisted_kv.simulation.world.world import Host, World, between, chance
 from twisted_kv.transport.connection import TIMEOUTS

@@ -16,9 +16,9 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
+from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import Handler, INetwork, NotSent, Random, connections_of
-from twisted_kv.scheduling.waiting import gather
 from twisted_kv.simulation.world.links import RELIABLE, Conditions
 from twisted_kv.simulation.world.network import Hub
 from twisted_kv.simulation.world.tcp_reactor import HostReactor, TcpConnections

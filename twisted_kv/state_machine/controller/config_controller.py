@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from twisted_kv.codec import Codec, Malformed
-from twisted_kv.constants import SHARDS_MAX, VALUE_BYTES_CEILING
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import SHARDS_MAX, VALUE_BYTES_CEILING
 from twisted_kv.errors import Reason
 from twisted_kv.state_machine import audit, claims, hosts
 from twisted_kv.state_machine.claims import LOST, Claims

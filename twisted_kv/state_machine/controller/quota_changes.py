@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from twisted_kv.constants import REDIS_PAGE_MARK
+from twisted_kv.common.constants import REDIS_PAGE_MARK
 from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.quotas import MEMORY_MAX, MEMORY_MIN, QUOTAS_MAX, Quota, RemoveQuota, SetQuota
 from twisted_kv.state_machine.quoting import quote

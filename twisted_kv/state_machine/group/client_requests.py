@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from twisted_kv.constants import OUTCOMES_CHARACTERS_MAX, ROWS_CHUNK_BYTES
+from twisted_kv.common.constants import OUTCOMES_CHARACTERS_MAX, ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     LOCKED,

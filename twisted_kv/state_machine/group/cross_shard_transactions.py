@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from twisted_kv.constants import KIB, MIB
+from twisted_kv.common.constants import KIB, MIB
 from twisted_kv.state_machine.abort_reasons import TOO_MANY_OPEN, is_redirect
 from twisted_kv.state_machine.commands import (
     LOCKED,

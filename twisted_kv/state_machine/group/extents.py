@@ -11,7 +11,7 @@ from contextlib import suppress
 from sys import maxsize
 from typing import NamedTuple
 
-from twisted_kv.codec import Malformed
+from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine.keys.jobs import range_of_kind
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.slices import Work

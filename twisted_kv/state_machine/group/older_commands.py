@@ -42,7 +42,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from twisted_kv.codec import FORMAT_VERSION, Codec
+from twisted_kv.common.codec import FORMAT_VERSION, Codec
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, RaiseLevel, Write
 from twisted_kv.state_machine.configuration import SHARED_ADDRESS_ADVICE, Configuration
 from twisted_kv.state_machine.feature_level import LevelState

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import msgspec
 
-from twisted_kv.constants import ROWS_CHUNK_BYTES
-from twisted_kv.entry import Entry
+from twisted_kv.common.constants import ROWS_CHUNK_BYTES
+from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.commands import (
     DatabaseUsage,
     KeyRange,

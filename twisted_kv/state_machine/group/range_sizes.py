@@ -14,7 +14,7 @@ from itertools import accumulate, chain, compress, islice, repeat
 from operator import add, getitem
 from typing import Any, Final
 
-from twisted_kv.constants import KIB, REDIS_PAGE_MARK, REDIS_PREFIXES
+from twisted_kv.common.constants import KIB, REDIS_PAGE_MARK, REDIS_PREFIXES
 from twisted_kv.state_machine.commands import RANGE_SIZES, KeyRange, RangePage, RangeSizes, ReadRange
 from twisted_kv.state_machine.key_prefixes import next_level, next_levels
 from twisted_kv.state_machine.key_ranges import end_of_prefix

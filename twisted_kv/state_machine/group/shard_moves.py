@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.common.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import Configure, Done, ErrorOutcome, Outcome
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, ShardOwner
 from twisted_kv.state_machine.feature_level import MOVES_LEVEL, RANGES_LEVEL, lacks_transaction_rules

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from twisted_kv.constants import VALUE_BYTES_CEILING
+from twisted_kv.common.constants import VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commit_commands import BranchResults, Decide, Tokens, TransactionId, Vote
 from twisted_kv.state_machine.keys.transaction_execution import cross_shard_outcome, cross_shard_too_large
 from twisted_kv.state_machine.outcomes import ErrorOutcome

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from twisted_kv.constants import REDIS_PAGE_MARK, REDIS_PREFIXES
+from twisted_kv.common.constants import REDIS_PAGE_MARK, REDIS_PREFIXES
 
 COUNTED_MARK: Final = REDIS_PREFIXES[0]
 """Every counted key contains this text. Checking for it first is faster than calling ``DatabaseCounts.add``."""

@@ -37,8 +37,8 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from twisted_kv.codec import Codec
-from twisted_kv.constants import MIB, VALUE_BYTES_CEILING
+from twisted_kv.common.codec import Codec
+from twisted_kv.common.constants import MIB, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.keys.recorded_ranges import ALL_KEYS, RecordedRange, RecordedRanges
 from twisted_kv.state_machine.large_dict import Parts, large_sorted_list, with_room

@@ -32,8 +32,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from twisted_kv.codec import Codec, Malformed
-from twisted_kv.constants import KEY_BYTES_MAX, VALUE_BYTES_CEILING
+from twisted_kv.common.codec import Codec, Malformed
+from twisted_kv.common.constants import KEY_BYTES_MAX, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commands import ErrorOutcome, Operation
 from twisted_kv.state_machine.keys.leases import check_lease
 from twisted_kv.state_machine.operations import check_key, check_numbers

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
-from twisted_kv.memory.heap import hide_from_collector
+from twisted_kv.common.memory.heap import hide_from_collector
 from twisted_kv.state_machine.large_dict import Parts, large_sorted_list, sublists_of
 from twisted_kv.state_machine.rows import merge_names, sort_names
 from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work, finish

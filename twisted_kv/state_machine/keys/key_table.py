@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from itertools import chain, islice
 from typing import Any, Final, Protocol
 
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.keys.creation_order import CreationOrders
 from twisted_kv.state_machine.keys.database_counts import COUNTED_MARK, DatabaseCounts, count_alike

@@ -10,7 +10,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from twisted_kv.codec import Codec, Malformed
+from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.errors import Reason
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Operation, Outcome
 from twisted_kv.state_machine.keys.expiry import ExpiryTable

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from twisted_kv.constants import ETCD_LISTENERS, REDIS_LISTENERS
+from twisted_kv.common.constants import ETCD_LISTENERS, REDIS_LISTENERS
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 

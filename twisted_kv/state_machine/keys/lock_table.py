@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from twisted_kv.codec import Codec
+from twisted_kv.common.codec import Codec
 from twisted_kv.state_machine.commit_commands import Begun, Decided, LockedPart, TransactionId
 from twisted_kv.state_machine.feature_level import SHARING_LEVEL
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, access_of

@@ -1,9 +1,9 @@
 """Keeps Redis listeners older than version 0.2.0 from erasing the consumer groups of a stream.
 
-A stream is stored as several trees (redis_values/stored_keys). Those listeners know only the first tree, and drop the
-rest, which hold the consumer groups, when they store a change. A feature level cannot exclude them, because a listener
-need not run on a member of the group. The group therefore refuses such a put. A newer listener that really needs to
-remove the second tree sends an edit, or deletes the key first.
+A stream is stored as several trees (state_machine/redis_values/stored_keys). Those listeners know only the first tree,
+and drop the rest, which hold the consumer groups, when they store a change. A feature level cannot exclude them,
+because a listener need not run on a member of the group. The group therefore refuses such a put. A newer listener that
+really needs to remove the second tree sends an edit, or deletes the key first.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from twisted_kv.constants import REDIS_PREFIXES
+from twisted_kv.common.constants import REDIS_PREFIXES
 from twisted_kv.state_machine.keys.records import value_in
 from twisted_kv.state_machine.rows import Value
 

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Sequence
 from operator import sub
 from typing import Any, Final
 
-from twisted_kv.entry import Entry
+from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.packed_records import pack
 from twisted_kv.state_machine.rows import Value

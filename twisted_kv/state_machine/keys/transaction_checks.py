@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from twisted_kv.codec import Malformed
-from twisted_kv.constants import KIB
+from twisted_kv.common.codec import Malformed
+from twisted_kv.common.constants import KIB
 from twisted_kv.errors import Reason
 from twisted_kv.state_machine.commands import ErrorOutcome, Operation
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LARGE_LEVEL

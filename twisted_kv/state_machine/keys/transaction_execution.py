@@ -10,8 +10,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from twisted_kv.constants import KIB, VALUE_BYTES_CEILING
-from twisted_kv.entry import Entry
+from twisted_kv.common.constants import KIB, VALUE_BYTES_CEILING
+from twisted_kv.common.entry import Entry
 from twisted_kv.errors import Reason
 from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.commit_commands import BranchResults

@@ -28,7 +28,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from twisted_kv.constants import ROWS_CHUNK_BYTES
+from twisted_kv.common.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, ShardOwner
 from twisted_kv.state_machine.rows import BEGINNING, Cursor
 

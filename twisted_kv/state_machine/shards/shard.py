@@ -11,7 +11,7 @@ from functools import partial
 from itertools import chain, islice, repeat
 from typing import Final
 
-from twisted_kv.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
+from twisted_kv.common.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import LOCKED, Done, ErrorOutcome, Expired, KeyRange, Operation, Outcome, Scanned
 from twisted_kv.state_machine.commit_commands import Branch, TransactionId

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from twisted_kv.memory.heap import visit_new_objects
+from twisted_kv.common.memory.heap import visit_new_objects
 from twisted_kv.state_machine.keys.history import BEGINNING_ROW, HISTORY_SPACE
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE, REVISION_ROW, REVISION_SPACE
 from twisted_kv.state_machine.large_dict import FREED_AT_ONCE, Parts

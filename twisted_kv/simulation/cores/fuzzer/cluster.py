@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from twisted_kv.common.constants import TICK_SECONDS
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import (
     NOBODY,
@@ -35,7 +36,6 @@ from twisted_kv.consensus.types import (
     SnapshotSource,
     SoftState,
 )
-from twisted_kv.constants import TICK_SECONDS
 from twisted_kv.interfaces import IConsensus
 from twisted_kv.replica.log.snapshots import is_of_later_term
 from twisted_kv.simulation.checkers.checkers import (

@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final, NamedTuple
 
+from twisted_kv.common.constants import MIB
 from twisted_kv.consensus.paxos import progress as paxos_progress
 from twisted_kv.consensus.paxos import roles as paxos_roles
 from twisted_kv.consensus.paxos import state as paxos_state
@@ -25,7 +26,6 @@ from twisted_kv.consensus.raft.messages import AppendAck, PreVoteRequest, VoteAn
 from twisted_kv.consensus.raft.node import RaftNode
 from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.consensus.types import Entry, HardState, Position, Ready, Restored, Role
-from twisted_kv.constants import MIB
 from twisted_kv.interfaces import IConsensus
 from twisted_kv.simulation.cores.model_checker.freeze import LARGEST_RANDOM, Normalizers
 from twisted_kv.state_machine.members import Membership

@@ -1,0 +1,411 @@
+"""``twisted-kv backup``: writes every shard of a running cluster to a directory.
+
+Each group returns a snapshot of its state as of one log index. The snapshots are taken so that each transaction is
+either in all of them or in none (``backup_snapshots``).
+
+A moving shard can appear in several snapshots. The backup keeps the copy that contains every write acknowledged before
+the backup began (``backup_sources``). If no snapshot has a complete copy of some shard, all groups are read again. Each
+group also stores the user table, and the backup keeps the newest version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import groupby
+from operator import attrgetter
+from random import Random
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import ensureDeferred
+from twisted.internet.task import deferLater
+
+from twisted_kv.client.routing.cluster_vote import query_newest
+from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.common.constants import ROWS_CHUNK_BYTES
+from twisted_kv.common.scheduling.waiting import wait_for_all
+from twisted_kv.errors import CommandRefused, Unavailable
+from twisted_kv.interfaces import INetwork
+from twisted_kv.operations.admin.backup_directory import (
+    Archive,
+    ArchiveWriter,
+    DamagedBackup,
+    Manifest,
+    ShardEntry,
+    ShardFile,
+    make_manifest,
+)
+from twisted_kv.operations.admin.backup_snapshots import RETRY_SECONDS, GroupSnapshots, GroupUnreadable, ask_server
+from twisted_kv.operations.admin.backup_sources import (
+    FoundCopy,
+    is_complete,
+    is_of_old_server,
+    parse_copy,
+    select_copies,
+)
+from twisted_kv.operations.admin.key_pages import Progress
+from twisted_kv.operations.admin.restore_marks import find_unfinished_restore
+from twisted_kv.operations.cluster_status.number_ranges import format_ranges
+from twisted_kv.state_machine.configuration import Configuration, GroupEntry, is_other_cluster
+from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
+from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
+from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
+from twisted_kv.state_machine.keys.key_value_hash import format_hash
+from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
+from twisted_kv.state_machine.users import Users
+from twisted_kv.transport.protocol import (
+    ADM_ROWS,
+    ROWS_REQUEST,
+    Cut,
+    CutRows,
+    RowsRequest,
+)
+
+_KEY, _COPY, _CONFIGURATION, _USERS = "key", "copy", "configuration", "users"
+_PLACE: Final = attrgetter("shard", "num", "space")
+
+
+@dataclass
+class _GroupSnapshot:
+    """The snapshot of one group.
+
+    Attributes:
+        number: the snapshot's position among the snapshots that were taken together.
+        files: the file written for each complete copy of a wanted shard, keyed by (shard, configuration number).
+    """
+
+    number: int
+    gid: int
+    index: int
+    term: int
+    copies: list[FoundCopy] = field(default_factory=list)
+    files: dict[tuple[int, int], ShardFile] = field(default_factory=dict)
+
+
+class Backup:
+    """One backup that is being taken.
+
+    Args:
+        controllers: client endpoints.
+        archive: an empty archive.
+        seconds: the timeout of each call, and how long to retry after a failure.
+        on_progress: called with the number of keys read from the servers.
+        is_scheduled: whether this is a scheduled backup. It then fails if the store has an unfinished restore, because
+            it would otherwise be chosen as the newest backup.
+        cluster_time: returns the Unix time from which a restore counts the backup's age, or None if it is unknown. By
+            default, it counts from the manifest's ``begun``.
+
+    Attributes:
+        has_old_servers: whether a group runs a version that restores only backups of format 1.
+        unfinished_restore: the message about an unfinished restore, or "" if there is none.
+    """
+
+    def __init__(
+        self,
+        network: INetwork,
+        clock: Any,
+        random: Random,
+        controllers: Sequence[str],
+        archive: ArchiveWriter,
+        seconds: float,
+        on_progress: Progress,
+        is_scheduled: bool = False,
+        cluster_time: Callable[[], float | None] | None = None,
+    ) -> None:
+        self._network = network
+        self._clock = clock
+        self._random = random
+        self._call_leader = LeaderPool(clock, random, network)
+        self._controllers = controllers
+        self._archive = archive
+        self._seconds = seconds
+        self._on_progress = on_progress
+        self._is_scheduled = is_scheduled
+        self._cluster_time = cluster_time
+        self._taken_at: float | None = None
+        self._cluster = self.unfinished_restore = ""
+        self._finished: dict[int, ShardEntry] = {}
+        self._has_ttl = self._has_unordered_jobs = False
+        self._users = Users()
+        self._keys_read = self._shards_read = 0
+        self.has_old_servers = False
+
+    async def take(self, now: Callable[[], str]) -> Manifest:
+        """Take the backup. If it fails, its files are deleted.
+
+        Args:
+            now: returns the time of day for the manifest.
+        Raises:
+            Refusal, NotAuthorized, Unavailable: the text says why.
+        """
+        try:
+            return await self._take(now)
+        except BaseException:
+            self._archive.discard()
+            raise
+
+    async def _take(self, now: Callable[[], str]) -> Manifest:
+        begun = now()
+        first = await self._query_configuration()
+        self._cluster, configuration = first.cluster, first.configuration
+        # A shard that has never had an owner is empty. If it gets one later, it was still empty at the start.
+        wanted = {shard for shard, holder in enumerate(configuration.holders) if holder is not None}
+        await self._read_until_complete(wanted, first)
+        plain: dict[str, Any] = {
+            "num": configuration.num,
+            "shards": list(configuration.shards),
+            "groups": {str(gid): list(endpoints) for gid, endpoints in configuration.groups.items()},
+        }
+        if self._users.users:
+            plain["users"] = self._archive.write_users(self._users)
+        if self._users.quotas:
+            plain["quotas"] = [
+                {**msgspec.structs.asdict(each), "prefixes": [*each.prefixes]} for each in self._users.quotas
+            ]
+        if self._cluster_time:
+            plain["ttl_from"] = self._taken_at
+        if self._has_unordered_jobs:
+            plain["unordered_jobs"] = True
+        if self.unfinished_restore:
+            plain["unfinished_restore"] = True
+        manifest = make_manifest(begun, now(), self._cluster, plain, list(self._finished.values()))
+        if self.has_old_servers and not self._has_ttl:
+            manifest = manifest.in_format_1()
+        try:
+            await self._run_in_steps(Archive(self._archive.directory, manifest).verify())
+        except DamagedBackup as damaged:
+            raise CommandRefused(
+                f"{damaged.path} cannot be read back ({damaged.reason}): the backup failed and was deleted; "
+                "check the disk, or use another one"
+            ) from None
+        self._archive.finish(manifest)
+        return manifest
+
+    async def _run_in_steps(self, steps: Iterator[object]) -> None:
+        """Run an iterator to its end without blocking the reactor."""
+        for _ in steps:
+            await deferLater(self._clock, 0)
+
+    async def _read_until_complete(self, wanted: Collection[int], answer: ConfigurationAnswer) -> None:
+        """Read all groups, and repeat until one set of snapshots contains every wanted shard.
+
+        Raises:
+            Unavailable: some shards were still missing when the time ran out.
+        """
+        deadline = None
+        while complaints := await self._read_groups(wanted, answer.configuration, again=deadline is not None):
+            if deadline is None:
+                deadline = self._clock.seconds() + self._seconds
+            elif self._clock.seconds() >= deadline:
+                raise Unavailable("; ".join(complaints))
+            await deferLater(self._clock, RETRY_SECONDS)
+            answer = await self._query_configuration()
+
+    async def _query_configuration(self) -> ConfigurationAnswer:
+        """Return the newest configuration, confirmed by a quorum."""
+        return await query_newest(
+            self._network, self._clock, self._call_leader, self._controllers, self._seconds, self._cluster
+        )
+
+    async def _read_groups(self, wanted: Collection[int], configuration: Configuration, again: bool) -> list[str]:
+        """Take and read a snapshot of each group that may have data.
+
+        If the snapshots contain all wanted shards, keep their files and return an empty list. Otherwise, discard all
+        files and return messages that explain what is missing.
+        """
+        snapshotter = GroupSnapshots(self._network, self._clock, self._random, self._cluster, self._seconds)
+        cuts = await snapshotter.take(groups_with_data(configuration, include_sources=again))
+        self._taken_at = self._cluster_time() if self._cluster_time else None
+        snapshots: list[_GroupSnapshot] = []
+        self._keys_read = self._shards_read = 0
+
+        async def read(number: int, member: GroupEntry) -> None:
+            endpoint, cut = cuts[member]
+            snapshot = _GroupSnapshot(number, member.gid, cut.index, cut.term)
+            try:
+                await self._read_group(snapshot, endpoint, cut, wanted)
+            except GroupUnreadable as failed:
+                snapshotter.failures[member] = str(failed)
+                snapshot.copies.clear()
+            snapshots.append(snapshot)
+
+        await wait_for_all([ensureDeferred(read(number, member)) for number, member in enumerate(cuts)])
+        chosen = select_copies([copy for snapshot in snapshots for copy in snapshot.copies], wanted)
+        missing = sorted({*wanted} - chosen.keys())
+        await self._keep_copies(snapshots, {} if missing else chosen)
+        if not missing:
+            return []
+        needed = groups_with_data(configuration, include_sources=False)
+        return [
+            f"no complete copy of shards {format_ranges(missing)} was found",
+            *[f"group {each.gid}: {reason}" for each, reason in snapshotter.failures.items() if each in needed],
+            *[
+                f"group {each.gid} (has left: see status if it is needed): {reason}"
+                for each, reason in snapshotter.failures.items()
+                if each not in needed
+            ],
+        ]
+
+    async def _keep_copies(self, snapshots: Sequence[_GroupSnapshot], chosen: Mapping[int, FoundCopy]) -> None:
+        """Keep the files of the chosen copies, and discard all others."""
+        by_number = {snapshot.number: snapshot for snapshot in snapshots}
+        for shard, copy in chosen.items():
+            snapshot = by_number[copy.snapshot]
+            part = await self._apply_ends(snapshot.files.pop((shard, copy.num)), shard)
+            self._has_ttl |= part.has_ttl
+            sums = (part.keys, part.bytes, format_hash(part.content))
+            file = self._archive.commit_file(part, shard)
+            facts = ShardEntry(
+                shard,
+                snapshot.gid,
+                copy.num,
+                snapshot.index,
+                snapshot.term,
+                *sums,
+                file,
+                part.file_bytes,
+                part.sha256,
+                part.leased,
+                copy.revision,
+            )
+            self._finished[shard] = facts
+        for snapshot in snapshots:
+            for part in snapshot.files.values():
+                part.discard()
+
+    async def _apply_ends(self, part: ShardFile, shard: int) -> ShardFile:
+        """Return a shard file with its expiry records applied, rewriting the file if necessary.
+
+        Leased keys are removed, and the other keys get their TTLs. This needs a second pass, because older servers send
+        the expiry records after the keys.
+        """
+        if not part.ends:
+            return part
+        final = self._archive.create_file(shard, "final")
+        await self._run_in_steps(part.copy_to(final))
+        final.finish()
+        part.discard()
+        return final
+
+    # ── one group ──────────────────────────────────────────────────────────────────────────────────
+
+    async def _read_group(self, snapshot: _GroupSnapshot, endpoint: str, cut: Cut, wanted: Collection[int]) -> None:
+        """Read the rows of a group as of one index, and write the wanted shards' rows to files.
+
+        Raises:
+            GroupUnreadable: the group could not be read to the end.
+            CommandRefused: the group belongs to another cluster.
+        """
+        part: ShardFile | None = None
+        read_rows = partial(_read_rows, self._network, self._seconds, endpoint, snapshot.gid, cut)
+        reading = ensureDeferred(read_rows(None))
+        try:
+            while not (answer := await reading).last:
+                # The server reads the next rows while these are written.
+                reading = ensureDeferred(read_rows(answer.rows[-1].key))
+                await deferLater(self._clock, 0)
+                part = self._write_rows(snapshot, part, answer, wanted)
+        finally:
+            reading.addErrback(lambda _: None).cancel()
+        if (part := self._write_rows(snapshot, part, answer, wanted)) is not None:
+            part.finish()
+
+    def _write_rows(
+        self, snapshot: _GroupSnapshot, part: ShardFile | None, answer: CutRows, wanted: Collection[int]
+    ) -> ShardFile | None:
+        """Write a batch of rows to the shard files.
+
+        ``part`` is the file that the previous batch left open, if any. Return the file that this batch leaves open.
+        """
+        for (shard, _, space), rows in groupby(answer.rows, _PLACE):
+            values: dict[str, Any] = {row.name: row.value for row in rows}
+            if space == _KEY and part is not None:
+                self.unfinished_restore = self.unfinished_restore or find_unfinished_restore(values)
+                if self.unfinished_restore and self._is_scheduled:
+                    raise CommandRefused(self.unfinished_restore)
+                self._has_unordered_jobs |= not answer.created and bool(keys_that_offer_jobs(values))
+                self._keys_read += len(values)
+                part.add(values, answer.created)
+            elif space == EXPIRY_SPACE and part is not None:
+                part.ends.add(values)
+            elif space == _COPY:
+                if part is not None:
+                    part.finish()
+                part = self._create_file(snapshot, shard, next(iter(values.values())), wanted)
+                self._shards_read += part is not None
+            elif shard == MACHINE_SHARD and space == _CONFIGURATION:
+                for state in values.values():
+                    self._check_cluster(snapshot.gid, state)
+            elif shard == MACHINE_SHARD and space == _USERS:
+                self._users = max([self._users, *_tables_of_users(answer)], key=attrgetter("version"))
+        self._on_progress(self._keys_read, min(1.0, self._shards_read / max(len(wanted), 1)))
+        return part
+
+    def _create_file(
+        self, snapshot: _GroupSnapshot, shard: int, row_value: Any, wanted: Collection[int]
+    ) -> ShardFile | None:
+        copy = parse_copy(shard, row_value, snapshot.number)
+        self.has_old_servers |= is_of_old_server(row_value)
+        if shard not in wanted:
+            return None
+        snapshot.copies.append(copy)
+        if not is_complete(copy.state):
+            return None
+        part = snapshot.files[shard, copy.num] = self._archive.create_file(shard, f"{copy.num}-{snapshot.number}")
+        return part
+
+    def _check_cluster(self, gid: int, state: Any) -> None:
+        cluster = msgspec.json.decode(state).get("cluster", "")
+        if is_other_cluster(self._cluster, cluster):
+            raise CommandRefused(f"group {gid} belongs to cluster {cluster}, the controllers to {self._cluster}")
+
+
+async def _read_rows(
+    network: INetwork, seconds: float, endpoint: str, gid: int, cut: Cut, after: RowKey | None
+) -> CutRows:
+    body = ROWS_REQUEST.encode(RowsRequest(gid, cut.snapshot, after, ROWS_CHUNK_BYTES))
+    answer = await ask_server(network, endpoint, ADM_ROWS, body, seconds, CutRows)
+    # A restarted server numbers its snapshots from 1 again. Snapshots with the same index and term are equal.
+    if not answer.snapshot or (answer.index, answer.term) != (cut.index, cut.term):
+        raise GroupUnreadable(f"{endpoint}: the snapshot has expired")
+    return answer
+
+
+def _tables_of_users(answer: CutRows) -> list[Users]:
+    rows = [row for row in answer.rows if (row.shard, row.space) == (MACHINE_SHARD, _USERS)]
+    return [msgspec.json.decode(row.value or "", type=Users) for row in rows]
+
+
+async def read_users(network: INetwork, clock: Any, member: GroupEntry, version: int, seconds: float) -> Users:
+    """Return the user table with its password hashes, which can be read only from a group's snapshot.
+
+    Raises:
+        Unavailable: the group did not return ``version`` or a later version of the table in time.
+    """
+    if not version:
+        return Users()  # version 0 has no users, and groups store only tables of later versions
+    deadline, snapshotter = clock.seconds() + seconds, GroupSnapshots(network, clock, Random(), "", seconds)
+    while clock.seconds() < deadline:
+        for endpoint, cut in (await snapshotter.take([member])).values():
+            with suppress(GroupUnreadable):
+                after = RowKey(MACHINE_SHARD, 0, _USERS, "")
+                for users in _tables_of_users(await _read_rows(network, seconds, endpoint, member.gid, cut, after)):
+                    if users.version >= version:
+                        return users
+        await deferLater(clock, RETRY_SECONDS)
+    raise Unavailable(f"the passwords cannot be compared, because group {member.gid} does not return the users")
+
+
+def groups_with_data(configuration: Configuration, include_sources: bool) -> list[GroupEntry]:
+    """Return the groups that may have data: all current groups, and former groups that were a shard's last owner.
+
+    Args:
+        include_sources: whether to include all former groups, because a current group may still be copying a shard from
+            one of them. Usually they are shut down.
+    """
+    named = {(holder.gid, holder.joined) for holder in configuration.holders if holder is not None}
+    former = [each for each in configuration.former if include_sources or (each.gid, each.joined) in named]
+    return [*configuration.members, *former]

@@ -1,0 +1,509 @@
+"""The status of a member and the report of a cluster as structs, and their conversion from and to plain values.
+
+Servers send their status as a dictionary (member_status). A new field needs a line in ``MemberStatus``, with a default
+for older servers. A new finding needs a line in ``ClusterReport``, its value in ``collector``, and a message in
+``problems``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, Literal, Self
+
+import msgspec
+from msgspec import Struct
+
+from twisted_kv.transport.protocol import QuotaFigures
+
+GroupName = int | Literal["controller"]
+"""A gid, or "controller" for the group of the controllers."""
+
+MOVING: Final = ("pulling", "handing")
+"""Phases of shard copies that delay the next configuration."""
+WAITING: Final = ("pulling", "owed")
+"""Phases in which a shard depends on another group, which must still send the shard or delete its copy."""
+
+
+# ── what a server sends ────────────────────────────────────────────────────────────────────────────
+
+
+class ServerFields(Struct, kw_only=True):
+    """Part of the status of a server, which may be older or newer than this program.
+
+    Attributes:
+        raw: the fields as they were sent. Output is made from these, so that it contains unknown fields and does not
+            contain the defaults of missing ones.
+    """
+
+    raw: dict[str, Any] = {}
+
+    def updated(self, **changes: Any) -> Self:
+        """Return a copy with these fields changed, also in the output."""
+        return msgspec.structs.replace(self, **changes, raw=self.raw | to_plain(changes))
+
+
+class ConfigurationStatus(ServerFields):
+    """The newest configuration that a controller has applied; ``num`` is None if no controller has answered."""
+
+    num: int | None = None
+    shards: list[int] = []  # the gid of each shard
+    groups: dict[int, list[str]] = {}  # gid → endpoints
+
+
+class ArrivingShard(ServerFields, rename={"source": "from"}):
+    """A shard of which a group has received a part. ``migration_progress`` adds the rate and the remaining time."""
+
+    shard: int = 0
+    source: int = 0
+    bytes: int = 0
+    total_bytes: int = 0
+    bytes_per_second: int | None = None
+    seconds_left: float | None = None
+
+
+class PendingShard(ServerFields):
+    """A shard copy in any state other than serving (state_machine/shards/status).
+
+    ``gid`` is the other group involved in the move.
+
+    docs/internals/moving-shards.md describes the phases. The additional phase "owed" means that the shard has arrived,
+    and the other group must still delete its copy of the configuration ``num``. ``total_bytes`` is the last known size
+    of a shard that arrives.
+    """
+
+    shard: int = 0
+    num: int = 0
+    phase: str = ""
+    gid: int = 0
+    keys: int | None = None
+    bytes: int | None = None
+    total_bytes: int | None = None
+
+
+class OldestLock(ServerFields):
+    """The transaction lock that a leader has known for longest (replica/tasks/coordinator)."""
+
+    shard: int = 0
+    seconds: float = 0.0
+    home: int = 0  # the transaction's coordinator shard
+    home_gid: int = 0
+    waits_for: str = ""  # "decision", or "home" if that group does not answer
+
+
+class LearnerStatus(ServerFields):
+    """A server that does not vote, as its leader sees it."""
+
+    group: GroupName = 0  # added by the collector
+    node: int = 0
+    endpoint: str = ""
+    answers: bool = False
+    behind: int | None = None  # in entries; None while it copies the data or does not respond
+    late: bool = False  # it is missing entries that were committed several seconds ago
+    spare: bool = False
+    returns: bool = False  # it is promoted automatically once it has caught up
+
+    @property
+    def is_ready_spare(self) -> bool:
+        """Whether it is a spare that has caught up."""
+        return self.spare and self.behind is not None and not self.late
+
+
+class PlacementProblem(Struct):
+    """A problem that only the host table shows. ``severity`` is the lowercase name of a ``Severity``."""
+
+    severity: str
+    text: str
+
+
+class BackupStatus(Struct):
+    """The scheduled backups of a cluster of hosts (hosts/backup_schedule)."""
+
+    target: str
+    interval_seconds: int
+    keep: int
+    last: str  # where the last good backup is; "" if there is none in this target
+    age_seconds: float  # since that backup started, or else since the target was chosen
+    is_running: bool
+    error: str  # the error of the current leader's last attempt
+
+
+class GroupsStatus(Struct):
+    """The number of groups in a cluster of hosts (hosts/group_count)."""
+
+    setting: str | int | None  # the value of --groups; None if it was never set, which acts like "max"
+    count: int
+    wanted: int  # the number to which it is changing
+    allowed: int  # the most that the replica slots and the shards allow
+    slots: int  # the number of slots that each host uses, if it has that many
+    grew_because: str  # the reason for the last automatic growth
+    held_back: str  # why it does not grow although a group is busy or large
+
+
+class PlacementStatus(Struct):
+    """The findings of the leading controller in a cluster of hosts (hosts/overview)."""
+
+    hosts_survived: int
+    survives_zone: bool | None
+    problems: list[PlacementProblem]
+    slow_hosts: list[str] = []
+    broken_links: list[list[str]] = []  # pairs of host names
+    limited_by_links: dict[int, int] = {}  # gid → how many voters may fail, if broken links lower that number
+    backups: BackupStatus | None = None
+    versions: dict[str, str] = {}  # name of a host → its version; "" if that is not known
+    groups: GroupsStatus | None = None
+
+
+class MemberStatus(ServerFields):
+    """The status of a controller or of a member of a group."""
+
+    # Added by the collector
+    endpoint: str = ""
+    moved: bool = False  # it answers at an address that the configuration lacks
+
+    # The server (member_status, server/process/reactor_lag)
+    version: str = ""
+    compiled: bool = False  # whether it runs compiled modules
+    stall_ms: float = 0.0  # the longest reactor stall in the last minute
+    stall_longest_ms: float = 0.0  # the longest since startup
+    peers: dict[int, str] = {}  # node → endpoint at which it connects to that member
+
+    # The member and its log (replica/member, replica/running_member, replica/log/checkpoints)
+    node: int = 0
+    gid: int | None = None
+    kind: str = ""
+    role: str = ""  # "copy" for a learner
+    term: int = 0
+    leader: int | None = None  # 0: it knows no leader
+    applied: int = 0  # the index of the last applied log entry
+    commit: int | None = None  # the index of the last committed entry
+    behind: int | None = None  # committed entries that it has not applied; None while it fetches the data
+    late: bool = False  # it is missing entries that were committed several seconds ago
+    lagging: list[int] = []  # only from a leader: the voters that do not answer it, or have not caught up
+    last: int = 0  # the last index of its log; sent only without a leader
+    missing: int = 0  # entries that the group has reported as committed, and its log lacks
+    voter: bool = True
+    spare: bool = False
+    voters: int = 0
+    replicas: int = 0
+    learners: list[LearnerStatus] = []  # only from a leader; with the spares
+    alone: bool = False  # it leads a group of two without the other server
+    disk_full: bool = False
+    disk_stalled: bool = False  # a write to its disk does not finish
+    unchecked: bool = False  # it has started, and waits for the controllers
+    checkpoints: int = 0  # since its start; the next two describe the last one
+    checkpoint_rows: int = 0
+    checkpoint_ms: float = 0.0
+    fetched_bytes: int = 0  # received so far of the snapshot being fetched
+
+    # Both state machines
+    cluster: str = ""  # its id
+    level: int = 0  # the feature level of its group
+    users: int = 0  # the version of its table of users
+    sessions: int = 0  # this and the next three fields are counts of the stored items
+    keys: int = 0
+    bytes: int = 0
+    shards: int = 0
+    migrations: int = 0  # shards that move in or out, or wait to be deleted in another group
+
+    # Only controllers (member_status, unjoined_groups)
+    configurations: int = 0  # the number of the newest one
+    config: ConfigurationStatus | None = None
+    former: dict[int, list[str]] = {}
+    earlier: dict[int, list[str]] = {}
+    keepers: list[int] = []
+    abandoned: list[int] = []
+    waiting: dict[int, list[str]] = {}
+    open_moves: list[int] = []  # shards whose move can still be cancelled
+    placement: PlacementStatus | None = None  # only from the leader in a cluster of hosts
+
+    # Only groups (state_machine/shards/status, replica/tasks/group_tasks)
+    configuration: int | None = None  # the number of the newest one that it has applied
+    copies: int = 0  # the number of shards whose data it stores, whether or not it serves them
+    arriving: list[ArrivingShard] = []
+    pending: list[PendingShard] = []  # at most 256
+    pending_untold: int = 0  # the number of pending shards omitted from that list
+    expiring: int = 0  # the number of keys that expire
+    leases: int = 0
+    locks: int = 0  # the locks of cross-shard transactions
+    open_transactions: int = 0  # the unfinished cross-shard transactions that its group coordinates
+    oldest_lock: OldestLock | None = None  # only from a leader
+    history_bytes: int = 0  # the size of the changes retained for watches
+    memory_limit: int = 0  # this and the next three are in bytes (replica/tasks/memory_watch)
+    memory_capacity: int = 0  # the estimated size of the data that it can hold
+    memory_need: int = 0  # the estimated size of its data
+    memory_demanded: int = 0  # the size of the leader's data, if it stays out of its group for lack of memory
+    full: bool = False  # the group refuses further data
+    full_by_disk: bool = False  # the cause is disk space, not memory
+    disk_spare: int | None = None  # bytes of disk space for new data; negative within the margin (memory/disk_space)
+    throttled: dict[str, int] = {}  # the rate limit of each user who has recently had to wait, by name
+    quotas: list[QuotaFigures] = []  # only from a leader
+    waiting_for_memory: list[int] = []  # shards that this leader does not receive, because they do not fit
+    waiting_for_disk: list[int] = []  # the same, if only disk space is missing
+    writes: int | None = None  # this and the next five fields are counted since the server started
+    reads: int = 0
+    transactions: int = 0
+    two_phase_commits: int = 0  # the two-phase commits that its group has started
+    aborts: int = 0  # how many of them were aborted
+    lease_changes: int = 0
+    other_group_joined: bool = False  # other servers have joined with its gid
+    recovering: bool = False  # its group was recovered, and does not know the newest configuration yet
+    cut_off: bool = False  # it leads, and reaches no controller
+    contradicted: bool = False  # the controllers have a different configuration with the same number as its own
+    gone: list[int] = []  # shards that it should receive, and their old owners no longer have
+
+    def has_configuration(self, num: int | None) -> bool:
+        """Return whether it has applied this configuration and its status lists all its shard copies."""
+        if num is None or self.configuration is None:
+            return False
+        return self.configuration >= num and not self.pending_untold
+
+
+Members = Sequence[MemberStatus]
+Groups = Mapping[int, Members]
+"""The statuses of each group's responding members, by gid."""
+
+NO_MEMBER: Final = MemberStatus()
+"""A placeholder for a missing member, with all fields at their defaults."""
+
+
+def representative_member(members: Members) -> MemberStatus:
+    """Return the leader, else the member that has applied most, else NO_MEMBER."""
+    return max(members, key=lambda member: (member.role == "leader", member.applied), default=NO_MEMBER)
+
+
+def leader_of(members: Members) -> MemberStatus:
+    """Return the member that leads in the highest term, or NO_MEMBER. A deposed leader may still claim to lead."""
+    leaders = [member for member in members if member.role == "leader"]
+    return max(leaders, key=lambda member: member.term, default=NO_MEMBER)
+
+
+def knows_leader(members: Members) -> bool:
+    """Return whether any voter knows a leader. Learners do not count, since they keep naming an unresponsive one."""
+    return any(member.leader != 0 for member in members if member.voter)
+
+
+def lag_of(member: MemberStatus, group: Members) -> int | None:
+    """Return how many entries are committed, as far as any member knows, but not applied by this one."""
+    return None if member.commit is None else max(0, max(each.commit or 0 for each in group) - member.applied)
+
+
+# ── what the collector finds ───────────────────────────────────────────────────────────────────────
+
+
+class Outage(Struct):
+    """A group that cannot serve. At most one of the reasons (``rivals`` and the fields after it) is set."""
+
+    group: GroupName
+    servers: int
+    voters: int  # how many servers answer and vote
+    leader: bool  # whether one of them knows a leader
+    needed: int = 0  # the majority of its voters, if that is less than the majority of its servers
+    pair: bool = False  # it is a group of two
+    rivals: list[str] = []  # endpoints of controllers that lead simultaneously
+    disks: list[int] = []  # voters whose disks are full or stalled, if the others are no majority
+    missing: int = 0  # committed entries that no server which answers has
+    unchecked: bool = False  # its servers have started, and wait for the controllers
+    other_group_joined: bool = False  # its servers are not the ones that joined, as after losing their disks
+    recovering: bool = False  # it was recovered, and does not know the newest configuration yet
+    unconfigured: bool = False  # it has received no configuration since it joined
+    unlisted: int = 0  # the node of its leader, if the configuration lacks that server
+
+
+class AffectedServer(Struct):
+    """The server that a finding is about."""
+
+    group: GroupName
+    node: int
+    endpoint: str = ""
+
+
+class MisplacedServer(Struct):
+    """A server that is listed in one group but belongs to another. A controller has the gid NO_GROUP."""
+
+    endpoint: str
+    listed: int
+    gid: int
+
+
+class StalledMove(Struct):
+    """Shards whose move waits for a group that cannot serve."""
+
+    waits_for: int
+    data_at: int  # the group that has a complete copy; it may be the one that cannot serve
+    is_served: bool
+    can_cancel: bool
+    shards: list[int]
+    is_abandoned: bool = False  # whether the group ``waits_for`` was abandoned
+
+
+class FailedReads(Struct):
+    """Shards that ``status --check`` could not read, and the error of the first one."""
+
+    shards: list[int]
+    error: str
+
+
+class Redundancy(Struct):
+    """How many more of a group's servers or hosts may fail: simultaneously, and one by one if spares take over."""
+
+    group: GroupName
+    now: int
+    with_spares: int
+
+
+class HostedServer(Struct):
+    """A server on a host. ``node`` is 0 if the server does not answer and no other member knows its endpoint."""
+
+    group: GroupName
+    node: int
+    endpoint: str
+    answers: bool
+    leads: bool = False
+
+
+class HostReport(Struct):
+    """The servers whose endpoints share one host address."""
+
+    address: str
+    servers: list[HostedServer]
+    critical_for: list[GroupName] = []  # groups that survive the failure of a server, but not that of this host
+
+    @property
+    def answers(self) -> bool:
+        """Whether any of its servers answers."""
+        return any(server.answers for server in self.servers)
+
+
+class ClusterReport(Struct, kw_only=True):
+    """What ``twisted-kv status --json`` prints. Fields with a default are printed only if they are not empty."""
+
+    controller: list[MemberStatus]
+    groups: dict[int, list[MemberStatus]]
+    config: ConfigurationStatus
+    unconfirmed: bool = False  # the controllers have no leader, so there may be a later configuration
+    foreign: dict[str, str] = {}  # endpoint → cluster of the controllers that belong to another cluster
+    left: dict[int, str] = {}  # gid → state of the groups that left (removed_groups)
+    strangers: list[MisplacedServer] = []
+    unserved: list[Outage] = []
+    missing_addresses: dict[int, int] = {}  # gid → number of servers, if the configuration has fewer addresses
+    without_room: list[AffectedServer] = []  # their disks are full
+    ownerless: int = 0  # the number of shards without a group
+    gone: dict[int, list[int]] = {}  # gid → shards that it should receive, and their old owners no longer have
+    stalled_moves: list[StalledMove] = []
+    failed_reads: list[FailedReads] = []  # only with --check
+    not_joined: dict[int, list[str]] = {}  # gid → endpoints of running servers whose group is in no configuration
+    ahead: dict[int, int] = {}  # gid → number of the configuration that the group has and no controller knows
+    joining: list[LearnerStatus] = []  # learners that are not spares
+    spares: list[LearnerStatus] = []
+    # Given endpoints that do not respond and are not in this cluster. Set only if they are at least half of all.
+    other_controllers: list[str] = []
+    moved: list[AffectedServer] = []  # voters that answer at an address which the configuration lacks
+    alone: list[GroupName] = []  # groups of two in which one server serves alone
+    cut_off: list[int] = []  # groups whose leaders reach no controller, although the controllers have a leader
+    certificates: dict[str, str] = {}  # endpoint → reason, for servers with TLS certificate errors
+    unreached: list[AffectedServer] = []  # servers that do not hear from their group's leader
+    lagging: list[AffectedServer] = []  # voters that follow their leader, but could not acknowledge a new entry soon
+    survives: list[Redundancy] = []
+    survives_hosts: list[Redundancy] = []  # the same counted by host, if there are several hosts
+    hosts: list[HostReport] = []
+    placement: PlacementStatus | None = None
+    unreachable: list[str]
+
+    @property
+    def all_groups(self) -> dict[GroupName, list[MemberStatus]]:
+        """The members that answered, by group, with the controllers first."""
+        return with_controllers(self.controller, self.groups)
+
+    def is_listed(self, group: GroupName) -> bool:
+        """Return whether this is the group of the controllers or a group of the configuration."""
+        return group == "controller" or group in self.config.groups
+
+    def is_served_elsewhere(self, name: GroupName) -> bool:
+        """Return whether a group that is down has none of its shards yet, and their sources still serve them all."""
+        moves = [move for move in self.stalled_moves if move.waits_for == name]
+        served = {shard for move in moves if move.is_served for shard in move.shards}
+        owned = {shard for shard, gid in enumerate(self.config.shards) if gid == name}
+        return bool(moves) and all(move.is_served for move in moves) and owned <= served
+
+    def silent_servers(self, group: GroupName) -> list[str]:
+        """Return the endpoints of the servers of a group that do not answer."""
+        members, listed = self.controller, self.unreachable
+        if group == "controller":
+            listed = [at for at in listed if not any(at in endpoints for endpoints in self.config.groups.values())]
+        else:
+            members, listed = self.groups[group], self.config.groups.get(group, [])
+        answering = {member.endpoint for member in members}
+        return [at for at in listed if at in self.unreachable and at not in answering]
+
+
+NO_REPORT: Final = ClusterReport(controller=[], groups={}, config=ConfigurationStatus(), unreachable=[])
+"""A placeholder for the report before the first one is collected."""
+
+
+def with_controllers(controllers: Members, groups: Groups) -> dict[GroupName, list[MemberStatus]]:
+    """Return the groups, preceded by the controllers."""
+    return {"controller": list(controllers), **{gid: list(members) for gid, members in groups.items()}}
+
+
+def group_title(group: GroupName) -> str:
+    """Return a group's name, for use in messages.
+
+    >>> group_title(7), group_title("controller")
+    ('group 7', 'the controllers')
+    """
+    return "the controllers" if group == "controller" else f"group {group}"
+
+
+# ── conversion ─────────────────────────────────────────────────────────────────────────────────────
+
+
+def from_plain[S: Struct](kind: type[S], fields: Mapping[str, Any]) -> S:
+    """Convert plain values to one of this module's structs.
+
+    A field whose type a newer server has changed is treated like an unknown one: it is only passed on to the output.
+    """
+    try:
+        struct = msgspec.convert(fields, kind)
+    except msgspec.ValidationError:
+        struct = msgspec.convert({name: value for name, value in fields.items() if _fits(kind, name, value)}, kind)
+    _keep_raw(struct, fields)
+    return struct
+
+
+def to_plain(value: Any) -> Any:
+    """Convert this module's structs to plain values for JSON.
+
+    >>> to_plain([AffectedServer(7, 2), from_plain(MemberStatus, {"node": 1, "new": 2})])
+    [{'group': 7, 'node': 2}, {'node': 1, 'new': 2}]
+    """
+    if isinstance(value, ServerFields):
+        return value.raw
+    if isinstance(value, Struct):
+        found = [(field, getattr(value, field.name)) for field in msgspec.structs.fields(value)]
+        return {field.name: to_plain(each) for field, each in found if each or field.required}
+    if isinstance(value, dict):
+        return {name: to_plain(each) for name, each in value.items()}
+    return [to_plain(each) for each in value] if isinstance(value, list) else value
+
+
+def _fits(kind: type[Struct], name: str, value: Any) -> bool:
+    try:
+        msgspec.convert({name: value}, kind)
+    except msgspec.ValidationError:
+        return False
+    return True
+
+
+def _keep_raw(value: Any, raw: Any) -> None:
+    """Set ``raw`` in every ServerFields within ``value``, from the plain values that it was converted from."""
+    if isinstance(value, Struct) and isinstance(raw, dict):
+        if isinstance(value, ServerFields):
+            value.raw = raw
+        for name in (raw.keys() & value.__struct_fields__) - {"raw"}:
+            _keep_raw(getattr(value, name), raw[name])
+    elif isinstance(value, dict):
+        for name, each in value.items():
+            _keep_raw(each, raw[name])
+    elif isinstance(value, list) and value:
+        for each, raw_each in zip(value, raw, strict=True):
+            _keep_raw(each, raw_each)
