@@ -27,7 +27,7 @@ MAP = (ROOT / "docs" / "internals" / "packages.md").read_text().partition("## Ba
 def names_in_contract(contract: str, option: str) -> list[str]:
     """Return the modules that an option of a contract lists, relative to the package."""
     words = CONTRACTS[f"importlinter:contract:{contract}"][option].split()
-    return [word.removeprefix("twisted_kv.") for word in words if word != "|"]
+    return [word.removeprefix("twisted_kv.").replace(".", "/") for word in words if word not in "|:"]
 
 
 PACKAGES = names_in_contract("packages", "layers")[::-1]
@@ -49,21 +49,10 @@ def layers_of_map() -> dict[str, list[str]]:
 def parts_of_map() -> dict[str, set[str]]:
     """Return the packages of each part that the map lists."""
     rows = re.findall(r"^\| (core|administration|optional)\b.* \| (.+) \|$", MAP, re.MULTILINE)
-    parts = {part: set(re.findall(r"`(\w+)`", packages)) for part, packages in rows}
-    parts["core"].update(layers_of_map()["Shared definitions"])
+    parts = {part: set(re.findall(r"`([\w/]+)`", packages)) for part, packages in rows}
+    parts["core"].update(name for name in layers_of_map()["Shared definitions"] if "/" not in name)
     return parts
 
-
-FORMER_NAMES = {
-    "twisted_kv.operations.admin.__main__": "twisted_kv.cli.__main__",
-    "twisted_kv.operations.admin.cli": "twisted_kv.cli.all_commands",
-    "twisted_kv.client.watches": "twisted_kv.client.coordination.watches",
-    "twisted_kv.client_environment": "twisted_kv.settings.client_environment",
-    "twisted_kv.machines": "twisted_kv.state_machine",
-    "twisted_kv.service": "twisted_kv.server",
-    "twisted_kv.transport.wire": "twisted_kv.transport.protocol",
-}
-"""Modules that only import others under a name of an earlier release."""
 
 PUBLIC_TWICE = ("Entry", "Append")
 """Names of public classes of the clients that the documented consensus library has, too."""
@@ -120,12 +109,7 @@ def module_name(path: Path) -> str:
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
-ALL_MODULES = {module_name(path): path for path in sorted(PACKAGE.rglob("*.py"))}
-MODULES = {
-    name: path
-    for name, path in ALL_MODULES.items()
-    if not any(name == former or name.startswith(f"{former}.") for former in FORMER_NAMES)
-}
+MODULES = {module_name(path): path for path in sorted(PACKAGE.rglob("*.py"))}
 
 
 class Source(NamedTuple):
@@ -194,6 +178,15 @@ def package_of(module: str) -> str:
     return module.partition(".")[2].partition(".")[0]
 
 
+def is_in(module: str, *folders: str) -> bool:
+    return package_of(module) in folders or folder_of(module) in folders
+
+
+def owner_of(module: str) -> str:
+    """Return the package whose private names a module may use. Some top-level folders only group packages."""
+    return folder_of(module) if is_in(module, "common", "operations", "listeners") else package_of(module)
+
+
 def imports_in(nodes: list[ast.AST], module: str) -> Iterator[str]:
     for node in nodes:
         if isinstance(node, ast.Import):
@@ -225,7 +218,9 @@ def test_the_import_contracts_are_kept() -> None:
 
 
 def test_the_map_lists_every_package_in_the_import_order_of_the_contracts() -> None:
-    assert [name for names in layers_of_map().values() for name in names] == PACKAGES
+    listed = [name for names in layers_of_map().values() for name in names]
+    assert [*dict.fromkeys(name.partition("/")[0] for name in listed)] == PACKAGES
+    assert set(listed) <= {*PACKAGES, *map(folder_of, MODULES)}
     assert {package_of(module) for module in MODULES} - {""} == {*PACKAGES}
 
 
@@ -241,23 +236,28 @@ def test_the_contracts_order_every_subpackage() -> None:
         "cli/commands",
         "django/management",
         "mapreduce/examples",
+        "server/process",
     }
 
 
-@pytest.mark.parametrize(("heading", "contract"), [("Pure logic", "pure"), ("Members and clients", "injected")])
-def test_the_layers_of_the_map_are_those_of_the_contracts(heading: str, contract: str) -> None:
-    assert layers_of_map()[heading] == names_in_contract(contract, "source_modules")
+@pytest.mark.parametrize(
+    ("heading", "contract", "other"),
+    [("Pure logic", "pure", "operations/placement"), ("Members and clients", "injected", "operations/cluster_status")],
+)
+def test_the_layers_of_the_map_are_those_of_the_contracts(heading: str, contract: str, other: str) -> None:
+    assert [*layers_of_map()[heading], other] == names_in_contract(contract, "source_modules")
 
 
 def test_the_core_of_the_map_is_that_of_the_contract() -> None:
     core = parts_of_map()["core"]
     assert set(names_in_contract("core", "source_modules")) == core
-    assert set(names_in_contract("core", "forbidden_modules")) == set(PACKAGES) - core
+    assert set(names_in_contract("core", "forbidden_modules")) == set().union(*parts_of_map().values()) - core
 
 
 def test_each_package_is_in_one_part() -> None:
     listed = [package for packages in parts_of_map().values() for package in packages]
-    assert sorted(listed) == sorted({package_of(module) for module in MODULES} - {""})
+    others = {module for module in MODULES if sum(is_in(module, package) for package in listed) != 1}
+    assert others == {"twisted_kv", "twisted_kv.listeners", "twisted_kv.listeners.restricted_http"}
 
 
 PLAIN_GROUP = """
@@ -288,8 +288,8 @@ def test_a_plain_group_loads_no_optional_part(tmp_path: Path) -> None:
     command = [sys.executable, "-c", PLAIN_GROUP, *options.split()]
     first, *loaded = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120).split()
     assert first == "listening" and "twisted_kv.replica.member" in loaded
-    unneeded = parts_of_map()["optional"] | {"admin", "placement", "hosts", "cli"}
-    assert [name for name in loaded if name in MODULES and package_of(name) in unneeded] == []
+    unneeded = parts_of_map()["optional"] | {"operations/admin", "operations/placement", "operations/hosts", "cli"}
+    assert [name for name in loaded if name in MODULES and is_in(name, *unneeded)] == []
 
 
 def test_the_code_and_the_tests_of_the_courses_exist() -> None:
@@ -324,33 +324,24 @@ def test_no_two_classes_have_the_same_name() -> None:
 
 def test_no_package_uses_a_private_name_of_another_one() -> None:
     """A subclass may use what it inherits. Types are not inferred, so a name that both packages define passes."""
-    known = {package_of(module): set(OF_PYTHON) for module in MODULES}
+    known = {owner_of(module): set(OF_PYTHON) for module in MODULES}
     for module in MODULES:
-        known[package_of(module)] |= source_of(module).defined
-    foreign = {module: source_of(module).private_uses - known[package_of(module)] for module in MODULES}
+        known[owner_of(module)] |= source_of(module).defined
+    foreign = {module: source_of(module).private_uses - known[owner_of(module)] for module in MODULES}
     del foreign["twisted_kv.common.scheduling.twisted_internals"]
     assert {module: names for module, names in foreign.items() if names} == OF_LIBRARIES
-
-
-def test_former_names_only_import() -> None:
-    """A program of the first release finds every public name of the module under its former name."""
-    for former in ALL_MODULES.keys() - MODULES.keys():
-        tree = ast.parse(ALL_MODULES[former].read_text())
-        _, *rest = tree.body
-        assert all(isinstance(step, ast.ImportFrom) or former.endswith("__main__") for step in rest), former
-        assert not any(former in imports_of(module) for module in MODULES), former
 
 
 def test_the_code_for_older_versions_is_listed() -> None:
     described = ast.get_docstring(ast.parse((PACKAGE / "state_machine" / "feature_level.py").read_text())) or ""
     names = re.findall(r"``(.+?)``", described.partition("the code for older versions")[2])
     listed = {f"twisted_kv.{name.replace('/', '.')}" for name in names}
-    assert listed == {*FORMER_NAMES, "twisted_kv.storage.conversion", *(name for name in MODULES if ".older_" in name)}
+    assert listed == {"twisted_kv.storage.conversion", *(name for name in MODULES if ".older_" in name)}
 
 
 def test_administration_is_a_library() -> None:
     """It does not print, read from the terminal or handle signals, so the console and the simulator can call it."""
-    for module in (module for module in MODULES if package_of(module) == "admin"):
+    for module in (module for module in MODULES if is_in(module, "operations/admin")):
         assert not {call for call, _ in source_of(module).calls} & {"print", "input", "signal.signal"}, module
         assert not source_of(module).names & {"stdin", "stdout", "stderr"}, module
 
@@ -359,8 +350,8 @@ def test_dependencies_are_passed_in_below_the_top_layer() -> None:
     """No global reactor, clock, randomness, threads or print, so that the simulator can replace them."""
     forbidden = {"print", "input", "os.urandom", "Random"}
     simulated = [f"twisted_kv.operations.admin.{name}" for name in ("group_changes", "group_servers", "member_admin")]
-    lower = PACKAGES[: PACKAGES.index(names_in_contract("injected", "source_modules")[-1]) + 1]
-    for module in [*(module for module in MODULES if package_of(module) in lower), *simulated]:
+    lower = [*PACKAGES[: PACKAGES.index("client") + 1], "operations/placement", "operations/cluster_status"]
+    for module in [*(module for module in MODULES if is_in(module, *lower)), *simulated]:
         imported = imports_of(module)
         random = {name for name in imported if name.partition(".")[0] == "random"}
         assert not imported & {"twisted.internet.reactor", "time", "threading", "secrets", "uuid", "datetime"}, module
@@ -399,14 +390,14 @@ def test_the_login_of_perspective_broker_is_not_used() -> None:
 @pytest.mark.parametrize(
     "module",
     [
-        "credentials",
-        "access.broker",
-        "access.control",
-        "access.etcd_tokens",
+        "settings.credentials",
+        "listeners.access.broker",
+        "listeners.access.control",
+        "listeners.access.etcd_tokens",
         "web.console_auth",
         "web.console_api",
-        "etcd.user_calls",
-        "admin.certs",
+        "listeners.etcd.user_calls",
+        "operations.admin.certs",
         "cli.commands.security",
     ],
 )
@@ -433,6 +424,6 @@ def test_every_module_is_reachable() -> None:
 def test_every_package_has_a_package_of_tests() -> None:
     """For a folder without ``__init__.py``, pytest would add the folder itself to the import path."""
     packages = {name for name in PACKAGES if (PACKAGE / name).is_dir()}
-    folders = {ROOT / "tests" / name for name in packages if f"twisted_kv.{name}" not in FORMER_NAMES}
+    folders = {ROOT / "tests" / name for name in packages}
     folders |= {path.parent for path in (ROOT / "tests").rglob("test_*.py")}
     assert [folder for folder in folders if not (folder / "__init__.py").exists()] == []

@@ -16,7 +16,7 @@ from contextlib import suppress
 import redis
 
 from twisted_kv.blocking import Clerk
-from twisted_kv.client_environment import read_credentials_file
+from twisted_kv.settings.client_environment import read_credentials_file
 
 ACCOUNTS = [f"account/{number}" for number in range(16)]
 SECONDS = 120

@@ -33,9 +33,6 @@ checks why a write is waiting.
 - ``listeners/redis/older_servers``: used after a rejection, or when a write waits for a second, for groups that know no
   edits, or no large transactions or none across shards.
 - ``listeners/etcd/older_reads``: used after a rejection, for ranges at a revision, if the leader cannot read them.
-- ``client_environment``, ``machines``, ``service``, ``operations/admin/cli``, ``operations/admin/__main__``,
-  ``client/watches``, ``transport/wire``: used by older programs, as former names of modules, which only import the
-  current ones.
 """
 
 from __future__ import annotations

@@ -1,1 +1,0 @@
-"""Former name of ``twisted_kv.state_machine``."""

@@ -1,1 +1,0 @@
-"""Former name of ``twisted_kv.server``, which the twistd plugins of older installations still import."""

@@ -1,3 +1,0 @@
-"""Former name of ``twisted_kv.transport.protocol``."""
-
-from twisted_kv.transport.protocol import *  # noqa: F403
