@@ -6,8 +6,6 @@ in ``requirements/answers.toml``, under its id, with a reason. Exits with 0 if n
 something is, and with 4 if it could not be looked at all: that is never taken for "nothing was found".
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -34,8 +34,6 @@ This writes both files of locked dependencies; add ``--upgrade`` for the newest 
     done
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """The command ``python -m benchmarks``. It imports only the benchmark that it runs, since some need extras."""
 
-from __future__ import annotations
-
 import ast
 from importlib import import_module
 from pathlib import Path

@@ -4,8 +4,6 @@ Each of the two queues has a group of its own, and they take turns within each r
 queue are killed and started again.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """Measures puts and gets from many callers that share a Clerk, to compare two commits in interleaved rounds."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

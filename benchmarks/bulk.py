@@ -1,7 +1,5 @@
 """Measures bulk reads and writes, backup, restore and shard moves on three hosts with TLS."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Runs Celery tasks with Redis, a kv-node or a three-server group as the broker and result backend."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final

@@ -4,8 +4,6 @@ A server with a single client runs for a moment, then waits while other processe
 an array is copied instead. The steps contain no network access and no fsync.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence

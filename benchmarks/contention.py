@@ -3,8 +3,6 @@
 Each figure is a ratio of two loads, which take turns on one cluster of three groups (docs/internals/benchmarks.md).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Compares our Django backends with Django's Redis cache on the Redis listener, and with django-tasks-rq on Redis."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Runs Dramatiq tasks on the native broker, the Redis listener and Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final

@@ -6,8 +6,6 @@ machine. An outage is measured from the signal to the end of the gap that begins
 signal is reported too, because a later second election counts as well.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ The cluster has three hosts, two groups, TLS and authentication. A running proce
 writes once a second (loads/fleet).
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import time

@@ -4,8 +4,6 @@ A closed loop measures the highest rate. Then an open loop offers multiples of i
 Each step has new load processes, so their memory can be compared.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Sequence

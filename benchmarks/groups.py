@@ -4,8 +4,6 @@ The number of callers grows with the groups, so that each group has the same loa
 cluster, which runs all workloads in turn. The numbers alternate within a round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from itertools import product

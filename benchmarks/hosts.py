@@ -1,7 +1,5 @@
 """Measures the idle supervisors of four hosts with TLS, then directs all load at four shards in one group."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence

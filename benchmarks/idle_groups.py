@@ -1,7 +1,5 @@
 """Measures the load of idle controllers with many groups, and how often the groups call them."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass
 from pathlib import Path

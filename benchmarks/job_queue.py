@@ -1,7 +1,5 @@
 """Measures job throughput with one worker and with many, compared with RQ on Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from importlib.metadata import version

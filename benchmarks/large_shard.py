@@ -3,8 +3,6 @@
 Runs the steps of one replica in this process, each of which takes one reactor iteration.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Measures one group with many keys: memory, disk space, restarts, and how fast a new member copies the data."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Compares a word count run sequentially, with Dask on plain files, and on a kv-node."""
 
-from __future__ import annotations
-
 import json
 import resource
 import time

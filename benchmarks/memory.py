@@ -1,7 +1,5 @@
 """Measures a server's memory use while serving, restarting and catching up, and its disk use after deletions."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import ExitStack

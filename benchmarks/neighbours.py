@@ -1,7 +1,5 @@
 """Measures how one client's bulk load affects a light client that uses other keys, on three hosts with TLS."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import defaultdict

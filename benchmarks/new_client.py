@@ -1,7 +1,5 @@
 """Measures the total run time of ``twisted-kv get``, with and without one of three controllers frozen."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

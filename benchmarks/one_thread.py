@@ -1,7 +1,5 @@
 """Compares the single-threaded latency of the blocking Clerk on three hosts and a Python etcd client, with TLS."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from importlib.metadata import version

@@ -4,8 +4,6 @@ The cluster has two groups of three servers, without TLS. The callers begin work
 all of it has ended counts. Meanwhile another client changes the configuration, and lets leases expire.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence

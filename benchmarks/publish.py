@@ -7,8 +7,6 @@ docs/internals/benchmarks.md. The program must take ``--out DIRECTORY``, and wri
 ``measurement.run_measurement``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -3,8 +3,6 @@
 Three members measure the CPU time of each turn of their reactors, which a busy machine does not change.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import sys

@@ -1,7 +1,5 @@
 """Measures large flushes, trims and scripts on the Redis listener."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable, Iterator

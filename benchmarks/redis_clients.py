@@ -1,7 +1,5 @@
 """Runs redis-benchmark against Redis, a kv-node and a three-server group in interleaved rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial

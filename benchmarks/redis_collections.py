@@ -1,7 +1,5 @@
 """Measures LPUSH, HSET and ZADD on small and large collections, comparing a kv-node with Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import median

@@ -1,7 +1,5 @@
 """Compares the cost of a Redis command on a kv-node and on a minimal server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final

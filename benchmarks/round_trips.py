@@ -1,7 +1,5 @@
 """Measures lock and job latency relative to a put, in a simulated cluster with virtual time."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

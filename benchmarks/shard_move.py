@@ -3,8 +3,6 @@
 In some rounds, the leader of one of the groups is killed when half of the shard has been copied.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import time

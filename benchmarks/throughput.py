@@ -3,8 +3,6 @@
 The exit status is 0 if every selected system ran completely, 1 if one did not, 130 or 143 after a signal.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

@@ -3,8 +3,6 @@
 All placements use the same cluster of two groups, and take turns within each round.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict

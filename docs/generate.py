@@ -4,8 +4,6 @@ A part stands between ``<!-- generated: NAME -->`` and ``<!-- end -->``. It is c
 read as Markdown. To change its text, change the help text, definition or docstring from which it comes.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import pkgutil

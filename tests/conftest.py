@@ -4,8 +4,6 @@ pytest-twisted does not fail a test for logged errors, unhandled failures of Def
 do. This module does not import the reactor, since ``pytest --reactor=asyncio`` installs another one later.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import importlib.metadata

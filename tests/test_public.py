@@ -1,7 +1,5 @@
 """The names in twisted_kv, and the side effects of its import."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The fixture ``kv_store`` works after the installation, and costs nothing where it is not used."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ This module provides the clients for Twisted programs, whose calls return Deferr
 ``twisted_kv.blocking`` provide the same clients for other programs. For examples, see docs/programming/clients.md.
 """
 
-from __future__ import annotations
-
 import warnings
 from importlib import import_module
 from importlib.util import find_spec

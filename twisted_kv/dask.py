@@ -1,7 +1,5 @@
 """Reads the store's keys as a Dask bag. See docs/programming/mapreduce.md."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, MIB

@@ -3,8 +3,6 @@
 Class names are part of the protocol: a server sends the name, and ``by_name`` returns the matching exception.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from enum import Enum

@@ -3,8 +3,6 @@
 The simulator replaces network, disk and clock by implementing them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from math import inf
 from random import Random

@@ -1,7 +1,5 @@
 """pytest fixtures that provide a store. pytest loads this module automatically, so it must avoid slow imports."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress

@@ -4,8 +4,6 @@
 executes any code for telemetry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future

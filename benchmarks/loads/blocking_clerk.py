@@ -1,7 +1,5 @@
 """One thread with the blocking Clerk: ``python -m benchmarks.loads.blocking_clerk``, with a client's environment."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from benchmarks.loads.dialogue import VALUE, one_by_one, serve

@@ -3,8 +3,6 @@
 It connects to the leader, as a Clerk does. CERTIFICATES is the file with the authority's certificate.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ VALUES is such as ``text:256`` or ``bytes:20``, and SYSTEM is ``ours`` or the po
 loads/neighbours.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

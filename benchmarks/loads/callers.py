@@ -1,7 +1,5 @@
 """Callers that share one Clerk of Twisted: ``python -m benchmarks.loads.callers CALLERS ENDPOINT…``."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

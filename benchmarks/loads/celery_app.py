@@ -1,7 +1,5 @@
 """An application of Celery with its default settings. As a program it sends tasks (loads/dialogue)."""
 
-from __future__ import annotations
-
 import os
 
 from celery import Celery

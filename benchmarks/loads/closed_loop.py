@@ -5,8 +5,6 @@ over, and finally an Outcome as JSON. Operations count if they are answered in b
 the disk stalled, the first answer afterwards counts, with the time until then.
 """
 
-from __future__ import annotations
-
 import resource
 import sys
 from collections.abc import Awaitable, Callable, Coroutine

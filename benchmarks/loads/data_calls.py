@@ -1,7 +1,5 @@
 """Operations on a Clerk other than put and get, for the closed loop: the same as in etcd/data_calls.go."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final

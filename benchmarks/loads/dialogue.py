@@ -4,8 +4,6 @@ For each line ``LOAD COUNT`` on its standard input it executes so many operation
 number, the elapsed seconds, the median time of one in ms, and the CPU time in seconds.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -4,8 +4,6 @@ Its arguments are ``redis URL`` for Django's Redis cache and django-tasks-rq. Fo
 ENDPOINT`` or ``clerk CREDENTIALS_FILE``.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from functools import partial

@@ -3,8 +3,6 @@
 Its argument is the port of a Redis. Without one it uses the broker of twisted-kv, and finds the store as a Clerk does.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from itertools import count

@@ -3,8 +3,6 @@
 ``python -m benchmarks.loads.echo serve PORT`` is the server.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each line of the standard input is a JSON array: a method of ``Fleet`` and its arguments. The reply is a line of JSON.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

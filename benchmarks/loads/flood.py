@@ -4,8 +4,6 @@ It puts, or runs another workload, in a closed loop of some callers or at a fixe
 of the measurement, and finally an OverloadResult as JSON. A refused call is not repeated.
 """
 
-from __future__ import annotations
-
 import json
 import resource
 import sys

@@ -4,8 +4,6 @@ It parses nothing, so it serves only a client that sends one small command at a 
 write is first committed to SQLite, as an entry of the log is.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from typing import Any, Final

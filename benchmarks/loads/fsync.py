@@ -5,8 +5,6 @@ cheapest durable write, as in a preallocated log. All clients of the task share 
 group commit. The task's only endpoint is a directory.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ much memory. All join in one configuration. The process prints ``begin`` when al
 is over, and finally the number of their calls to the controllers, as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

@@ -4,8 +4,6 @@ The *light* client begins a call every 10 ms, whether or not the last one has re
 input it prints the calls since the line before, as JSON. The *large* client executes the lines of loads/dialogue.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -3,8 +3,6 @@
 Latencies count from the time at which a call was due, so a load that falls behind does not hide delays.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Load on twisted-kv; a Clerk is a connection. ``python -m benchmarks.loads.ours TASK``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from benchmarks.loads.closed_loop import Client, main

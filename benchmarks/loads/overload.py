@@ -5,8 +5,6 @@ a line, and then does the work and prints its outcome as JSON. For each line wit
 ``duties`` prints by how much the groups were late with configurations and with the expiry of leases meanwhile.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -9,8 +9,6 @@ next period of 0.1 s. The journal is a memory map that is never synced. It is co
 replica that restarts without one has lost the compacted part.
 """
 
-from __future__ import annotations
-
 import sys
 from random import Random
 from time import perf_counter

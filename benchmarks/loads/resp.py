@@ -3,8 +3,6 @@
 It implements the part of RESP 2 that SET and GET need. Replies have the order of the commands.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

@@ -3,8 +3,6 @@
 It is a SimpleWorker, which does not fork for each job, and keeps no results.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

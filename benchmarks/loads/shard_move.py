@@ -9,8 +9,6 @@ It prints ``moving`` when the move is requested, ``half`` when half of the shard
 migration is left, ``hashing`` before the check, and finally a Moved as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import asdict, dataclass, field

@@ -4,8 +4,6 @@
 endpoint the last status, or null without a connection.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

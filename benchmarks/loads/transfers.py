@@ -4,8 +4,6 @@ Each caller has its own accounts, so transfers do not wait for each other, unles
 process prints a TransferSample as JSON after each turn.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 It prints JSON: the name of each operation → the virtual seconds of one.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

@@ -3,8 +3,6 @@
 Without workers it is a sequential program. With workers it is Dask's ``foldby``, which adds up within each task.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The kinds of work with which benchmarks/groups measures scaling. Each step counts as one operation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any, Final

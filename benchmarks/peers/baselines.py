@@ -1,7 +1,5 @@
 """Lower limits: the cost of syncs alone, and of Perspective Broker alone."""
 
-from __future__ import annotations
-
 import platform
 from pathlib import Path
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """The interface of a measured system."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from abc import ABC, abstractmethod

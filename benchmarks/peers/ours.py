@@ -1,7 +1,5 @@
 """twisted-kv: one group of three servers, and one controller, each in its own process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import ClassVar, Final
 

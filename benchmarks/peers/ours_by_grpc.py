@@ -1,7 +1,5 @@
 """twisted-kv under the load that etcd gets: etcd's client of Go, by gRPC, at the listeners of all three servers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """twisted-kv as the manual sets it up: three hosts with TLS, and a user who has rights for one prefix."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import ClassVar, Final

@@ -1,7 +1,5 @@
 """PySyncObj: three replicas of a dictionary, with a journal."""
 
-from __future__ import annotations
-
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import ClassVar, Final

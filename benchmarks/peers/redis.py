@@ -1,7 +1,5 @@
 """Redis: one server that syncs its append-only file before every answer. Nothing is replicated."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

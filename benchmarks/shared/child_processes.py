@@ -3,8 +3,6 @@
 Each has its own session, so Ctrl-C reaches only the run, which then ends them.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 Ctrl-C and SIGTERM raise ``Interrupted``, so that a benchmark stops all processes and reports the results so far.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable, Collection

@@ -3,8 +3,6 @@
 A row is the same for every system. Results are compared only with others of the same run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal

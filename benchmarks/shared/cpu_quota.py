@@ -4,8 +4,6 @@ A group is created for every process, and removed after it has ended. The period
 100 ms, a process that has used its tenth would be stopped for 90 ms at a time, as long as some timeouts.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

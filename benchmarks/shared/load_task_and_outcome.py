@@ -1,7 +1,5 @@
 """The task of a load process, and its outcome."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final, Literal, Self

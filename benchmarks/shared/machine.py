@@ -3,8 +3,6 @@
 It reads /proc on Linux; what cannot be read is "unknown".
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import sqlite3

@@ -1,7 +1,5 @@
 """Runs a measurement in a directory, stops its processes however it ends, and writes the results."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

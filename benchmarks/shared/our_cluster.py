@@ -1,7 +1,5 @@
 """A kv-node, or a cluster of any size, on loopback, each server in its own process."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

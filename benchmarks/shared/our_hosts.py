@@ -1,7 +1,5 @@
 """A cluster of hosts with TLS, each at its own address of loopback."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

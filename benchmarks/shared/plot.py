@@ -1,7 +1,5 @@
 """Plots operations per second and the 99th percentile of the latency, row by row, with matplotlib."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final

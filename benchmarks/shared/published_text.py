@@ -1,7 +1,5 @@
 """Turns the results of ``publish`` into the measured sections of the README and of docs/internals/benchmarks.md."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

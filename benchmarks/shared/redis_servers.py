@@ -1,7 +1,5 @@
 """Starts Redis and our listeners for its clients, and runs redis-benchmark on them."""
 
-from __future__ import annotations
-
 import csv
 import subprocess
 import time

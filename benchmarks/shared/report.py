@@ -3,8 +3,6 @@
 Systems that could not be started, and rows that do not apply, are listed with the reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from statistics import median

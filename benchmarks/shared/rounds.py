@@ -5,8 +5,6 @@ data are kept, so the keys are written in the first round only. A system that fa
 continue.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

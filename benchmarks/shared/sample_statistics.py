@@ -4,8 +4,6 @@ Results are medians over the rounds, with minimum and maximum. Two systems are c
 the median of the rounds' ratios, because a machine that is slow for a minute is slow for both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil

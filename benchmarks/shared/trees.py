@@ -3,8 +3,6 @@
 All of them get the loads of this clone, so a load may use only what every compared version has.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 All systems run throughout, and one at a time gets a load. Their order is reversed in every other round.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass

@@ -5,8 +5,6 @@ or dark as its reader's system is, so it can be read on any page. Uses nothing b
 everywhere, and tests/docs compares it with what is kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from xml.sax.saxutils import escape

@@ -1,7 +1,5 @@
 """A store and other servers for the tests of the asyncio and blocking clients."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Live dictionaries and job queues with the asyncio client, on a kv-node."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

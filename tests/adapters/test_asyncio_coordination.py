@@ -1,7 +1,5 @@
 """Watches, leases and locks with the asyncio client, on a kv-node."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Live dictionaries and job queues with the blocking client, on a kv-node."""
 
-from __future__ import annotations
-
 import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Watches, leases and locks with the blocking client, on a kv-node."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

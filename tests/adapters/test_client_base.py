@@ -1,7 +1,5 @@
 """What the asyncio and the blocking clients have in common."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 

@@ -1,7 +1,5 @@
 """Events of the asyncio and blocking clients in the standard ``logging``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -4,8 +4,6 @@
 coroutines with Clerks of asyncio and of Twisted, and with threads without ``await`` and ``async``, as the pages say.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from pathlib import Path

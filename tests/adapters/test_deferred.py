@@ -1,7 +1,5 @@
 """The clients for Twisted programs check their arguments, and leave nothing in the reactor."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

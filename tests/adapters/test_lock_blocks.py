@@ -1,7 +1,5 @@
 """The README's lock example with a holder that is suspended, and which threads and tasks a block covers."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A program that ends normally without ``close`` leaves no sessions in the store."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

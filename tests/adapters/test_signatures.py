@@ -1,7 +1,5 @@
 """The Deferred, asyncio and blocking clients have the same methods, with docstrings in the words of each."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Programs subclass the Clerks, so it is a part of the interface which public methods each call uses."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

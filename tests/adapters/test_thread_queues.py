@@ -1,7 +1,5 @@
 """The blocking Clerk under gevent, whenever the program applies its patches."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """``transaction`` behaves alike with asyncio and threads. tests/scenarios/test_two_phase_commit.py has its rules."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Limited waits, holders and queues with asyncio and threads; and what released programs rely on."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from enum import StrEnum

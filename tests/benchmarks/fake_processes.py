@@ -1,7 +1,5 @@
 """Simulated processes for the tests of the benchmarks."""
 
-from __future__ import annotations
-
 
 class FakeChildren:
     """Records what happens to the processes; none ends by itself."""

@@ -1,7 +1,5 @@
 """The benchmark of backlogs compares its queues within each round, and runs on real processes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The steps of a put, which check themselves; their duration is not checked."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """The whole command with real processes, and its messages for missing systems."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """The operations of the comparison other than put and get, on a simulated cluster."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The order of signals and restarts, with simulated processes."""
 
-from __future__ import annotations
-
 import io
 import json
 import signal

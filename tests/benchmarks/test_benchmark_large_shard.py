@@ -1,7 +1,5 @@
 """Every kind of work on a large shard is measured; its duration is not checked."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

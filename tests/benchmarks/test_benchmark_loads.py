@@ -1,7 +1,5 @@
 """The load processes, with a simulated clock and simulated connections."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

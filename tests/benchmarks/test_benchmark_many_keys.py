@@ -1,7 +1,5 @@
 """How the benchmark with many keys follows the status of the servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

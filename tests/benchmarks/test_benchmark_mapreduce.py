@@ -1,7 +1,5 @@
 """All programs run, and have the same result; the figures are not checked."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """A measurement stops its processes and writes its results however it ends; clusters of any size have correct
 commands."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An open loop keeps its rate, and latencies count from the time at which a call was due."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

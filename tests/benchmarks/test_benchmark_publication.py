@@ -1,7 +1,5 @@
 """The command that writes the figures of the manual goes on where it stopped, and leaves no figure to the prose."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import asdict

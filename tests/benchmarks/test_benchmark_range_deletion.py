@@ -1,7 +1,5 @@
 """The deletion is measured on real members; its figures are not checked."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands are measured on a real server; their figures are not checked."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Every system gets every load; the figures are not checked."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

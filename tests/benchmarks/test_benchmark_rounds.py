@@ -1,7 +1,5 @@
 """The order of a comparison, with simulated processes."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What counts as a lost write, and the table of results."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.loads.shard_move import Chain, Move, Values, tag_of

@@ -1,7 +1,5 @@
 """The benchmark of transactions places its keys as it says, and compares the placements within each round."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

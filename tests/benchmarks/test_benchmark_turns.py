@@ -1,7 +1,5 @@
 """Systems and versions take turns, and are compared within each round. No test checks a measured time."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ The histories go to the simulator's checkers. The logs must show at most one lea
 explained by an injected fault. Slowness is no violation.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ Each round has new keys and tokens, so its history can be checked alone. The Cle
 and so keep their sessions and cached configuration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
 from random import Random

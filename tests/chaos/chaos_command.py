@@ -1,7 +1,5 @@
 """The command line of ``run.py``. README.md describes options, output and exit status."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter

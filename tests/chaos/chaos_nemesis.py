@@ -4,8 +4,6 @@ Every fault ends after some time; ``end_faults`` ends all at once. A seed repeat
 exact timing.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 from collections import Counter

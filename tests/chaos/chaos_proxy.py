@@ -4,8 +4,6 @@ A link can refuse, hold, drop, delay, throttle or reset connections. As TCP dema
 gaps: a direction that has lost bytes carries no others, and its connection breaks when the link heals.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping

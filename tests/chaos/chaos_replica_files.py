@@ -3,8 +3,6 @@
 The files are opened read-only, also while the server runs.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Final

@@ -5,8 +5,6 @@ several rounds, then replaced, so that each server can lose its disk again. The 
 the recovery.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections import Counter

@@ -4,8 +4,6 @@ Each server listens on a new free port after every start, which only the proxies
 servers end with the test, however it ends.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

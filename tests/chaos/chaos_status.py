@@ -1,7 +1,5 @@
 """Polls the status of all servers, without the proxies, and decides whether the cluster has settled."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Runs ``twisted-kv`` commands in tests, with a fake Clerk instead of a cluster."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import AsyncIterator, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs programs in a terminal of their own."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

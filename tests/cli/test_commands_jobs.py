@@ -1,7 +1,5 @@
 """``twisted-kv mapreduce``: job files as people save them, and their mistakes. tests/mapreduce has the jobs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``twisted-kv queue`` with a real store and real programs."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """``twisted-kv quota``, and quotas in the output of other commands, with a simulated cluster."""
 
-from __future__ import annotations
-
 import json
 from io import StringIO
 

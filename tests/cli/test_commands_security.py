@@ -1,7 +1,5 @@
 """The commands ``certs``, ``user`` and ``audit``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

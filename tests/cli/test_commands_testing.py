@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.fake_command_line import CommandLine

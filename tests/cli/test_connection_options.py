@@ -1,7 +1,5 @@
 """How arguments are parsed, and which of several values of an option is used."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any

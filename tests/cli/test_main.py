@@ -1,7 +1,5 @@
 """Start of ``twisted-kv``: only the given command is imported, and Ctrl-C is not a traceback."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The process group of a program that runs under a lock, without the lock."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """``restore --users`` waits until the servers know the users."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Programs that run while a lock is held; the lock is a fake one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

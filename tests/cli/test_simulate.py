@@ -1,7 +1,5 @@
 """Output and exit status of ``simulate``, with a fake simulator."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

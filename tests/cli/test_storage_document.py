@@ -1,7 +1,5 @@
 """Runs the examples of docs/internals/storage.md, and compares the docstrings on the format with the code."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

@@ -1,7 +1,5 @@
 """What a command reports after a second without a result."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

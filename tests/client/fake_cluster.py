@@ -4,8 +4,6 @@ It uses the real codecs of transport/protocol. ``executed`` lists every write th
 Clock that only the test advances.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Records the requests that a Clerk sends to groups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Size and order of batches, retries, and refusal under overload."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.client import fake_cluster as fake

@@ -1,7 +1,5 @@
 """Calls on many keys, and the small calls that are made of others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import StrEnum
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """The Clerk with a fake cluster and scripted faults, in virtual time."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

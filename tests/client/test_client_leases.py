@@ -1,7 +1,5 @@
 """Keys stay as long as their lease is renewed, and the client knows when it cannot rely on it any more."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

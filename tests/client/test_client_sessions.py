@@ -1,7 +1,5 @@
 """Sequence numbers, floor and limit of a session in the client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Conditions and steps as a user writes them, their form in a request, and the results."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Every wait ends with Closed when its Clerk is closed."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Which cluster a client trusts at its first contact."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The ControllerClerk with fake controllers and scripted faults, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 from twisted.internet.defer import CancelledError
 

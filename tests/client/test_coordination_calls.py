@@ -1,7 +1,5 @@
 """Invalid names and numbers are refused before anything is sent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

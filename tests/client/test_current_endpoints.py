@@ -1,7 +1,5 @@
 """A client inside a server follows the controllers that this server knows, also after it was idle."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

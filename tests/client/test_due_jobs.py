@@ -1,7 +1,5 @@
 """What a Clerk remembers about queues that its user may not read."""
 
-from __future__ import annotations
-
 import pytest
 from twisted.internet.defer import ensureDeferred, fail
 from twisted.internet.task import Clock

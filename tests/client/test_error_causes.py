@@ -1,7 +1,5 @@
 """An error names its real cause, and leaves its client usable."""
 
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv import BadRequest, Unavailable

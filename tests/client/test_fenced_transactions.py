@@ -1,7 +1,5 @@
 """A transaction that finishes a job, or requires a lock, changes nothing if another client has taken over."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Followers answer pages by turns; a server that does not is left out for some time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Separate queues for reads and writes; refusal of calls that could not be answered in time."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Each job is done, by one worker at a time, also if workers and servers fail."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from collections.abc import Iterator

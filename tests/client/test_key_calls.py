@@ -1,7 +1,5 @@
 """Entries, conditions, increments, updates, transactions and scans, with simulated servers in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Scans are complete and in order, however the keys are spread over groups, and whatever moves between two pages."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

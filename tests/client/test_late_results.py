@@ -1,7 +1,5 @@
 """The result of a worker whose lease has expired counts, unless its job has been taken again, cancelled or cleared."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from math import inf

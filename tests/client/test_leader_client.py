@@ -1,7 +1,5 @@
 """Which server gets the next attempt, and when."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

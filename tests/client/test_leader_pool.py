@@ -1,7 +1,5 @@
 """Requests of a server to other groups, whose leaders are remembered."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A wait with a limit says "nothing there" only if the store has confirmed it, and loses nothing at the limit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A dictionary that follows the keys with a prefix."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import attrgetter
 from typing import Any

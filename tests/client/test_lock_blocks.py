@@ -1,7 +1,5 @@
 """The writes in a ``with lock`` block take effect only while the lock is held."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """One holder at a time, in the order of asking; a lock of a client that is gone is free after its time to live."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum
 from math import nan

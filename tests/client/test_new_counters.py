@@ -1,7 +1,5 @@
 """An increment with a time to live as a step of a transaction, and ``Tx.exists``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

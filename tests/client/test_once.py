@@ -1,7 +1,5 @@
 """One of several clients does something; the others learn which one, or do it after a failure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 

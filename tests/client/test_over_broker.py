@@ -1,7 +1,5 @@
 """The public clients over real Perspective Broker on loopback, with the fake cluster as servers."""
 
-from __future__ import annotations
-
 import pytest
 import pytest_twisted
 from twisted.internet import reactor

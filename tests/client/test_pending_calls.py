@@ -1,7 +1,5 @@
 """Deadlines of calls, and the errors at the deadline."""
 
-from __future__ import annotations
-
 import pytest
 from twisted.internet.defer import CancelledError
 from twisted.internet.task import Clock

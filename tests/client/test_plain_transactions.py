@@ -1,7 +1,5 @@
 """Transactions as plain values: each mistake is named."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """``delete_prefix`` writes only to shards that may have such keys, and misses none of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A queue with partitions uses all groups, and keeps the guarantees of a queue except for the order of jobs."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack

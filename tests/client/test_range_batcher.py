@@ -1,7 +1,5 @@
 """Reads of one reactor iteration travel together. Each gets its own answer, however many are answered at once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

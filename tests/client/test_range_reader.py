@@ -1,7 +1,5 @@
 """Each shard is covered by one answer, whatever groups say that they do not serve some."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Values and entries that are read in one batch."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.client import fake_cluster as fake

@@ -1,7 +1,5 @@
 """A watch returns the present keys once, however many change while it reads them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

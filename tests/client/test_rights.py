@@ -1,7 +1,5 @@
 """Calls of a user who may use only some keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Clients that were given servers of groups as controllers fail at once, with the reason."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

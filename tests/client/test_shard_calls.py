@@ -1,7 +1,5 @@
 """General transactions and leases, as other modules use them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """``delete_prefix``, ``increment(ttl=)`` and ``watch(key=)``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Delayed and failed jobs, their ids, and the calls that count, list, cancel, retry and clear them."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

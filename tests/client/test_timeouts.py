@@ -4,8 +4,6 @@
 all rows run concurrently in one simulated cluster, each with its own Clerk and keys.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import AsyncIterable, Callable, Sequence
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Watches and live dictionaries while the permissions of their user change."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from random import Random

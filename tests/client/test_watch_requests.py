@@ -1,7 +1,5 @@
 """All watches of a Clerk share their requests, and each gets every change of its keys once and in order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 from typing import Any

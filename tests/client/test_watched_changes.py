@@ -1,7 +1,5 @@
 """The position of each change continues right after it, also among changes that came together."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Every change of a key is returned once and in order, whatever happens to the servers."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Sessions of writes: opened when needed, replaced when lost, and limited."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.client import fake_cluster as fake

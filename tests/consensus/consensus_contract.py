@@ -10,8 +10,6 @@ The test module of a core runs all of them:
 The checks call only the interface, and know no messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -5,8 +5,6 @@ member runs only when something happens to it, so that a script can crash it bet
 The checkers take a letter at the eighth place of a command for the tag of a command of the store, so avoid one there.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Starts Chromium without a window, through playwright, and without background connections."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -3,8 +3,6 @@
 python -m tests.console.fake_console GROUPS SHARDS
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Any

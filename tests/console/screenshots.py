@@ -5,8 +5,6 @@ Needs the same programs as the tests of the console.
 python -m tests.console.screenshots [FOLDER]
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

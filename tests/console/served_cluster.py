@@ -1,7 +1,5 @@
 """A real cluster with --web on each server: one controller and two groups of three, on free ports."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from collections.abc import Sequence

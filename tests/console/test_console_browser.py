@@ -1,7 +1,5 @@
 """The console of a real cluster in a real browser."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Hot keys, slow requests, the plots and stalled moves in a real browser."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ A row's name begins with the public calls that it covers, which test_costs.py co
 fixed, so a row uses the same groups in every run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from hashlib import sha256

@@ -4,8 +4,6 @@ It runs the production servers of the growth tests. Every link has the same fixe
 the duration of a call is proportional to its sequential round trips.
 """
 
-from __future__ import annotations
-
 import resource
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator

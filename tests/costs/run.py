@@ -4,8 +4,6 @@ It prints the rows that differ, and exits with 1 if a cost has grown. After an i
 whole table takes minutes, mostly for the long rows with 64 groups, so select the rows that your change affects.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

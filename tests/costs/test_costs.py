@@ -1,7 +1,5 @@
 """The cost table covers every public call, no cost has grown, and a seeded increase is detected."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -5,8 +5,6 @@ leader and apply all entries of its log. After it stops, nothing may be missing 
 the clock is simulated, the random numbers are fixed, and a leader gets no tasks and keeps its feature level.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path

@@ -5,8 +5,6 @@ the log must start at the end of the data or earlier. Further writes must succee
 only on the files, so equal directories are opened once.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Callable, Sequence

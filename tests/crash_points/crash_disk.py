@@ -9,8 +9,6 @@ them (Rebello et al., ATC'20: the kernel marks the pages clean).
 Source: ALICE (OSDI'14); hazards 27, 30, 35.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator, Mapping

@@ -8,8 +8,6 @@ The model also counts the answered commands, and records what a follower has ack
 depend on the markers of the files, so an answer that is sent before its save is detected.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 from itertools import product

@@ -4,8 +4,6 @@ Requests go through the member's handlers or directly into the log. They are rep
 written for each request and each answer.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

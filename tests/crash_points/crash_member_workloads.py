@@ -5,8 +5,6 @@ simulated leader; its answers are acknowledgments. The state after a crash must 
 at least the answered ones, at most the submitted ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

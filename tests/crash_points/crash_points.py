@@ -4,8 +4,6 @@ There is a crash point after each call that changes something, and after each ac
 the possible contents of the disk, and ``crash_checks`` checks them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 ``crash_recorder.c`` intercepts the calls; ``crash_disk`` computes from them what a disk may contain.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

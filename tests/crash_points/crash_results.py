@@ -3,8 +3,6 @@
 A result is valid only for the same program and the same options.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import Counter

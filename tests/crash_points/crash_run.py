@@ -3,8 +3,6 @@
 This process must have the recorder preloaded. It opens no file of a workload while one runs.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

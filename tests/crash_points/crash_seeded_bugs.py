@@ -4,8 +4,6 @@ A plant replaces a piece of one module's source when it is imported, in this pro
 what breaks.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ each crash point. Limits are low, so that a few hundred calls reach every code p
 after 48 KiB instead of 1 MiB, and where a transaction should spill, SQLite's cache has ten pages.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice

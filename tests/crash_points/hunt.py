@@ -5,8 +5,6 @@
 Exit status 1 after a violation. Ctrl-C and SIGTERM print the results so far. README.md describes the output.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The seeded bugs fit the present source."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from pathlib import Path
 

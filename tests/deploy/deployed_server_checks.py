@@ -1,7 +1,5 @@
 """Checks of the servers that the container file, the compose file and the Kubernetes objects start."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path

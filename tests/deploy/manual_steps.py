@@ -1,7 +1,5 @@
 """Extracts the deployment steps from the manual."""
 
-from __future__ import annotations
-
 from tests.docs.page_runner import DOCS, shell_blocks
 
 

@@ -1,7 +1,5 @@
 """The image and the cluster in docs/deploy/container, checked without a container engine."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The files, units and commands in docs/operate/deploy.md and docs/controllers-and-groups/by-hand.md exist."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

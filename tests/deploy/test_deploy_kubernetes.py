@@ -1,7 +1,5 @@
 """The StatefulSet in docs/deploy/kubernetes, checked without a cluster."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from typing import Any

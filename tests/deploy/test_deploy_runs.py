@@ -3,8 +3,6 @@
 Paths and addresses are replaced, since all run on this machine.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs the parts of the manual's deployment steps that need no privileges. The deploy stage runs all of them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig

@@ -1,7 +1,5 @@
 """The units in docs/deploy/systemd, checked by their own rules and, if installed, by systemd."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

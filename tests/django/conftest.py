@@ -1,7 +1,5 @@
 """Configures Django in the test process. The tests of a file share a store, and each test has its own app name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 

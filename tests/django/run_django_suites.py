@@ -8,8 +8,6 @@ Django has no generic task tests, so ours replaces its two built-in backends: di
 followed by a worker for the immediate one. Exactly the tests in EXCEPTIONS must fail.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tarfile

@@ -1,7 +1,5 @@
 """What the cache adds to Django's contract, which run_django_suites checks."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from concurrent.futures import ThreadPoolExecutor

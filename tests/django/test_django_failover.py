@@ -1,7 +1,5 @@
 """A site under gunicorn, with two task workers and three hosts with TLS, while a host is killed and another frozen."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A site under ``gunicorn -k gevent`` uses both the store and its database."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

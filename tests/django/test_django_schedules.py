@@ -1,7 +1,5 @@
 """Periodic tasks, with schedulers whose clocks the tests set."""
 
-from __future__ import annotations
-
 import json
 import threading
 from datetime import datetime

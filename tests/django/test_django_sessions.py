@@ -1,7 +1,5 @@
 """What the session backend adds to Django's contract, which run_django_suites checks."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

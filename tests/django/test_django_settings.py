@@ -1,7 +1,5 @@
 """The shared Clerk, and the checks of the settings that work with every Django version."""
 
-from __future__ import annotations
-
 import os
 
 import django

@@ -1,7 +1,5 @@
 """The task backend and its worker, in the test process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -3,8 +3,6 @@
 Ports 7000 to 7999 are replaced by free ones.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import random

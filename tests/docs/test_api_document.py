@@ -1,7 +1,5 @@
 """docs/reference/api.md has every public name and every method of the Clerks, and each has a docstring."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import re

@@ -3,8 +3,6 @@
 Pages whose commands are run have their own tests (``page_runner.py``).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

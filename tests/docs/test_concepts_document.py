@@ -1,7 +1,5 @@
 """The examples in docs/start/concepts.md are right."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

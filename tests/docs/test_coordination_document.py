@@ -3,8 +3,6 @@
 ``tests/adapters/test_clients_document.py`` runs the other examples.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading

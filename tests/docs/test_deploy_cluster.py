@@ -1,7 +1,5 @@
 """Runs "On three machines" of docs/controllers-and-groups/by-hand.md, with a directory for each machine."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Builds and runs the site in docs/programming/django.md."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Examples in the documents run, and every command and option is documented."""
 
-from __future__ import annotations
-
 import doctest
 import os
 import re

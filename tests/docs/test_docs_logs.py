@@ -1,7 +1,5 @@
 """docs/reference/logs.md lists every event that a server logs, with its level and fields."""
 
-from __future__ import annotations
-
 import re
 import runpy
 from pathlib import Path

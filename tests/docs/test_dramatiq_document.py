@@ -1,7 +1,5 @@
 """Runs docs/programming/dramatiq.md as it is printed."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """docs/programming/errors.md has every error of a Clerk, with the right attributes; its example works."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the commands of docs/other-clients/etcd.md: two servers, one of them in place of etcd."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The limits in docs/reference/limits.md are equal to the constants of the package."""
 
-from __future__ import annotations
-
 import importlib
 import re
 from typing import Any

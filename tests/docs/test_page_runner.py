@@ -1,7 +1,5 @@
 """The free ports with which pages are run (``pages.with_free_ports``)."""
 
-from __future__ import annotations
-
 import re
 import socket
 

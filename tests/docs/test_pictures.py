@@ -1,7 +1,5 @@
 """The pictures in docs/pictures are up to date and complete, and their example is right."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import xml.etree.ElementTree as ElementTree

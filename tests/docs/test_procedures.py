@@ -4,8 +4,6 @@
 ``PREPARATIONS``.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Runs the programs of docs/other-clients/redis.md, but those for Django, Flask and Celery, which have own tests."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Runs the commands of docs/controllers-and-groups/certificates.md and docs/operate/security.md, with one kv-node."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

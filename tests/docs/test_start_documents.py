@@ -3,8 +3,6 @@
 A block of Python whose first line is ``# NAME.py`` belongs to that file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

@@ -1,7 +1,5 @@
 """The symptoms, with hosts and without, quote messages that exist."""
 
-from __future__ import annotations
-
 import ast
 import doctest
 import re

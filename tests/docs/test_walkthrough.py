@@ -3,8 +3,6 @@
 ``…`` in the output on the page matches any text within a line; on a line of its own, it matches any lines.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

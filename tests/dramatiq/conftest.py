@@ -1,7 +1,5 @@
 """A store, a broker and workers in this process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import dramatiq

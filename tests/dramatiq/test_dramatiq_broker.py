@@ -1,7 +1,5 @@
 """The broker with Dramatiq's own worker, in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -4,8 +4,6 @@ A step ends with each hook of the middleware, and with each call of the worker's
 tasks, what each one needs from the one before it, and the prefetch.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import ExitStack
 from contextvars import Context

@@ -1,7 +1,5 @@
 """Messages are retried and rejected as usual while their quota is exhausted."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import count
 

@@ -1,7 +1,5 @@
 """What programs, middleware and the integrations for Django and Flask expect of a Dramatiq broker."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import importlib.util

@@ -1,7 +1,5 @@
 """What becomes of a message whose worker has died or stalled."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Waits for workers, or drives one step by step."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from queue import PriorityQueue

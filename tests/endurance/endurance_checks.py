@@ -4,8 +4,6 @@ The first half of a run fills logs, histories and caches. A figure is level if i
 quarter than in the third.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Every step uses new names. The Redis clients connect to the first host, because 
 show a leak.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from concurrent.futures import ThreadPoolExecutor

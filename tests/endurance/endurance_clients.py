@@ -5,8 +5,6 @@ nothing else, so the memory of this process must be level too. With ``--die``, t
 watch, and is killed.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

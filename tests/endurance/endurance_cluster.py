@@ -1,7 +1,5 @@
 """The processes of an endurance run, their faults, and the samples of what they use."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Runs three hosts under constant load with a fault every minute, and checks that nothing is lost and nothing grows."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

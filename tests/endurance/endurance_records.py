@@ -1,7 +1,5 @@
 """The file of a run, to which all its processes append lines of JSON. Each has a ``kind``, and its time as ``at``."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import defaultdict

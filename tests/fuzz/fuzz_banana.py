@@ -4,8 +4,6 @@ The only exception is Violation, the result does not depend on where the stream 
 budget.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each target runs in its own process, so its memory can be measured, and a crash is a finding like any other.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import resource

@@ -6,8 +6,6 @@ absent; the counted bytes are those that are held, and never exceed the budget; 
 expires or its connection ends.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

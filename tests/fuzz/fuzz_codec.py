@@ -5,8 +5,6 @@ valid ones to the same bytes. Codecs for bodies from other processes also get bo
 or time. The others read only what this server or its group has written.
 """
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from random import Random

@@ -4,8 +4,6 @@ Options and TOML either give Settings or end with one line. A damaged directory 
 (StartRefused), and a refused one is not changed. tests/crash_points tests directories after a crash.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -5,8 +5,6 @@ Every normal call must succeed within CALL_SECONDS_MAX. The server's memory and 
 accept connections again after it ran out of file descriptors. Latencies are printed, but not checked.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import resource

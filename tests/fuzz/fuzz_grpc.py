@@ -3,8 +3,6 @@
 No failure is logged or raised; a normal client is served; when the connections have ended, nothing is held.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 from struct import pack

@@ -4,8 +4,6 @@ libFuzzer mutates the inputs; the checks are those of the targets "banana" and "
 a separate process. After a finding, that process ends with an error status, and libFuzzer saves the input.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import multiprocessing
 import os

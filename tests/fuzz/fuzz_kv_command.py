@@ -4,8 +4,6 @@ Every command ends with a documented exit status, and writes one line or click's
 except SystemExit leaves it.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -5,8 +5,6 @@ After every input: no error is logged, no server stops, no client gets "internal
 changed no replica. After every few hundred inputs: a normal client is served, and closed connections hold no memory.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any, ClassVar

@@ -5,8 +5,6 @@ An input is ``[port, slot, data, seconds]``: bytes for one of a few connections,
 connection without a greeting; the others remain open as long as the server allows.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from random import Random

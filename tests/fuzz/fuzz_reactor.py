@@ -3,8 +3,6 @@
 Listeners are found by port number alone.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ The parser raises only ProtocolError, and its result depends neither on where th
 command returns a reply that can be encoded, and changes nothing if that is an error.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 from types import CoroutineType, SimpleNamespace

@@ -4,8 +4,6 @@ It has one controller, one group of three, and a normal client. Only the reactor
 failure or a stopped server becomes a Finding.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator

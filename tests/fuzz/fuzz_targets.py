@@ -3,8 +3,6 @@
 An input consists of None, bool, int, float, bytes, str and lists only, so it can be saved and replayed.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from random import Random
 from typing import Any, ClassVar, NamedTuple

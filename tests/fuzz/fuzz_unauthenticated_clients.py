@@ -4,8 +4,6 @@ In addition to the checks of an open port: such a client changes no replica, and
 challenge. There is no TLS in memory; the clients are treated like TLS clients without a certificate.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from random import Random
 from typing import Any

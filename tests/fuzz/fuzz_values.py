@@ -3,8 +3,6 @@
 All choices come from one random.Random, so a seed identifies an input.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Sequence
 from functools import cache

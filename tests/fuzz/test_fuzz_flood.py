@@ -1,7 +1,5 @@
 """A small flood of a real server; README.md describes the large one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

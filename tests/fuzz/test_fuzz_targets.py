@@ -3,8 +3,6 @@
 A failure prints the seed, and the command that repeats the failing input.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing

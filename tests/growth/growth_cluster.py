@@ -4,8 +4,6 @@ Unlike ``SimulatedCluster``, this has no checkers, whose work grows with the dat
 have too, so that the table can measure them.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

@@ -5,8 +5,6 @@ a similar function visits, some instructions of SQLite, and some allocated bytes
 list and a hash of existing bytes remain uncounted; ``growth_runner.py --seconds`` shows those.
 """
 
-from __future__ import annotations
-
 import builtins
 import os
 import sys

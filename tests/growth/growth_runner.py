@@ -7,8 +7,6 @@ the machine. A row fails if its work, the longest turn of a reactor, or its temp
 below. Words as arguments select rows. A row in ``KNOWN_FAULTS`` fails if it holds.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

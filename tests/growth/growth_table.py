@@ -4,8 +4,6 @@ The name of a row begins with what it covers, which test_growth.py compares with
 cluster about as it found it. To add a call, add a row to each dimension on which its cost could depend.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import count

@@ -1,7 +1,5 @@
 """The table of growth is complete, its runner finds growth, and a sample of its rows holds."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

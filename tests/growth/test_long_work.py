@@ -3,8 +3,6 @@
 The work is measured by growth_meter, not by what it yields. All sizes from which something is done in parts are small.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A store and a Dask cluster for the tests of jobs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """A Dask cluster whose workers a test can kill, and a way to stop the functions of a job in these workers."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """Inputs of jobs, and their results by sequential programs that share no code with the package."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """``twisted_kv.dask.read``."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Map and reduce without Dask's scheduler: the order of values, the forms of results, and the texts of errors."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

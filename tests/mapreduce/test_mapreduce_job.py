@@ -1,7 +1,5 @@
 """Whole jobs that fail, and jobs on clusters of processes: with moving shards, killed workers, and users."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -1,7 +1,5 @@
 """The lock of a prefix, and the replacement of its keys: also with lost answers, late writes and Ctrl-C."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress

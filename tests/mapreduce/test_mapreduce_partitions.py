@@ -1,7 +1,5 @@
 """Partitions cover all keys of a prefix once, and have a limited size."""
 
-from __future__ import annotations
-
 import os
 import pickle
 

@@ -4,8 +4,6 @@ The courses keep intermediate results in a shared file system, and let workers f
 worker, so here the failures end after a number.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

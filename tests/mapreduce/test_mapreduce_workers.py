@@ -1,7 +1,5 @@
 """The workers on this machine are closed to others, and end with their driver however it ends."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -21,8 +21,6 @@ Not modelled: chunks, memory, transaction locks (see two_phase_commit_model.py),
 controllers, which commits all earlier moves.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from typing import NamedTuple

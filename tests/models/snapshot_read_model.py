@@ -10,8 +10,6 @@ a leader does that is elected again. Other keys that share a deletion counter ca
 One reader asks the groups in any order. Its result must have been the committed state at some time during the call.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from itertools import product

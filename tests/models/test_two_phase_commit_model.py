@@ -1,7 +1,5 @@
 """The model of two-phase commit has no bad schedule, needs each of its rules, and has a seeded bug for each."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

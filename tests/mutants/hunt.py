@@ -11,8 +11,6 @@ that do not apply, packages that cannot be imported and runs that do not end are
 With ``--results``, each verdict is saved at once, and the next call continues there.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import json

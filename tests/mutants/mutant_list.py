@@ -3,8 +3,6 @@
 README.md describes the files in ``bugs/``.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -4,8 +4,6 @@
 run with too much processor time ends the process with SIGPROF, one that takes too long with SIGALRM.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -8,8 +8,6 @@
 - found by: the checkers that reported it, or the id of the directed test that fails on it.
 """
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Iterable, Mapping
 from functools import cache

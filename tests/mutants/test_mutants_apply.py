@@ -1,7 +1,5 @@
 """Every seeded bug can be put into the package, and a hunt finds it or says why not."""
 
-from __future__ import annotations
-
 import ast
 import builtins
 import re

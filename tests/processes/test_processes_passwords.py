@@ -1,7 +1,5 @@
 """Configuration management repeats ``user set --secret-from``, which must not interrupt the user's clients."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

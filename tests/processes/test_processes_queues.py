@@ -1,7 +1,5 @@
 """Clients of an older release and of this one share a queue and a lock, before, during and after an upgrade."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A rate limit protects an application from a flood by another user of the same host."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """A Django site with its cache and sessions at ``--redis``, and slow requests, on real processes."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

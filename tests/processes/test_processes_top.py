@@ -1,7 +1,5 @@
 """``twisted-kv top`` finds hot keys on a real server without ``--web``."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import socket

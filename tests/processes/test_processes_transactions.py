@@ -3,8 +3,6 @@
 ``TRANSFER_SECONDS=300 pytest -s -m long tests/processes/test_processes_transactions.py`` runs it for five minutes.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

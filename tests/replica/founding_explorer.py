@@ -5,8 +5,6 @@ Timers are left out: each server always has a question on its way to each peer. 
 its events.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from random import Random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Fakes around ``Replica``: consensus core, state machine, disk, log store and listener."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from twisted.internet.defer import Deferred, fail, succeed

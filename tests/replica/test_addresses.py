@@ -1,7 +1,5 @@
 """When a member is looked for at another address than that in the log."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Snapshots of a group for a backup: they contain every write that was acknowledged before the request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What a server that starts learns from the controllers, and what a leader reports."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

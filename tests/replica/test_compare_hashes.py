@@ -1,7 +1,5 @@
 """Comparison of the members' content hashes: majority, verdict, and the log index of the next comparison."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import product
 

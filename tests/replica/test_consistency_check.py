@@ -1,7 +1,5 @@
 """Members compare content hashes at one log index; a member that differs from a majority stops."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Any

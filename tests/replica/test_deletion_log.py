@@ -1,7 +1,5 @@
 """Mass deletions and restores appear in the log, and routine deletions cannot flood it."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 
 import pytest

@@ -1,7 +1,5 @@
 """The leader advances the clock of a group, never faster than time passes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from twisted.internet.task import Clock
 
 from twisted_kv.common.constants import CONFIGURATION_POLL_SECONDS

@@ -1,7 +1,5 @@
 """Content hashes of one member at one log index, computed in slices."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Latency, errors, slow calls and load samples, from requests whose answers and timing the test chooses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from types import SimpleNamespace

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.replica.stats import FSYNC_SECONDS, ITERATION_SECONDS, LONG_SECONDS, Histogram, Stats

@@ -1,7 +1,5 @@
 """Handles the requests of those who watch keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Requests of those who watch keys are held until their keys change, and cost nothing when others do."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from types import SimpleNamespace
 

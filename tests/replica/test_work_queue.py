@@ -1,7 +1,5 @@
 """Jobs run one after another, in slices of limited work."""
 
-from __future__ import annotations
-
 import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock

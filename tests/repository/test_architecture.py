@@ -1,7 +1,5 @@
 """The import contracts in ``.importlinter``, their agreement with the package map, and other rules for the source."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

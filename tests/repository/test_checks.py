@@ -1,7 +1,5 @@
 """The program .ci/run, in a repository of its own whose stages only note that they have run."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """twistd lists the services after a wheel, an editable install and in a checkout."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -1,7 +1,5 @@
 """Checks of ``tox -e release``, and the single source of the version."""
 
-from __future__ import annotations
-
 import importlib.util
 import io
 import re

@@ -1,7 +1,5 @@
 """The lock files in requirements/ fit pyproject.toml, are complete, and have hashes and no URLs."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from importlib.metadata import PackageNotFoundError, distribution

@@ -1,7 +1,5 @@
 """A hanging test fails with its stack, and the run continues."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A simulated cluster with a Clerk and an administrator, for tests that control time step by step."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

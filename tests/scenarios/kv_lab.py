@@ -5,8 +5,6 @@ servers at all times. Everything runs in simulated time. ``lab_cluster.LabCluste
 and "snapshot".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -5,8 +5,6 @@ network, and the sizes of files. SimulatedLabCluster runs it in simulated time, 
 real time over TCP.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 from abc import ABC, abstractmethod

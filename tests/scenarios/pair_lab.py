@@ -4,8 +4,6 @@ The controllers are the view service, an epoch is a view, its leader the primary
 idle server is a spare.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple

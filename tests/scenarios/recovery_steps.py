@@ -1,7 +1,5 @@
 """What an administrator does with a simulated group that has lost its majority."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted_kv.client.routing.leader_pool import LeaderPool

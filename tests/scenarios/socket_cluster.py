@@ -8,8 +8,6 @@ never the machine.
 On an unreliable network, LossyNetwork delays and drops the messages of servers and Clerks before they reach a socket.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time

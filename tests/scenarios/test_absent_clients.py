@@ -1,7 +1,5 @@
 """The sessions of clients that have ended are evicted, with whole clusters in virtual time."""
 
-from __future__ import annotations
-
 from itertools import islice
 from math import inf
 

@@ -1,7 +1,5 @@
 """Mistakes of administrators, and their repair as in the help of ``join`` and ``readdress``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Which keys a cache evicts, whatever they are called and whichever calls read them."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.limited_cluster import limited_cluster

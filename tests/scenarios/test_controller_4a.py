@@ -4,8 +4,6 @@ The course's checks of minimal transfers can never fail. Here every join and lea
 computed by a formula that builds no configuration.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 

@@ -3,8 +3,6 @@
 The tests change a value in the memory of one server without a log entry, like a flipped bit or a bug of one version.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

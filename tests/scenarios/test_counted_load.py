@@ -1,7 +1,5 @@
 """The load that a group reports for balancing includes every kind of read."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """How much a cache loses when its server's free memory, rather than its limit, determines the capacity."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.limited_cluster import CAPACITY, VALUE, limited_cluster

@@ -1,7 +1,5 @@
 """Groups that run out of disk space, with whole clusters in virtual time (docs/operate/memory.md)."""
 
-from __future__ import annotations
-
 import os
 from itertools import islice
 

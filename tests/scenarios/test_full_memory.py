@@ -1,7 +1,5 @@
 """Groups that run out of memory, with whole clusters in virtual time (docs/operate/memory.md)."""
 
-from __future__ import annotations
-
 from itertools import islice
 from random import Random
 

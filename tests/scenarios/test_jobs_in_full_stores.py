@@ -1,7 +1,5 @@
 """Workers finish, fail and retry jobs in a store that rejects new data (docs/operate/memory.md)."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

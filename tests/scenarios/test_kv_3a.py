@@ -4,8 +4,6 @@
 clients make thousands of calls meanwhile.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

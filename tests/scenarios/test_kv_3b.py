@@ -3,8 +3,6 @@
 ``kv_lab.generic`` says what most of them check. Speed3B is in ``test_kv_3a.test_speed``.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

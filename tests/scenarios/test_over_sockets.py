@@ -4,8 +4,6 @@ All run with Raft, and the two most extensive ones also with Paxos: simulated ti
 the cores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

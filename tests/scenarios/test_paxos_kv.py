@@ -5,8 +5,6 @@ call made while that server leads. Clients know the expected result of every cal
 value and takes effect exactly once. ``KvLab.run_checked`` also checks that all calls of a test are linearizable.
 """
 
-from __future__ import annotations
-
 import gc
 from pathlib import Path
 from types import FunctionType, ModuleType

@@ -3,8 +3,6 @@
 The checks are those of ``test_controller_4a``, which include minimal transfers.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

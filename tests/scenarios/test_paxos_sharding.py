@@ -3,8 +3,6 @@
 They also run with Raft. Every ``put_hash`` must return exactly the previous value, also after moves and restarts.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.scenarios.lab_cluster import (

@@ -3,8 +3,6 @@
 Each docstring ends with a fault that makes the test fail.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -3,8 +3,6 @@
 ``KvLab.run_checked`` also checks that all calls of a test are linearizable.
 """
 
-from __future__ import annotations
-
 from itertools import cycle
 
 import pytest

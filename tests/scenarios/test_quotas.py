@@ -1,7 +1,5 @@
 """Quotas and caches, with whole clusters in virtual time (docs/operate/quotas-and-caches.md)."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

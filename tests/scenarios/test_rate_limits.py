@@ -1,7 +1,5 @@
 """A user's rate limit slows all its reads and writes down, and delays neither other users nor lease renewals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 As in test_recovery_from_old_directory.py, violations that the simulator finds where commands are lost are cleared.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ The checkers of the simulator find violations wherever committed commands are lo
 ``losses`` checks the same with random faults (tests/simulation/test_sim_recovery_workload.py).
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import Any
 

@@ -4,8 +4,6 @@ All servers run from the start; groups join during the tests. Controllers do not
 like that of the groups. ``maxraftstate`` of the course is ``log_bytes_max`` here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

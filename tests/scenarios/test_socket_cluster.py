@@ -1,8 +1,6 @@
 """The helpers of ``socket_cluster``: a killed server does nothing more, and the unreliable network loses what it
 should."""
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Callable

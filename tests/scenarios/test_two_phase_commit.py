@@ -1,7 +1,5 @@
 """Transactions over several groups, with whole clusters in virtual time (docs/internals/two-phase-commit.md)."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from functools import partial
 from random import Random

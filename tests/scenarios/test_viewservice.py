@@ -4,8 +4,6 @@ Other than there, both servers must be up once before the first view, and a rest
 lost them is the courses' restarted server.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.scenarios.kv_lab import GID

@@ -1,7 +1,5 @@
 """A cluster keeps the options it was created with; a server with other ones logs a warning."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

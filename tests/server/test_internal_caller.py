@@ -1,7 +1,5 @@
 """The reads and writes that listeners make for themselves are not attributed to anonymous clients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

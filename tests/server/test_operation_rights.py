@@ -1,7 +1,5 @@
 """Every operation through a real server with users: it works, and tells and changes nothing without the right."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

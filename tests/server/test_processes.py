@@ -1,7 +1,5 @@
 """Real twistd processes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Real servers with --web."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

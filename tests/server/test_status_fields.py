@@ -1,7 +1,5 @@
 """Servers build their status as a dictionary. ``MemberStatus``, which clients read, must have all its fields."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap

@@ -1,7 +1,5 @@
 """Real twistd processes under a supervisor that acts like systemd: it gets notifications, and passes sockets."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The table of users at a member that has restarted, and knows only its last checkpoint."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

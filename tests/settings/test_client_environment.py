@@ -1,7 +1,5 @@
 """Clients whose program names no controllers or credentials, and what they write to standard error."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

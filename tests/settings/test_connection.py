@@ -1,7 +1,5 @@
 """Which store a client or command reaches, given its arguments, its environment and the running test stores."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """Certificate files and logins of clients and servers."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import stat

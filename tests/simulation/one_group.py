@@ -1,7 +1,5 @@
 """A small cluster for the clients of simulations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count

@@ -1,7 +1,5 @@
 """Each check of a cluster of cores reports a seeded violation, and only that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A cluster of consensus cores: turns, kills, lost disks, and the same run for the same seed."""
 
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.consensus.settings import CoreSettings

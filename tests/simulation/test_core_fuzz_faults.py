@@ -1,7 +1,5 @@
 """Random faults of consensus cores: all kinds are drawn, from the seed only."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The network between consensus cores delivers messages late, twice, out of order or never."""
 
-from __future__ import annotations
-
 from random import Random
 
 from twisted_kv.consensus.raft.messages import AppendAck, Heartbeat, HeartbeatAck

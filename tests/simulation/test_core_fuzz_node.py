@@ -1,7 +1,5 @@
 """A member: the order in which it executes a Ready, what it loses when it is killed, checkpoints and snapshots."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

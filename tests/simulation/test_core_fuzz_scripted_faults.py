@@ -1,7 +1,5 @@
 """Scripted faults have the intended effect, and correct cores survive them."""
 
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.consensus.raft.log import Log

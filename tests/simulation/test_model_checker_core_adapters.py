@@ -1,7 +1,5 @@
 """Claims of the core adapters that the model checker relies on: the fields that they leave out have no effect."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

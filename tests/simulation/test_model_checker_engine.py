@@ -1,8 +1,6 @@
 """The search engine with a simple model: a client that wants five pings acknowledged. The public Paxos course tests its
 own model checker with it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from random import Random

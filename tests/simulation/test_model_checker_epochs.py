@@ -1,7 +1,5 @@
 """The model checker changes the voters, and finds nodes that break the rules of epochs and of groups of two."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The model checker finds seeded errors in consensus cores, each with a short path."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

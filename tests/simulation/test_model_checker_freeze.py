@@ -1,7 +1,5 @@
 """Consensus cores as hashable values, and exchanging names in them."""
 
-from __future__ import annotations
-
 from collections import deque
 from random import Random
 

@@ -1,7 +1,5 @@
 """Each check that concerns all nodes together detects its violation."""
 
-from __future__ import annotations
-
 from twisted_kv.consensus.types import Entry, HardState, Position
 from twisted_kv.simulation.cores.model_checker.core_adapters import CoreView, Disk, PaxosAdapter, RaftAdapter
 from twisted_kv.simulation.cores.model_checker.history import (

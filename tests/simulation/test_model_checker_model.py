@@ -1,7 +1,5 @@
 """The model of three consensus cores: symmetry, covered states, budgets and plans."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from random import Random

@@ -1,7 +1,5 @@
 """Events at a single node: the order within a Ready, held saves, crashes, and violations of one node alone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

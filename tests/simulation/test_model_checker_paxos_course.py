@@ -5,8 +5,6 @@ and a no-op is chosen before the first command. So *consensus* means that a serv
 be lost, late or duplicated, which costs no steps.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial

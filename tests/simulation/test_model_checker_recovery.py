@@ -1,7 +1,5 @@
 """The model checker recovers a group from the disks of every state, and finds seeded errors in membership/recovery."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

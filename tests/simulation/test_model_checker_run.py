@@ -1,7 +1,5 @@
 """``twisted-kv explore``: its output and exit status."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """Numbers for values, and the exchanges of names that are tried."""
 
-from __future__ import annotations
-
 from twisted_kv.simulation.cores.model_checker.freeze import rename
 from twisted_kv.simulation.cores.model_checker.symmetry import Renamings, ValueNumbers
 

@@ -1,7 +1,5 @@
 """One broken link stops no caller while a member that reaches both ends exists."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A Clerk that uses many groups needs about one connection for each, and still fails over quickly."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from functools import partial

@@ -1,8 +1,6 @@
 """Runs with frequent consistency checks between members: all members are equal, so none may stop, whatever goes
 wrong."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs of consensus cores alone: correct cores pass, seeded errors are detected, and a seed determines everything."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Many Clerks do not turn an outage into a flood of requests and connections."""
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 

@@ -1,7 +1,5 @@
 """A simulated cluster of hosts with ``--groups auto``, whose servers report CPU use in proportion to their requests."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

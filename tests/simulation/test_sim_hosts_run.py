@@ -1,7 +1,5 @@
 """Simulated runs of clusters of hosts."""
 
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.simulation.runner.hosts_run import HostsPlan, run_hosts

@@ -1,7 +1,5 @@
 """Which directories a simulated group is recovered from."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Servers are replaced in a simulated run, with all faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.simulation.nemesis.plans import PLANS

@@ -1,7 +1,5 @@
 """Operators make mistakes in simulated runs: the cluster survives them, and would not without its rules."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Answers to watches must contain exactly the changes that were made."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The model of the keys of a shard, and the state machine, agree on random operations, transactions and leases."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

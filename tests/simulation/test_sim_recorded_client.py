@@ -1,7 +1,5 @@
 """Recording the calls of Clerks, and detecting an impossible history."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Groups lose a majority of their servers in a simulated run, and are recovered, with all faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.simulation.nemesis.plans import PLANS

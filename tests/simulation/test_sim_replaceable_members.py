@@ -1,7 +1,5 @@
 """Members of a simulated cluster that are lost for ever."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Leases survive a silent connection, and watches notice a silent leader, over the production transport."""
 
-from __future__ import annotations
-
 from inspect import signature
 
 import pytest

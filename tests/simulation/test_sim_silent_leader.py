@@ -3,8 +3,6 @@
 A leader that hangs or is cut off closes no connection. The transport detects this by pings.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

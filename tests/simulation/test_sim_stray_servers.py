@@ -1,7 +1,5 @@
 """Servers that were started by mistake run beside a simulated cluster, unseen by its checkers."""
 
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS

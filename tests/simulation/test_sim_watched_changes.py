@@ -1,7 +1,5 @@
 """The changes that a client receives are compared with all that were made."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Lets small shards be stored in parts, as large ones are."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Groups in typical situations: before the first configuration, serving shards, and moving one."""
 
-from __future__ import annotations
-
 from tests.state_machine.scripted_groups import Group, History, key_in, put, settle
 from twisted_kv.state_machine.commands import Done
 

@@ -1,7 +1,5 @@
 """The keys of ``write_old_members.py``, and how both the old and the present version read them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers for tests of groups: scripted configurations, and a group with its log and its last checkpoint."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.row_helpers import load_rows, rows_in

@@ -1,7 +1,5 @@
 """The audit log: what a record contains, and that no record can be changed unnoticed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.state_machine.test_config_controller import Cluster, join

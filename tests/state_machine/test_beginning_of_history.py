@@ -1,7 +1,5 @@
 """A client that reads a shard with a history can watch it from the same revision on, this one included."""
 
-from __future__ import annotations
-
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
 

@@ -1,7 +1,5 @@
 """A write of many keys has the effect of single writes, and needs the rights and the locks of all its keys."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

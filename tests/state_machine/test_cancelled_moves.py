@@ -1,7 +1,5 @@
 """The controllers commit or cancel each move, and the state machines of the groups follow."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """The change log numbers changes, keeps only the last one of each row, and survives a restart."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

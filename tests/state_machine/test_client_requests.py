@@ -1,7 +1,5 @@
 """Requests of clients: a group checks whether it serves the shard when a command is applied."""
 
-from __future__ import annotations
-
 from tests.state_machine.group_examples import K0, K1, moving, serving_both
 from tests.state_machine.scripted_groups import CLUSTER, Group, History, append, installing, put, settle
 from twisted_kv.common.constants import ROWS_CHUNK_BYTES

@@ -1,7 +1,5 @@
 """The rules for changes on their own, as used to show the effect of a change in advance."""
 
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.state_machine.commands import ErrorOutcome

@@ -1,7 +1,5 @@
 """Hashes of shard copies are computed in slices while keys change, and returned as of one log index."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The order of creation, compared with a sorted list, while keys change and indexes are made in parts."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -3,8 +3,6 @@
 The coordinator shard is shard 0 in group 1, with the key ANN. BOB is in shard 1 in group 2.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count, product
 from typing import get_args

@@ -1,7 +1,5 @@
 """An edit gives the new value, applies to no other value than its old one, and cannot blow a value up."""
 
-from __future__ import annotations
-
 import zlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Keys with a time to live: none is deleted early, also after a restart or a move of its shard."""
 
-from __future__ import annotations
-
 from sys import getsizeof
 
 import pytest

@@ -1,7 +1,5 @@
 """What the state machine of a full group refuses. Whole clusters are in scenarios/test_full_memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.state_machine.scripted_groups import Group, History, append, put, put_steps

@@ -1,7 +1,5 @@
 """The state of a group beside its shards: rows, pending drops and digest."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner

@@ -1,7 +1,5 @@
 """The history of a shard: every change once and in order, also after a restart or a move."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

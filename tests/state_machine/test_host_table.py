@@ -1,7 +1,5 @@
 """The table of hosts in the state machine of the controllers."""
 
-from __future__ import annotations
-
 from twisted_kv.state_machine import hosts
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine

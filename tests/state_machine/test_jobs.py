@@ -1,7 +1,5 @@
 """The operation for jobs has the results of the simulator's model, and is checked before it is logged."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The order of keys follows their changes, however much of it was sorted when they happened."""
 
-from __future__ import annotations
-
 import gc
 import random
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The keys of a shard: revisions, sizes, and rows from which they are restored."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

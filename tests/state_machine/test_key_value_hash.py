@@ -1,7 +1,5 @@
 """The hash of a set of keys and values."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

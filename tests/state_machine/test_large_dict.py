@@ -1,7 +1,5 @@
 """A LargeDict behaves as a dict does, but never grows or is freed at once."""
 
-from __future__ import annotations
-
 from collections import deque
 from sys import getsizeof
 from unittest.mock import patch

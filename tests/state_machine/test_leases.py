@@ -1,7 +1,5 @@
 """Leases: their keys are deleted together, in time and not early, also after a restart or a move of the shard."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Servers are added as learners, and voters change one at a time."""
 
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.common.codec import Malformed

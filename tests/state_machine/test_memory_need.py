@@ -1,7 +1,5 @@
 """The estimate of the memory against what Python really allocates, and what a restart and deletions do to both."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections.abc import Callable, Iterable, Iterator

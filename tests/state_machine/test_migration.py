@@ -1,7 +1,5 @@
 """The table of transitions of a moving shard."""
 
-from __future__ import annotations
-
 import itertools
 import typing
 

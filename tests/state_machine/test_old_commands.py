@@ -3,8 +3,6 @@
 ``write_old_members.py`` writes their directories with the state machines of that version.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

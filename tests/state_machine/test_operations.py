@@ -1,7 +1,5 @@
 """The operations on a key, and the checks of requests."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A dict in parts contains the same as a single one, and no part becomes large."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Quoted text is the same on every version of Python."""
 
-from __future__ import annotations
-
 from ast import literal_eval
 
 import pytest

@@ -1,7 +1,5 @@
 """Pages of a range of keys, from several shards."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Records: the numbers of a key and its value, in one text or byte string."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

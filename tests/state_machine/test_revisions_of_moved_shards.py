@@ -1,7 +1,5 @@
 """Revisions move with their shard, and never go back, whatever feature levels the groups have."""
 
-from __future__ import annotations
-
 from tests.state_machine.group_examples import K0, serving_both
 from tests.state_machine.scripted_groups import Group, put, settle
 from twisted_kv.common.entry import Entry

@@ -3,8 +3,6 @@
 The expected checksums are those that ``RandomLog`` returns at commit 087eefe5.
 """
 
-from __future__ import annotations
-
 import zlib
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Eviction of sessions, compared with a simple model, also if the object is created at any later moment."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st

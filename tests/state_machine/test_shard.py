@@ -1,7 +1,5 @@
 """The contents of a shard copy: operations are executed once, and rows are stored and restored."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A moving shard is copied in chunks while it is written to; in the end the copy equals the original."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The state machine of a group, one rule for each test. Random runs are in test_shard_moves."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.state_machine.group_examples import K0, K1, cluster, moving, serving_both

@@ -1,7 +1,5 @@
 """Random runs of three groups with scripted configurations and repeated, reordered commands."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The shard copies of a group: current and leaving ones, their numbers and their rows."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Which transactions are refused before they are logged."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.request_checks import check_transaction, check_whole

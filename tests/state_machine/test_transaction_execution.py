@@ -1,7 +1,5 @@
 """Reads of ranges with a limit or without values, and comparisons of values in bytes."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

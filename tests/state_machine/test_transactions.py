@@ -1,7 +1,5 @@
 """Transactions: conditions, steps, ranges, one revision for all changes, and nothing changed by a refused one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Password rotations, edits and rate limits in the controllers and in a group."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Users and their rights, in the table, in a group and in the controllers."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Write requests of clients are decoded to what they contain, whatever the types of their values."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -5,8 +5,6 @@ that move in small chunks, recoveries, and feature levels that rise at any momen
 directories, gid 0 those of the controllers. ``DIR/SEED/expected.json`` has what the old version answers at the end.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from pathlib import Path

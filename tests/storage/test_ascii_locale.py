@@ -1,7 +1,5 @@
 """Paths that the locale cannot encode."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

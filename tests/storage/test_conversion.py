@@ -1,7 +1,5 @@
 """The files of older versions are converted when their directory is opened: all of them, or nothing is changed."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A new store is not created inside an existing one, nor around it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The record of the members is made from the facts and the row of earlier releases."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Read-only access to the files of a replica, running or stopped, and complete checks of them."""
 
-from __future__ import annotations
-
 import io
 import os
 import sqlite3

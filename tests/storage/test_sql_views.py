@@ -1,7 +1,5 @@
 """The views in the SQLite files, as documented in storage/sql_views.py."""
 
-from __future__ import annotations
-
 import base64
 import json
 import sqlite3

@@ -1,7 +1,5 @@
 """Authorities and certificates for tests, most of them made with the code of ``twisted-kv certs``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

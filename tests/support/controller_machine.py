@@ -1,7 +1,5 @@
 """A state machine of the controllers without a replica, for tests that need a history of configurations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted_kv.state_machine.configuration import Configuration

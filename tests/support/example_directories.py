@@ -1,7 +1,5 @@
 """Writes small data directories of a group and of a controller; docs/internals/storage.md shows their contents."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.row_helpers import write_rows

@@ -1,7 +1,5 @@
 """The AccessControl of a server in memory, which has neither threads nor real TLS."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

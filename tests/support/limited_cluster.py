@@ -1,7 +1,5 @@
 """A simulated cluster whose groups can be given little memory."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from functools import partial
 from itertools import count, islice

@@ -1,7 +1,5 @@
 """Controllers and groups as twistd processes on loopback, for tests that run on the reactor."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The table of releases, and their packages from the history of the repository."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 import tarfile

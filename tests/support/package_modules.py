@@ -1,7 +1,5 @@
 """Imports the modules of the package, for tests that check all of them."""
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Iterator
 from importlib import import_module

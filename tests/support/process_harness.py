@@ -1,7 +1,5 @@
 """Clusters of twistd processes for tests, and writers that check what was acknowledged."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

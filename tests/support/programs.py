@@ -1,7 +1,5 @@
 """Starts a module of ``tests`` in another process, with the same twisted_kv as this process or with an older one."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Hosts as real processes, run by the commands of the manual, and clients that check what was acknowledged."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -3,8 +3,6 @@
 ``real_hosts.py`` adds clusters of hosts. Tests that run on the reactor use ``process_harness.py``.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Writes rows to a data store, reads them from it, and loads them into a state machine."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any

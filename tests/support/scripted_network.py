@@ -1,7 +1,5 @@
 """The fake of ``INetwork`` for tests that need no servers behind it."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from twisted.internet.defer import Deferred, fail, succeed

@@ -1,7 +1,5 @@
 """Decides which tests a call of pytest runs. tests/README.md describes the tiers."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from argparse import ArgumentTypeError

@@ -4,8 +4,6 @@ pytest-timeout cannot do this under pytest-twisted: the reactor swallows the exc
 process, as its other method and pytest's faulthandler do, would leave the test's servers running.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import signal

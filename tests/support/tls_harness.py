@@ -1,7 +1,5 @@
 """A cluster of processes with TLS, its users, and raw connections that bypass the client library."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """The real store for the tests of applications, with each kind of client."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The public test kit, as described in docs/programming/testing.md."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Helpers for the transport tests: tests on the real reactor, and brokers connected in memory."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Whether a failed call may have had an effect."""
 
-from __future__ import annotations
-
 import pytest
 from twisted.internet.defer import CancelledError
 from twisted.python.failure import Failure

@@ -1,7 +1,5 @@
 """Messages are written to the socket at once instead of in the next reactor iteration."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Calls of a server's own handlers behave like remote ones."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

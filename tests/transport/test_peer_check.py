@@ -3,8 +3,6 @@
 The kernel's timers cannot be simulated, so these tests run in real time with a limit of two seconds.
 """
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct

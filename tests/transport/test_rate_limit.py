@@ -1,7 +1,5 @@
 """Token buckets per client."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Hashable
 from typing import Any

@@ -1,7 +1,5 @@
 """A request passes a follower over real connections with TLS, and reaches the leader as that of its sender."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

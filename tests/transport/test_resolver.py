@@ -1,7 +1,5 @@
 """Resolution of host names in threads: a name that hangs does not delay others."""
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Every listener detects a vanished client by TCP keepalive."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Authentication of servers and clients by TLS certificates."""
 
-from __future__ import annotations
-
 import socket
 import ssl as stdlib_ssl
 import subprocess

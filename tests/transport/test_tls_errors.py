@@ -1,7 +1,5 @@
 """Error messages of both sides after a failed TLS handshake."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import closing

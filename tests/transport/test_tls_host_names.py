@@ -1,7 +1,5 @@
 """A name that cannot be parsed neither matches a host nor disables the check, whichever endpoint is used."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import nullcontext
 from pathlib import Path

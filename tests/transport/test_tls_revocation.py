@@ -1,7 +1,5 @@
 """A server of a removed host is not dialled. tests/listeners/access has the other direction."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

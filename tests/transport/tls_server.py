@@ -1,7 +1,5 @@
 """A server with TLS on loopback, for tests of certificates."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.transport.pb_testing import LoopbackServer, echo

@@ -1,7 +1,5 @@
 """Reports of the status of an example cluster, as collected from its servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted_kv.operations.cluster_status.poll import StatusSample

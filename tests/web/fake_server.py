@@ -1,7 +1,5 @@
 """A simulated server: members, a port and a network with values set by the test."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """docs/reference/metrics.md has the values of labels; the dashboard and the alerts use only existing metrics."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Changes of servers that were requested in the console; the leader of the group is a fake one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

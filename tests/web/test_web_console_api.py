@@ -1,7 +1,5 @@
 """Requests of the console, byte by byte: which ones make a change, and which are refused."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What only the console has: sessions, and servers where only administrators can log in."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The leader of a group counts a limited number of queues, in slices, and sorts no shard without a queue."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from types import SimpleNamespace

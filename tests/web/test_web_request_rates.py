@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from typing import Any
 
 from twisted_kv.web.request_rates import request_rates

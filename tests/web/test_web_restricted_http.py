@@ -1,7 +1,5 @@
 """Requests over HTTP, byte by byte."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

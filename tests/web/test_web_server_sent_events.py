@@ -1,7 +1,5 @@
 """The events that a browser gets, byte by byte."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

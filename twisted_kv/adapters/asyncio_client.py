@@ -4,8 +4,6 @@ A client belongs to the loop of its first call, and cancelling a task cancels it
 are handled by the wrapped Deferred client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial

@@ -1,7 +1,5 @@
 """Live dictionaries and job queues for asyncio: the objects of the Deferred client, with coroutines."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload

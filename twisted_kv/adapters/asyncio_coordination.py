@@ -1,7 +1,5 @@
 """Watches, leases and locks for asyncio: the objects of the Deferred client, with coroutines and Futures."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from contextlib import suppress

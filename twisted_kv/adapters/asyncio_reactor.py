@@ -6,8 +6,6 @@ program that wakes up must know that its lock is lost. It is not the wall clock,
 set back. The reactor sets no signal handlers and never stops the loop. Host names are looked up in daemon threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -3,8 +3,6 @@
 # The Clerk imports this module, so its type is Any here.
 # mypy: warn-return-any=False
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, TypeVar, Unpack, cast, overload
 

@@ -8,8 +8,6 @@ A signal handler or a ``__del__`` can interrupt a thread anywhere and make a cal
 that the background thread needs, and all locks are reentrant.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

@@ -4,8 +4,6 @@ Ctrl-C immediately ends a waiting call and cancels it. After a fork the client h
 Arguments, timeouts and retries are handled by the wrapped Deferred client.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future

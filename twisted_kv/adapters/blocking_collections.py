@@ -1,7 +1,5 @@
 """Blocking wrappers for the Deferred client's live dictionaries and job queues, which run in the background thread."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The base class of the asyncio and blocking clients, which stores the arguments for creating a Deferred client."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

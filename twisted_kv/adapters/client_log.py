@@ -5,8 +5,6 @@ logging, the events go there and are no longer forwarded. A record has the attri
 versions keep, and ``fields``, the values in its text.
 """
 
-from __future__ import annotations
-
 import logging
 from asyncio import AbstractEventLoop, _get_running_loop
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The clients for Twisted programs: ``twisted_kv.Clerk`` and ``twisted_kv.ControllerClerk``."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

@@ -4,10 +4,9 @@ The wrapper classes only name each method. Type checkers see its parameters thro
 see what this module copies. The docstrings describe Deferreds, so their words are adapted to the API.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from typing import Any, Final, TypedDict, TypeVar
 
@@ -41,20 +40,17 @@ def copied_from(method: Callable[..., Any], result: str = "{}") -> Callable[[F],
 def copy_signature(call: F, method: Callable[..., Any], result: str = "{}") -> F:
     """Copy name, adapted docstring and signature of a method of the Deferred client to ``call``, and return ``call``.
 
-    The module of the method must have ``from __future__ import annotations``: its types are handled as text.
-
     Args:
         result: return type of ``call``, with ``{}`` for the type of a Deferred's result or an iterator's items.
     """
-    signature = inspect.signature(method)
+    signature = inspect.signature(method, annotation_format=Format.STRING)
     returned = signature.return_annotation
-    assert isinstance(returned, str), f"{method.__module__} lacks `from __future__ import annotations`"
     kind, _, inner = returned.removesuffix("]").partition("[")
     returns = result.format(inner if kind in ("Deferred", "KeyIterator") else returned.replace("NewLease", "Lease"))
     call.__name__, call.__qualname__ = method.__name__, method.__qualname__
     call.__doc__ = method.__doc__ or ""
     for before, after in (*RETURNS, *(BLOCKS if "blocking" in call.__module__ else ())):
         call.__doc__ = call.__doc__.replace(before, after)
-    call.__annotations__ = {**method.__annotations__, "return": returns}
+    call.__annotations__ = {**get_annotations(method, format=Format.STRING), "return": returns}
     call.__signature__ = signature.replace(return_annotation=returns)  # type: ignore[attr-defined]
     return call

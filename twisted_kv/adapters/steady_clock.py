@@ -1,7 +1,5 @@
 """Makes timers independent of the wall clock, which can be set forward or back."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

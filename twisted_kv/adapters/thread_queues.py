@@ -4,8 +4,6 @@ The kind of queue is chosen when one is needed, because a program can apply the 
 package, as gunicorn does with ``--preload``. Waiting on the wrong kind would hang the process.
 """
 
-from __future__ import annotations
-
 import sys
 from _queue import SimpleQueue  # gevent replaces the one in ``queue``
 from importlib import import_module

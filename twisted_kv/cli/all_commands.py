@@ -1,7 +1,5 @@
 """The root command ``cli`` with all its commands, and the function that runs it."""
 
-from __future__ import annotations
-
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.commands import backups as backups
 from twisted_kv.cli.commands import coordination as coordination

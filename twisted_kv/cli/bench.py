@@ -3,8 +3,6 @@
 Failed operations are counted, not timed. The keys are deleted at the end, also after an interruption.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """Runs a command with the clients that it needs, and closes them afterwards."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import cached_property, partial, wraps

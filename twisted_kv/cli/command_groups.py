@@ -1,7 +1,5 @@
 """The root command ``twisted-kv``, and the classes that lay out the help of all commands."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy

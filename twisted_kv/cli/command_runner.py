@@ -3,8 +3,6 @@
 Users never see a traceback. Ctrl-C cancels the command, which can still clean up.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

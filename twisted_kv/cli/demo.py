@@ -3,8 +3,6 @@
 The values are texts that ship with Python.
 """
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import signal

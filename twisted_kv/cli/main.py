@@ -1,7 +1,5 @@
 """Runs the command line: imports the given command, executes it, and exits with its status."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Sequence
 from importlib import import_module

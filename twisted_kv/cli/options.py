@@ -5,8 +5,6 @@ option in an alias. settings/connection combines them with the environment. Secr
 users can see the command line.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator

@@ -11,8 +11,6 @@ The program gets the terminal immediately if that is both its input and its outp
 when it tries to use it, because in ``twisted-kv lock x -- cat f | less`` another program needs it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select

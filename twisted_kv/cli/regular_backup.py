@@ -4,8 +4,6 @@ It runs the ``backup`` command on the host in DIR, and then deletes old backups.
 operations/hosts/backup_process reads its output.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import sys

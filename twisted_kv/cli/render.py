@@ -1,7 +1,5 @@
 """Writes results: tables and progress bars on a terminal, plain text elsewhere, or JSON."""
 
-from __future__ import annotations
-
 import base64
 import json
 import sys

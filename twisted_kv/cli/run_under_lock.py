@@ -4,8 +4,6 @@ The program and its descendants form a process group (process_group.py). The loc
 exited, and the group is killed if this process dies.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -4,8 +4,6 @@ The exit status is 1 after a violation, or if the runs together prove nothing (`
 clock is read here, never within a run.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import random

@@ -4,8 +4,6 @@ Python sets a stream that was closed at startup (``get k >&-``) to None. It is r
 OSError, because a closed input must not be read as an empty value. Output to an unwritable standard error is discarded.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """Shows the frames of ``cluster_status.top``, in place on a terminal, and otherwise as consecutive text."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

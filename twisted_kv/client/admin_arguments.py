@@ -1,7 +1,5 @@
 """Validates the arguments of administration calls before anything is sent, raising BadRequest or WrongType."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 

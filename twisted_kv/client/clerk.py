@@ -3,8 +3,6 @@
 Multi-key calls are batched into a few requests per group (calls/bulk). With ``atomic``, they are one transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, ClassVar, Final, TypeVar, overload

@@ -4,8 +4,6 @@ Each change has a session and a sequence number that stay the same in every retr
 Invalid arguments are rejected before anything is sent. The controllers decide whether a change is possible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

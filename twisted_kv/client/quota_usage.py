@@ -1,7 +1,5 @@
 """Collects the usage of each quota from the groups' leaders."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from typing import Final

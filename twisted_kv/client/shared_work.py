@@ -1,7 +1,5 @@
 """Work that one caller does on behalf of many concurrent callers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from twisted.internet.defer import Deferred, TimeoutError

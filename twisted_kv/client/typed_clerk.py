@@ -6,8 +6,6 @@
 # The Clerk imports this module, so its type is Any here.
 # mypy: warn-return-any=False
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import suppress
 from inspect import iscoroutine

@@ -4,8 +4,6 @@ Format: version (1 byte), CRC-32 of the rest (4 bytes, big endian), MessagePack.
 checked before the MessagePack is decoded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The Entry class: a key's value and metadata, as returned by reads and carried by ``Conflict``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

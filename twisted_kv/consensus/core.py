@@ -4,8 +4,6 @@ It also decides which messages may be sent before the save. A response may be se
 (Raft Figure 2, "updated on stable storage before responding"; Paxos Made Simple §2.5).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted_kv.consensus.roles import LeaderBase

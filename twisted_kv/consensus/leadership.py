@@ -4,8 +4,6 @@ Source: Ongaro's thesis §3.10 (leadership transfer), §4.2.3 (followers of an a
 leader without a quorum steps down), §6.4 (heartbeats that confirm reads).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted_kv.consensus.progress import PeerProgress

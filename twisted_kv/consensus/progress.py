@@ -1,7 +1,5 @@
 """The per-peer state that both cores' leaders keep: the messages in flight, and when the peer last answered."""
 
-from __future__ import annotations
-
 from collections import deque
 
 

@@ -3,8 +3,6 @@
 Source: Raft §5.3. The caller applies §5.4.2: only entries of the current term are committed by counting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from twisted_kv.consensus.types import NodeID

@@ -6,8 +6,6 @@ The caller starts a round only once an entry of its own term is committed. There
 rely on clocks.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from twisted_kv.consensus.types import ReadIndex

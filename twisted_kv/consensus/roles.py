@@ -1,7 +1,5 @@
 """Roles that Raft and Paxos share. Each holds the data that only this role has."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from twisted_kv.consensus.progress import PeerProgress

@@ -1,7 +1,5 @@
 """Timeouts and size limits of a consensus core, Raft or Paxos."""
 
-from __future__ import annotations
-
 from math import ceil
 from typing import Final
 

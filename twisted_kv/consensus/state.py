@@ -1,7 +1,5 @@
 """State that Raft and Paxos nodes share."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, cast
 

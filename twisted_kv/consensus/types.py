@@ -4,8 +4,6 @@ Paxos maps to Raft's terms: ``HardState.term`` is the promised ballot, ``Entry.i
 ballot in which the entry was accepted. Both cores can therefore share the log store, the driver and the contract tests.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """The app's configuration, and its checks for ``manage.py check``. The checks never connect to the store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from typing import Any, Final

@@ -4,8 +4,6 @@ As in Django's own backends, the async methods run the blocking ones in the requ
 such as a QuerySet can query the database.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ Django's cache API requires pickle, and unpickling can run any code. A pickle is
 with the project's SECRET_KEY, so permission to write to the store is not enough to run code in the site.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import pickle

@@ -3,8 +3,6 @@
 The Clerk connects on its first call, and reconnects after a fork, so ``gunicorn --preload`` needs no hook.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Mapping

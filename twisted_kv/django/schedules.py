@@ -5,8 +5,6 @@ key to the current time and enqueues the task, in one conditional transaction. T
 time is never used twice, whatever the workers' clocks say. Any number of missed due times result in one run.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

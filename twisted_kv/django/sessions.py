@@ -4,8 +4,6 @@ Errors from the store are raised. Treating them as a missing session, as Django'
 the middleware delete the visitor's cookie.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from typing import Any

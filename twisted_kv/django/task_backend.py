@@ -4,8 +4,6 @@ A task is a job in a queue, and a result key. They are usually in different grou
 instead of in a transaction, which would need a two-phase commit. The job alone is enough to run the task.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import time

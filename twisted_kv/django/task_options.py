@@ -1,7 +1,5 @@
 """The OPTIONS of a task backend, including its cron schedules."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError

@@ -4,8 +4,6 @@ A job's value is the task's initial record, so a job can run, or be retried from
 result key has expired. The result key starts with the same record, and workers update it.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from datetime import datetime

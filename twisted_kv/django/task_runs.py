@@ -4,8 +4,6 @@ If the worker dies between these two writes, the next worker finds the successfu
 successful result is never changed, so a worker that was presumed dead cannot overwrite it either.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any, Final

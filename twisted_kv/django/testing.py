@@ -1,7 +1,5 @@
 """A runner for ``manage.py test`` whose parallel tests do not share a store."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.test.runner import DiscoverRunner, ParallelTestSuite

@@ -3,8 +3,6 @@
 A thread takes a job only when it is idle, so a slow task never delays a job that another worker could run.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import threading

@@ -1,7 +1,5 @@
 """The broker: sends messages, and decides whether a message that a worker has received may start."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """The Dramatiq consumer: takes the jobs of one queue for a worker, and acks or nacks them."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections import deque

@@ -7,8 +7,6 @@ whose result counts.
 If they do not fit into one transaction, the first ones are stored ahead of it. These are sent at least once.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future

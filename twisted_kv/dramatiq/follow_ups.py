@@ -1,7 +1,5 @@
 """Finds a task's follow-ups (pipeline steps, callbacks, groups, stored results), and the result that they need."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from inspect import signature, unwrap
 from typing import Any

@@ -4,8 +4,6 @@ GroupCallbacks decrements a barrier after each task. A member that is delivered 
 callback would run early and twice. So each member has a key beside the barrier that records its progress.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Any, Final
 

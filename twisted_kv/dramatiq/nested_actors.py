@@ -1,7 +1,5 @@
 """Detects an actor that a task calls as a function. Such an actor must not finish the task's message."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar

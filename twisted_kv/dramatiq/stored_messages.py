@@ -3,8 +3,6 @@
 The record is a part of the job's value, since workers of version 0.3 would not delete an additional key.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections import Counter

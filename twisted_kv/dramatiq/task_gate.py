@@ -1,7 +1,5 @@
 """Lets a task run alone in its worker process, so that a death of the process can be attributed to it."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Final

@@ -4,8 +4,6 @@ Every response, even an error, has headers that forbid browsers to guess its typ
 anything from other sites. Details of an internal error appear only in the log.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Container, Mapping
 from typing import Any, Final, NamedTuple

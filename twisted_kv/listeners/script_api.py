@@ -4,8 +4,6 @@ Each call goes through a Clerk of this server, which finds the leader or the own
 arguments. See docs/other-clients/perspective-broker.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Callable
 from inspect import Signature, signature
 from typing import Any, Final

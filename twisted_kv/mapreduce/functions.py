@@ -3,8 +3,6 @@
 Source: Dean and Ghemawat, "MapReduce: Simplified Data Processing on Large Clusters", §2.1 and §3.1.
 """
 
-from __future__ import annotations
-
 import json
 import reprlib
 import traceback

@@ -1,7 +1,5 @@
 """The driver of a job: gives Dask the tasks that measure, map and reduce, and passes the results to the output."""
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ Every other TLS connection in that thread then fails as soon as it has to wait f
 therefore disconnect the scheduler from all its workers and from the driver.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from contextlib import suppress

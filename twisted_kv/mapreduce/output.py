@@ -8,8 +8,6 @@ A job replaces only the results of earlier jobs, unless it is told to replace ev
 stores a hash of each result's key under ``{written}``, and after its last one it deletes the hashes of earlier jobs.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 import uuid

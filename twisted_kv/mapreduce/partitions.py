@@ -3,8 +3,6 @@
 Servers do not know the size of a range, so workers read the data twice: first to measure it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain

@@ -5,8 +5,6 @@ itself, each would import its main script again, and get Ctrl-C. The cluster lis
 with a certificate made for it: Dask runs the code of every client.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

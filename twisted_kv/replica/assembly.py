@@ -1,7 +1,5 @@
 """Assembles a member of a group or of the controllers from its parts, for real and for simulated servers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial

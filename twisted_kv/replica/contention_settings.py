@@ -3,8 +3,6 @@
 They affect only speed and fairness. The margins before a call's deadline are in common/scheduling/budget.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

@@ -8,8 +8,6 @@ Disk space follows the same majority rule. It is tracked separately, because the
 buffers and sessions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 

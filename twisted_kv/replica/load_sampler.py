@@ -6,8 +6,6 @@ samples cost about BUDGET, and doubles repeatedly if they cost more. This bounds
 Redis commands that a listener has batched count as one call. A queue's keys are counted together, as ``queue/{NAME}/``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

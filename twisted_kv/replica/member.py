@@ -6,8 +6,6 @@ members if it is removed (removal). The core, state machine, disk, network and c
 the simulator can run this class too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple, Protocol, cast
 

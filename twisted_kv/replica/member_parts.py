@@ -1,7 +1,5 @@
 """The dependencies of a member. The simulator passes its own disks, clocks and networks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from random import Random

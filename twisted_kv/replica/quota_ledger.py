@@ -4,8 +4,6 @@ The *ledger* keeps the newest report on each shard, whichever group made it or p
 any order and any number of times, so a shard is counted exactly once while it moves, and still while its group is down.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from random import Random

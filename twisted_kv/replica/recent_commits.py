@@ -3,8 +3,6 @@
 Lag is measured in time, because a number of entries says nothing about their size or the speed of a link.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

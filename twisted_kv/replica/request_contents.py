@@ -3,8 +3,6 @@
 Only a few steps of a large transaction are decoded. All functions raise Malformed for an invalid request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Annotated, Any, Final, NamedTuple
 

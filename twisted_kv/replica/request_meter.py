@@ -4,8 +4,6 @@ The time includes queues, the disk and replication, but not the network to the c
 if it is sampled, is slow, or has a call that needs several attempts.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from contextlib import suppress

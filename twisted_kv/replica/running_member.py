@@ -1,7 +1,5 @@
 """The main phase of a member, in which it runs its replica, checkpoints and background tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, cast

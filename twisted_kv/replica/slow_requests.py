@@ -1,7 +1,5 @@
 """Keeps the recent slow calls of a member, each with its user, its key and the cause of its longest wait."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from heapq import nlargest

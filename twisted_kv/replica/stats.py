@@ -1,7 +1,5 @@
 """Counters and histograms of one member, since the start of its process. Metrics and status read them."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from math import inf

@@ -8,8 +8,6 @@ Reads have no sequence numbers, so a new read restarts the timing of an identica
 other servers are not seen.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Any, Final

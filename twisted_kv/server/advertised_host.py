@@ -1,7 +1,5 @@
 """Chooses the host name that other servers give to the clients of an etcd or Redis listener."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The setup that all services share: the network, the listeners and the directories."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

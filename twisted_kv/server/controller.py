@@ -1,7 +1,5 @@
 """The service ``kv-controller``: one replica of the controller, which stores the configurations of the cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

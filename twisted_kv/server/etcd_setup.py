@@ -1,7 +1,5 @@
 """Creates the ``--etcd`` listener, and connects it to this server's Clerks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed

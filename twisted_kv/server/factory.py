@@ -3,8 +3,6 @@
 To add a consensus algorithm, add a row to ``CORES``.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping

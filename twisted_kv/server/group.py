@@ -1,7 +1,5 @@
 """The service ``kv-group``: one member of a replica group, which stores keys and values."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

@@ -4,8 +4,6 @@ The host has no replica of its own. Its port forwards requests to the controller
 listeners are clients of the cluster. They therefore stay at one address while servers come and go.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager

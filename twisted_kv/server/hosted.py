@@ -3,8 +3,6 @@
 operations/hosts/processes describes the pipes. DIR is unused, and only identifies the server in a process list.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

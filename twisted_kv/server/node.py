@@ -5,8 +5,6 @@ the endpoint for clients (``--advertise``) has changed, the configuration gets t
 the group, it stays removed.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A mistake exits the program with one line on standard error and status 1. With a
 its whole help text on standard output.
 """
 
-from __future__ import annotations
-
 import getopt
 import sys
 from contextlib import suppress

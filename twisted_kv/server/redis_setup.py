@@ -1,7 +1,5 @@
 """Creates the ``--redis`` listener, and connects it to this server's Clerks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ To start, it opens the existing directories, listens, creates the missing direct
 stop, it transfers leadership and then closes the listener, the helpers, the files and the connections.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """The clients through which a server executes calls for its scripts and its optional listeners."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

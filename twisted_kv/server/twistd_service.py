@@ -4,8 +4,6 @@ When a start fails, the operator gets one line on standard error and a non-zero 
 asynchronous failure of a start, and exits with 0 after ``reactor.stop``.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import re

@@ -3,8 +3,6 @@
 The web server and prometheus-client are imported only if the option is given.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Reads the files that contain a client's credentials."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ The first of these sources that names a store is used: a running test store, the
 and the local ``kv-node``. Within one source, settings that may mean different stores or users are an error.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

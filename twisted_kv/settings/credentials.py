@@ -5,8 +5,6 @@ used, an event is logged and the previous ones stay in use. TLS is in transport/
 transport/password_login.py.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

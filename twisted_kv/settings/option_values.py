@@ -3,8 +3,6 @@
 Each reader raises ValueError with a text that says what is expected.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import re

@@ -1,7 +1,5 @@
 """Removes secrets from this process's command line, which all users of the machine can read."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

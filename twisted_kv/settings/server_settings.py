@@ -4,8 +4,6 @@ The table of options has the name, services, reader and default of each. An erro
 names the option and the reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from difflib import get_close_matches

@@ -3,8 +3,6 @@
 The texts are stored in sessions, and Clerks of every version parse them, so they must never change.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ that was changed, removed or moved, if later ones are still there. Only the last
 oldest of them refers to a deleted one. Records contain no secrets.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final

@@ -7,8 +7,6 @@ A bulk write is executed or rejected as a whole. After a rejection, the client r
 (client/calls/bulk), so this module needs no per-key rules for permissions or for a group at its memory limit.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import msgspec

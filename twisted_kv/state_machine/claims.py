@@ -12,8 +12,6 @@ For a group of two servers, the controllers also decide which server may end the
 (replica/membership/pair). The stored result is called a *decision*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final, cast
 

@@ -12,8 +12,6 @@ another cluster by mistake. The server that receives the request checks this fie
 empty if the sender does not know the ID, or is too old to send it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple
 

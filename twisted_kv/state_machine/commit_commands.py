@@ -6,8 +6,6 @@ asks each group to lock its part, logs the decision, and then asks each group to
 chosen branch and release the locks (docs/internals/two-phase-commit.md).
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec

@@ -6,8 +6,6 @@ group can therefore find its shards' data from the configuration alone, even if 
 groups left in the meantime.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from types import MappingProxyType

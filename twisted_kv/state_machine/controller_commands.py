@@ -1,7 +1,5 @@
 """Commands and queries of the controllers, with their results. The common fields are described in commands.py."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

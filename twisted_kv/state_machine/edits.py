@@ -9,8 +9,6 @@ dictionary. It therefore applies only to that old value. Like an append, it adds
 (True, b'\\xf2\\xf3new\\xf4\\xf5', None)
 """
 
-from __future__ import annotations
-
 import zlib
 from hashlib import sha256
 from typing import Final

@@ -35,8 +35,6 @@ checks why a write is waiting.
 - ``listeners/etcd/older_reads``: used after a rejection, for ranges at a revision, if the leader cannot read them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

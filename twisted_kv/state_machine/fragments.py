@@ -4,8 +4,6 @@ The last fragment executes the command. A group collects the fragments of one co
 fragments stay until the next large command begins, so they take at most the memory of one command.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

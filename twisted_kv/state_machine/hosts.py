@@ -5,8 +5,6 @@ effect only if the table has not been modified since. Replicas only store the re
 versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, Literal
 

@@ -3,8 +3,6 @@
 The name of an etcd space, a Redis database, a queue or a lock is one level, even if it contains a separator.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

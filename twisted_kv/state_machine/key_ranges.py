@@ -1,7 +1,5 @@
 """Key ranges. A range is its first key and its exclusive end, which is None if the range is unbounded."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """The shard to which a key belongs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from zlib_ng.zlib_ng import crc32

@@ -4,8 +4,6 @@ Growing or freeing a plain dict visits all its keys at once, which blocks the se
 smaller dicts or lists, which grow and are freed one at a time.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sized

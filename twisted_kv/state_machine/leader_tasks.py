@@ -4,8 +4,6 @@ Tasks are derived from the state. A task is done when its result is applied from
 requests it. Repeating a task does no harm.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from twisted_kv.state_machine.configuration import ShardOwner

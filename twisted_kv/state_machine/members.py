@@ -11,8 +11,6 @@ Voters change one at a time: every majority of one epoch then overlaps every maj
 a learner, which has no vote, and becomes a voter when it has caught up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Commands and queries that move a shard to another group (state_machine/shards/migration)."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

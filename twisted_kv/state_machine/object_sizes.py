@@ -1,7 +1,5 @@
 """Measures and reduces the memory that Python's strings and dicts use beyond their contents."""
 
-from __future__ import annotations
-
 from sys import getsizeof
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ This includes the text of a refusal, which is stored in the session. The table `
 other modules need to know about an operation; CONTRIBUTING.md, "Add an operation", lists what else it needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, Literal, NamedTuple
 

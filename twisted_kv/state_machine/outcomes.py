@@ -1,7 +1,5 @@
 """Outcomes of operations on keys and of other requests of clients."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -8,8 +8,6 @@ on disk and on the network are never packed.
 (b'21\\t17 2\\n\\xc3\\xa9', '21 17 2\\né')
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

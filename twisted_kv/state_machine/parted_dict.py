@@ -4,8 +4,6 @@ A dict rehashes all its keys when it grows. With a million keys, that blocks the
 takes a few milliseconds, and code that reads all keys can pause after each part.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import chain
 from typing import Final, cast

@@ -3,8 +3,6 @@
 All members must agree on both, so these rules belong to a feature level.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence

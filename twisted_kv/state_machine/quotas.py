@@ -1,7 +1,5 @@
 """Memory quotas and their logged commands (docs/internals/quotas.md). The quotas are part of the user table."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -4,8 +4,6 @@
 versions of Python would store different texts.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 from unicodedata import ucd_3_2_0

@@ -5,8 +5,6 @@ range stays the same. Each page of changes therefore lists the prefixes that wer
 *expectation*: ANY, WHOLE_RANGE, or the fingerprint of such a list.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 from zlib import crc32

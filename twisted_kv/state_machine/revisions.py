@@ -4,8 +4,6 @@ Each shard numbers its own changes, and a change's number is its *revision*. A c
 write wait for the one group that owns the counter.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -4,8 +4,6 @@ A run is written once and then passed on unchanged: to disk, to a follower that 
 runs contain the same row, the later generation wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

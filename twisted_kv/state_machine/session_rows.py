@@ -1,7 +1,5 @@
 """Values of the rows in which sessions are stored (state_machine/sessions)."""
 
-from __future__ import annotations
-
 import msgspec
 
 from twisted_kv.common.codec import Codec

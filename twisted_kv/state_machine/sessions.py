@@ -15,8 +15,6 @@ never need it.
 Source: Ongaro, "Consensus: Bridging Theory and Practice", §6.3.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping

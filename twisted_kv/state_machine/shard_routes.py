@@ -6,8 +6,6 @@ whether they still serve it, and uses one that does. The caller does not send th
 because that group has usually finished the move and may have been shut down.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from twisted_kv.state_machine.configuration import Configuration, newest_member

@@ -14,8 +14,6 @@ from counts, never timed, and do not affect the result.
 3
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice

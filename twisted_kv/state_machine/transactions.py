@@ -8,8 +8,6 @@ A condition or a step can be about a range of keys, and a step can be a transact
 has keys of several shards (state_machine/group/cross_shard_transactions).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Annotated, Any, Final, Literal
 

@@ -10,8 +10,6 @@ text set by the server that authenticated the client:
 The table is kept apart from the configurations, because every client can read those.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property

@@ -3,8 +3,6 @@
 SQLite needs space to delete, because the change is written to the write-ahead log before any space is freed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 

@@ -10,8 +10,6 @@ Servers that use the old formats cannot work together with converted servers, be
 versions of every code path.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sqlite3

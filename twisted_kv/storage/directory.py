@@ -8,8 +8,6 @@ writing the data but before resetting the log. Opening the directory then comple
 docs/internals/storage.md.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

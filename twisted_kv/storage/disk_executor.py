@@ -8,8 +8,6 @@ any slow operation. Time spent waiting for a CPU does not make an operation coun
 have to wait too.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -4,8 +4,6 @@
 read from sysfs here, or a user's quota, which is noticed only when a write fails.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -5,8 +5,6 @@ written. If it raises any other sqlite3.Error or OSError, the outcome is unknown
 may be there after a restart. The process must then stop without answering.
 """
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 

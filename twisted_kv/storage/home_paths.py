@@ -1,7 +1,5 @@
 """Expands ``~`` in paths that no shell has expanded, as in configuration files or in ``--data=~/kv``."""
 
-from __future__ import annotations
-
 import os
 
 

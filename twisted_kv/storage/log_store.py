@@ -7,8 +7,6 @@ Every entry has a checksum over its index, term and commands. A damaged entry pr
 an unfinished write at the end of the log. Entries need not be contiguous, because Paxos stores slots in any order.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ For example, ``--data ./kv/group`` for a store in ``./kv`` would start an empty 
 only before a new store is created.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ Those releases kept the group's founding members and its last epoch in the log f
 applied membership change in the data file.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 

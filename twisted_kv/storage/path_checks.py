@@ -4,8 +4,6 @@ The methods of ``pathlib`` return False after any error. A caller could then del
 only unable to see.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A data file's position (the index and term up to which entries are applied), and the totals of its rows."""
 
-from __future__ import annotations
-
 import sqlite3
 from typing import NamedTuple
 

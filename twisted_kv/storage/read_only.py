@@ -6,8 +6,6 @@ Even in read-only mode, SQLite creates ``-wal`` and ``-shm`` files. To avoid tha
 server is writing to it and its write-ahead log is missing or empty.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable, Iterator

@@ -19,8 +19,6 @@ In the data file:
 - Runs after ``last_run`` belong to an unfinished checkpoint.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import zlib
 from collections.abc import Iterator, Mapping

@@ -16,8 +16,6 @@ The first view is in the log file. ``shard`` and ``num`` identify a shard copy (
 - ``spaces``: each ``space``, and the number of its ``rows``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -8,8 +8,6 @@ Only one connection per file writes and checkpoints. SQLite before 3.51.3 can lo
 reset it. Source: https://sqlite.org/wal.html.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

@@ -5,8 +5,6 @@ configurations, descriptions, passwords, and keys to load. Legacy code pages can
 a file that uses one is rejected.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import tomllib

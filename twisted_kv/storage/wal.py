@@ -14,8 +14,6 @@ slow in Python.
 Source: https://sqlite.org/fileformat2.html section 4, https://sqlite.org/walformat.html section 2.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

@@ -22,8 +22,6 @@ Neither store runs or imports a reactor. See docs/programming/testing.md. The na
 underlying ``twisted_kv.simulation`` package may change in any version.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import tempfile

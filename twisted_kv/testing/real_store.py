@@ -1,7 +1,5 @@
 """A real store for the tests of an application; public through ``twisted_kv.testing``."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

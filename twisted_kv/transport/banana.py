@@ -8,8 +8,6 @@ This implementation is also faster. The decoder does not copy the rest of the bu
 does not hash long strings.
 """
 
-from __future__ import annotations
-
 import copyreg
 import struct
 from collections.abc import Callable, Mapping

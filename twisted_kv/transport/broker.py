@@ -16,8 +16,6 @@ Differences from Twisted's broker:
 - Errors caused by clients are logged at a limited rate.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn

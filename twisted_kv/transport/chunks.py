@@ -19,8 +19,6 @@ skips this wait by calling ``wire_urgent``, because the group must vote on that 
 A client that has received nothing for a while checks its connection with ``wire_ping``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -20,8 +20,6 @@ A call whose request was not sent completely fails with ``NotSent``. A call that
 lost fails with ``LostAnswer``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from math import inf
 from random import Random

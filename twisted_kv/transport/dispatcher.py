@@ -7,8 +7,6 @@ this package. Only names in these two tables can be called, never attributes of 
 Each connection has its own root object, which holds the connection's unfinished transfers and its permissions.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol

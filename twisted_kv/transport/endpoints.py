@@ -1,7 +1,5 @@
 """Parses and checks Twisted endpoint strings, such as ``tcp:host:port``, ``tls:host:port`` and ``unix:path``."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

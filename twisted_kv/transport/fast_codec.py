@@ -4,8 +4,6 @@ Both consist of the same tokens around one byte string. The encoding is the same
 all other messages.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from typing import Any, Final

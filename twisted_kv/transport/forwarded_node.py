@@ -5,8 +5,6 @@ advertises for its group. Behind ``docker -p`` or ``ssh -L``, that address leads
 even to another store. The client therefore replaces it with the address at which it reached the controller.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from twisted_kv.common.codec import Malformed

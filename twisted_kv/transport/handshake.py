@@ -3,8 +3,6 @@
 Each step has its own time limit, so a slow handshake continues for as long as it makes progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

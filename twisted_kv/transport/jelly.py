@@ -8,8 +8,6 @@ If an object occurs twice in a message, Twisted sends the second occurrence as a
 unless an object contains itself or the references would expand to too many values.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from twisted.spread.jelly import SecurityOptions

@@ -13,8 +13,6 @@ in progress. Clients that start together therefore do not evict each other. Only
 reactor iteration, so that a burst of connections does not delay a leader's heartbeats.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """A network wrapper that lets a server call its own handlers directly. Calls to other servers are sent as usual."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from math import inf
 from typing import Any

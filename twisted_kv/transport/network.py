@@ -6,8 +6,6 @@ if there are thousands of long polls, they use additional connections, so that t
 (pending_polls).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial

@@ -11,8 +11,6 @@ Two parts of the challenge can show such a change: the salt, and a tag at the en
 because generated passwords keep the previous salt. All users share the same tag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache

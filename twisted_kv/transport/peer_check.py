@@ -4,8 +4,6 @@ TCP keepalive does not detect this case. TCP_USER_TIMEOUT does, but it also disc
 stays full.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

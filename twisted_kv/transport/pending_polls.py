@@ -5,8 +5,6 @@ server keeps it until it times out. Polls may therefore use only part of that li
 another connection.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Any, Final
 

@@ -77,8 +77,6 @@ Called by servers and administrators:
 - ``who``: ask a server for its identity, for example before a join.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 

@@ -5,8 +5,6 @@ used one is deleted. Keys that clients can choose freely should first be hashed 
 (``HashedKeys``).
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 from collections import OrderedDict

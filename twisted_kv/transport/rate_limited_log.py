@@ -1,7 +1,5 @@
 """Logs errors caused by clients at a limited rate, so that they cannot fill the disk, and escapes their text."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 

@@ -5,8 +5,6 @@ therefore at most one lookup per name at a time. If a lookup is slow or fails, t
 Every new connection starts a lookup, so that changed addresses are found.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress

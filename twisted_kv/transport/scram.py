@@ -7,8 +7,6 @@ The proofs include both sides' nonces and the TLS channel binding (RFC 9266), so
 The client computes the expensive hash. The values are sent as plain arguments, not as SCRAM's text messages.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import unicodedata

@@ -1,7 +1,5 @@
 """The socket options of all TCP connections: no Nagle delay, and keepalive probes that detect a vanished peer."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from contextlib import suppress

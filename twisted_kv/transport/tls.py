@@ -8,8 +8,6 @@ a restart. The certificates of a removed host are rejected in both directions (o
 This module needs pyOpenSSL and service-identity, from the ``tls`` extra.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import lru_cache
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 OpenSSL reports most of them as "certificate verify failed". Its text is kept at the start of each message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final

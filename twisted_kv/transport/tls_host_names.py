@@ -7,8 +7,6 @@ names match no host, and any error rejects the server.
 This module needs the ``tls`` extra.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ A window limits the bytes that are in transit on a connection. It shrinks when p
 server, so that a small message waits for about one part. The algorithm is delay-based, as in LEDBAT (RFC 6817).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

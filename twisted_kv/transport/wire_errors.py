@@ -7,8 +7,6 @@ own classes, a client without those classes would never get an answer.
 An unexpected exception is sent as "internal error" without its text, which could contain keys or values.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -3,8 +3,6 @@
 The leaders are also asked for the load of their shards. Errors are part of the data that is sent.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, Protocol

@@ -5,8 +5,6 @@ the group, still match the plan. All calls go through a ControllerClerk for the 
 checks and records them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

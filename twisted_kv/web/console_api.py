@@ -4,8 +4,6 @@ The arguments are in a header, as percent-encoded JSON: requests have no body he
 set such a header. Errors are one line.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Awaitable, Callable, Mapping

@@ -7,8 +7,6 @@ sites' pages cannot set. The user must also have pressed a button to log in. Wit
 name and a secret.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import secrets
 from collections import Counter, OrderedDict

@@ -1,7 +1,5 @@
 """Serves the files of the console, which are read once at the start, and its stream of events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from importlib.resources import files
 from typing import Any, Final

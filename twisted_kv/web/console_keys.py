@@ -3,8 +3,6 @@
 Keys arrive in Base64, because they can have 4,096 bytes and the header that carries the arguments has a size limit.
 """
 
-from __future__ import annotations
-
 import binascii
 import re
 from base64 import b64decode

@@ -4,8 +4,6 @@ The result has several parts, since only changed parts are sent to the browsers.
 and progress, and finds the problems.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

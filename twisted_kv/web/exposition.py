@@ -5,8 +5,6 @@ library then formats them in a thread, since this takes long with thousands of s
 same text. The metrics of the process (``process_…``) are included.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from importlib.metadata import version

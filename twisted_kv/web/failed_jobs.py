@@ -4,8 +4,6 @@ An ID is not enough for that: the job may since have been retried, and a later j
 therefore identified by its ``failed`` key and that key's revision (state_machine/keys/jobs).
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import NamedTuple
 

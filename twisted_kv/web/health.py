@@ -5,8 +5,6 @@ with the leader and votes: a rolling restart stops the next member as soon as th
 if it reports to the controllers, and all its servers are ready.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ Names follow the Prometheus conventions: base units, and ``_total`` for counters
 values. No label contains a key or a value, and only ``queue`` contains a name that a program chose (web/queue_counts).
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal, NamedTuple
 
 MEMBER: Final = ("kind", "gid", "node")

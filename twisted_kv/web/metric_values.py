@@ -4,8 +4,6 @@ Unknown values are left out, not reported as 0: a member of a group that has not
 controller has no shards.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import sqlite3

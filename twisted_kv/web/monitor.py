@@ -1,7 +1,5 @@
 """The metrics and health checks of one process, for its own web server or for that of its host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any

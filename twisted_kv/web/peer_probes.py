@@ -4,8 +4,6 @@ A probe is a small request without a quorum, over the connections that all reque
 queues at both ends, and for the first probe the time to connect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ Read from ``/proc/self`` and the operating system only. The collector of prometh
 ``/proc/stat`` is hidden, as in the systemd units of docs/deploy (``ProcSubset=pid``).
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import time

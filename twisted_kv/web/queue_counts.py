@@ -4,8 +4,6 @@ Counting is interleaved with applying log entries, and must first sort the keys 
 to wait or takes longer than one slice of work, the metrics show the last complete result meanwhile.
 """
 
-from __future__ import annotations
-
 import time
 from itertools import starmap
 from typing import Final

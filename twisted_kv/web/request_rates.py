@@ -1,7 +1,5 @@
 """Computes the console's latency percentiles and error rates from two samples of the members' counters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any

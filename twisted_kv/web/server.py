@@ -4,8 +4,6 @@ It listens before any directory is open, so that a server that is starting answe
 once their directories are open. A host has no members: it answers for the servers that it runs.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ A new server may have many gigabytes to copy, so a request returns once the grou
 change continues in the background. If this server stops meanwhile, repeating the request resumes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Any, Final

@@ -4,8 +4,6 @@ While a browser is not reading, it gets no events. If it resumes, it gets the wh
 eventually disconnected. At most one event per browser is therefore queued beyond its connection's buffer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ The protocols describe classes in ``server``, ``etcd`` and ``redis``, which cann
 this one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path

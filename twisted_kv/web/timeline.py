@@ -3,8 +3,6 @@
 A change that is undone between two samples is missed. A gap in the samples is itself recorded as an event.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final

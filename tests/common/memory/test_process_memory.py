@@ -1,7 +1,5 @@
 """How a server finds its memory limit, and how a host divides it."""
 
-from __future__ import annotations
-
 import resource
 
 import pytest

@@ -1,7 +1,5 @@
 """Requests and answers in transit stay within the memory that is free. The listeners have further tests."""
 
-from __future__ import annotations
-
 import weakref
 
 import pytest

@@ -1,7 +1,5 @@
 """Whatever a program does with a FastDeferred, it sees what it would see with Twisted's."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

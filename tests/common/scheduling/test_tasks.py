@@ -1,7 +1,5 @@
 """Timers, regular checks, running tasks and occurrences."""
 
-from __future__ import annotations
-
 import pytest
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock

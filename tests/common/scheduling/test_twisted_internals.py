@@ -1,7 +1,5 @@
 """The installed Twisted has every private name that the package uses, so no fallback is taken."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

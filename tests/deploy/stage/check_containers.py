@@ -1,7 +1,5 @@
 """Follows "Containers" in docs/operate/deploy.md. A shell function replaces ``docker compose``."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 

@@ -3,8 +3,6 @@
 There is no kubelet: this module runs the pods' containers, delivers the token, and replaces ``kubectl exec``.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

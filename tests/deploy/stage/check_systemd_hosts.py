@@ -1,7 +1,5 @@
 """Follows "systemd" in docs/operate/deploy.md on three machines."""
 
-from __future__ import annotations
-
 from tests.deploy.manual_steps import SYSTEMD, steps
 from tests.deploy.stage.machines import Machine
 from tests.deploy.stage.sandbox import check_log

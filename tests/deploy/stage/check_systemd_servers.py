@@ -1,7 +1,5 @@
 """Follows "On three machines" in docs/controllers-and-groups/by-hand.md, with a fourth for the administrator."""
 
-from __future__ import annotations
-
 import re
 
 from tests.deploy.manual_steps import THREE_MACHINES, steps

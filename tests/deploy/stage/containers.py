@@ -4,8 +4,6 @@ Containers get the image's user, environment and entry point, their volumes, a n
 Memory limits, read-only root file systems and restart policies are not applied.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Debian machines that boot systemd in systemd-nspawn, and can log in to each other with SSH."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

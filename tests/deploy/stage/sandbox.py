@@ -1,7 +1,5 @@
 """Commands and a network inside the namespaces of isolate.sh."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

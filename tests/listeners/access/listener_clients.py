@@ -3,8 +3,6 @@
 ``log_in`` and ``request`` return what the listener has answered, in the terms of none of them.
 """
 
-from __future__ import annotations
-
 import json
 from enum import Enum
 from pathlib import Path

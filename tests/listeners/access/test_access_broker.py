@@ -1,7 +1,5 @@
 """What only Perspective Broker has: servers as clients, SCRAM, and a limit of refusals."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from types import SimpleNamespace

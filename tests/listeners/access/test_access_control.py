@@ -1,7 +1,5 @@
 """The check of secrets that clients send. test_access_listeners.py has what the clients can see of it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

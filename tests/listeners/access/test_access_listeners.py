@@ -1,7 +1,5 @@
 """Who may do what, and how often. Each test runs against each listener, over real TLS."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from itertools import cycle
 from pathlib import Path

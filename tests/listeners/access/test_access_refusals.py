@@ -1,7 +1,5 @@
 """Number of refusals by role and reason."""
 
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.listeners.access.refusals import REASONS, ROLES, UNAUTHENTICATED, RefusalCounters

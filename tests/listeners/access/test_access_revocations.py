@@ -3,8 +3,6 @@
 The console is not in the table: its only stream is public, and each of its other requests checks the login.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from contextlib import suppress

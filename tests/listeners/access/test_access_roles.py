@@ -1,7 +1,5 @@
 """The table of calls and roles, and the checks of callers and senders."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One Clerk per caller, up to a limit."""
 
-from __future__ import annotations
-
 import pytest
 from twisted.internet.defer import Deferred, succeed
 

@@ -1,7 +1,5 @@
 """Rate limits and the use of old passwords, through the real listeners of a kv-node and the real commands."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import AsyncIterator

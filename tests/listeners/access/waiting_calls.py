@@ -1,7 +1,5 @@
 """A kv-node with all listeners in the test's process, and a table of every call in which a client can wait."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Awaitable, Callable

@@ -7,8 +7,6 @@ It starts both servers, on free ports of loopback. etcd is searched next to this
 on the path. What docs/other-clients/etcd.md lists under "Differences" is left out of the requests, or of the answers.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Blocking clients for compare_with_etcd.py. Both take and return messages in their JSON form."""
 
-from __future__ import annotations
-
 import json
 from http.client import HTTPConnection, HTTPResponse
 from queue import SimpleQueue

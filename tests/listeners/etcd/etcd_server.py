@@ -3,8 +3,6 @@
 Bytes of HTTP go in and come out; time passes only in ``run``.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Callable

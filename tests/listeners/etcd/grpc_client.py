@@ -1,7 +1,5 @@
 """A client of gRPC for the server in memory. Requests and answers are dicts with the fields that are set."""
 
-from __future__ import annotations
-
 from struct import pack
 from typing import Any
 from urllib.parse import unquote

@@ -7,8 +7,6 @@ killed. Each option adds one client; the stage etcd-failover in .ci/stage instal
 programs in PATH, and the user postgres if this runs as root.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

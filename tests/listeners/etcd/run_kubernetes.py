@@ -7,8 +7,6 @@
 The API server has the addresses of all three members, so it also loses its connections. It runs alone, on loopback.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

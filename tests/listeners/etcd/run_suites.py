@@ -12,8 +12,6 @@ Patroni needs its source, with a virtual environment in CHECKOUT/.venv that has 
 and psycopg2-binary; the programs of PostgreSQL in PATH; the port 2379; and, for root, the user postgres.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Servers with authentication: tokens and certificates, and the rights of users."""
 
-from __future__ import annotations
-
 import json
 from base64 import urlsafe_b64encode
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Patroni and tooz decide by these codes, texts and statuses whether they try again."""
 
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.errors import (

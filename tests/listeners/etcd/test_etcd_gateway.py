@@ -1,7 +1,5 @@
 """The calls as clients of etcd make them; the expected answers were recorded from etcd 3.5.1."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

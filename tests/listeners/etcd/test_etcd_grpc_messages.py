@@ -1,7 +1,5 @@
 """The table of messages. compare_with_etcd.py and test_etcd_etcdctl.py check its numbers against etcd."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.listeners.etcd.etcd_server import EtcdTestServer

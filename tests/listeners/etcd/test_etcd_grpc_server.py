@@ -1,7 +1,5 @@
 """Calls by gRPC, frame by frame."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from struct import pack

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from tests.listeners.etcd.etcd_server import EtcdTestServer

@@ -1,7 +1,5 @@
 """Requests over HTTP, byte by byte."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from typing import Any

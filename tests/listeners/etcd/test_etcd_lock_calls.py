@@ -1,7 +1,5 @@
 """Locks and elections as clients of etcd use them; the expected answers were recorded from etcd 3.5.1."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

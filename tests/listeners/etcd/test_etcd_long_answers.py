@@ -1,7 +1,5 @@
 """Long answers are made in slices, since the listener shares its reactor with a member of a group."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

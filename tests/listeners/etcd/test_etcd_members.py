@@ -1,7 +1,5 @@
 """The member list names every live listener of a space, at addresses that the requesting client can use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Ranges and transactions, with every option that etcd has."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

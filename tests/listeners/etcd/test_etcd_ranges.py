@@ -1,7 +1,5 @@
 """Ranges of any size, in the present and at an earlier revision."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from random import Random

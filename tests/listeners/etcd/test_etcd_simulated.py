@@ -1,7 +1,5 @@
 """Calls of etcd clients in a simulated cluster, while leaders die and the shard moves."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Users and roles of etcd in our table of users."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

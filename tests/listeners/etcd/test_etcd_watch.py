@@ -1,7 +1,5 @@
 """Watches: one message in each chunk, from any revision that a client has seen."""
 
-from __future__ import annotations
-
 import json
 from itertools import pairwise
 from typing import Any

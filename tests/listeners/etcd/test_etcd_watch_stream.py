@@ -1,7 +1,5 @@
 """Several watches in one stream of gRPC."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

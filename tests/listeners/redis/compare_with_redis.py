@@ -6,8 +6,6 @@ It needs redis-server 7.0 in PATH: other versions have other texts of errors. Th
 pipelines in turn. The exit status is 1 if a reply differs.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A Django site with the settings of docs/other-clients/redis.md: ``python django_site.py PORT URL``."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A client of Redis' protocol that shares no code with the listener, and changes no reply."""
 
-from __future__ import annotations
-
 import socket
 import time
 from typing import Any, BinaryIO

@@ -8,8 +8,6 @@ listener of a controller. With ``--sentinel``, the master is killed five times; 
 The exit status is 1 if a task that was accepted was not executed.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -8,8 +8,6 @@ The exit status is 1 if work pauses for too long, or if more jobs are lost than 
 without ``node``, and HAProxy without ``haproxy``.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

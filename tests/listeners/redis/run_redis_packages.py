@@ -7,8 +7,6 @@
 Without ``node``, the programs in JavaScript are left out.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -10,8 +10,6 @@ only if it sends a command that is refused, or is listed in DIFFERENT. Many test
 so after any other failure the test runs again without kills, and must pass then.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

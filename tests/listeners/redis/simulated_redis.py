@@ -1,7 +1,5 @@
 """A listener for Redis' clients in a simulated cluster. Bytes go in and come out, in virtual time."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """A listener guesses the keys that only it changes. No reply depends on a wrong guess."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Trimming, the removal of ranges and FLUSHDB work at any size, and are finished if the client leaves."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

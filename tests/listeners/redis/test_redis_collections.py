@@ -1,7 +1,5 @@
 """What all types of collections have in common. compare_with_redis.py compares their replies with those of Redis."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

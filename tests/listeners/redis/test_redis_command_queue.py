@@ -1,7 +1,5 @@
 """Several listeners change the same keys, while leaders die and the shard moves."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

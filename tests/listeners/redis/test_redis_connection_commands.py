@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import re
 
 from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis

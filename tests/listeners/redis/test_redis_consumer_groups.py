@@ -1,7 +1,5 @@
 """Consumer groups of streams. compare_with_redis.py compares their replies with those of Redis."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis

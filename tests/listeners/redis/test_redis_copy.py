@@ -1,7 +1,5 @@
 """``copy-redis`` copies everything, or says what is missing. Databases of a simulated listener stand in for Redis."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Database 0 is spread over two groups, and behaves like one Redis."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients find a live listener, and one that stops loses no reply."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """``dump``, ``load`` and ``restore`` treat a collection and its pages as one value, and report damage."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path

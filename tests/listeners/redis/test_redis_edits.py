@@ -1,7 +1,5 @@
 """A small change of a collection is small in the log, in groups that know edits."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

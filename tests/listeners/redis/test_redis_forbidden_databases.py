@@ -1,7 +1,5 @@
 """A database that a user may not read does not look empty, and does not keep INFO from working."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from tests.listeners.redis.simulated_redis import SimulatedRedis

@@ -1,7 +1,5 @@
 """Clients of Redis in a group that is full."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.limited_cluster import CAPACITY, limited_cluster

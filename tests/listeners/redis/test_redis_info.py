@@ -1,7 +1,5 @@
 """INFO and DBSIZE answer from counters."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

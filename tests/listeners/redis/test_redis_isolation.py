@@ -1,7 +1,5 @@
 """A command waits only for the keys and the groups that it needs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

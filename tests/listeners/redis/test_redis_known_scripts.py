@@ -1,7 +1,5 @@
 """run_redis_suites.py also runs the libraries whose scripts are known."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

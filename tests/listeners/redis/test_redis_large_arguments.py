@@ -1,7 +1,5 @@
 """Commands whose arguments are many, long or repeated."""
 
-from __future__ import annotations
-
 import gc
 import time
 from typing import Any

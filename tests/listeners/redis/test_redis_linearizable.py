@@ -4,8 +4,6 @@ The model is a key with a value and a deadline. A command can find the key alive
 expired if it was answered after it. Once a command has found it expired, the key is gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from itertools import chain

@@ -1,7 +1,5 @@
 """Scripts with many commands or many keys. Their processes execute the commands themselves."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Scripts, and their guards. Each test starts a process for Lua."""
 
-from __future__ import annotations
-
 import errno
 import math
 import sys

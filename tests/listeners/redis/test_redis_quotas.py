@@ -1,7 +1,5 @@
 """Clients of Redis with quotas and caches."""
 
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.common import constants

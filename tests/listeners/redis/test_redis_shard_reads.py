@@ -1,7 +1,5 @@
 """A listener reads from the member in its process without a request, if that member is the only voter."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """The replies are those of Redis 7.0; compare_with_redis.py tries many more."""
 
-from __future__ import annotations
-
 from tests.listeners.redis.simulated_redis import NOW, Connection
 
 NOT_INTEGER = "-ERR value is not an integer or out of range"

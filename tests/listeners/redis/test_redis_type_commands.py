@@ -1,7 +1,5 @@
 """Transcripts of the commands of each type, with the replies of Redis 7.0."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.listeners.redis.simulated_redis import NOW, Connection

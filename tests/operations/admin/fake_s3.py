@@ -1,7 +1,5 @@
 """Imitates the calls of s3fs that S3Target makes, on a bucket in memory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

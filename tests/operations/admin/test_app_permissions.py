@@ -1,7 +1,5 @@
 """What the prefixes of ``user set --app`` allow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

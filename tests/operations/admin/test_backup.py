@@ -1,7 +1,5 @@
 """A backup contains every write that was acknowledged before it began, once, also while shards move."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The files of a backup: damaged and incomplete ones are refused."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import hashlib

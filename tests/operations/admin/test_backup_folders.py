@@ -1,7 +1,5 @@
 """Which backup of a folder is restored, and which ones are deleted."""
 
-from __future__ import annotations
-
 import re
 import threading
 from contextlib import suppress

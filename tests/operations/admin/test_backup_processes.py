@@ -1,7 +1,5 @@
 """Backup, restore and hash on the command line, between two kv-node processes."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Backups select, for each shard, the copy that has every acknowledged write."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import pytest

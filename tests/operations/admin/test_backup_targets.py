@@ -1,7 +1,5 @@
 """Backups in a directory and in object storage."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

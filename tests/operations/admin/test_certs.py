@@ -1,7 +1,5 @@
 """Authorities and certificates: contents, permissions, renewal and replacement."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

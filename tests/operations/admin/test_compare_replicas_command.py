@@ -1,7 +1,5 @@
 """Members are compared at one index or not at all; differences are reported with their members."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """A copy of a store has the order of its jobs and its users; it can be checked, and restored in part."""
 
-from __future__ import annotations
-
 import json
 import stat
 import tracemalloc

@@ -1,7 +1,5 @@
 """Replacing a credentials file while its password changes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

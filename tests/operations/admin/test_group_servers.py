@@ -1,7 +1,5 @@
 """Changes of the servers of a group; tests/cli/test_commands_members has those of the configuration."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

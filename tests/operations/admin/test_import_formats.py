@@ -1,7 +1,5 @@
 """Files for ``load``. The exports have the formats of etcdctl 3.5, Consul 1.20 and redis-cli 7.0."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """``twisted-kv init``, from a description to a running cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """``inspect`` of running, stopped and damaged replicas; it never changes their files."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

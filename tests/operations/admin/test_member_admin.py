@@ -1,7 +1,5 @@
 """Each change is a sequence of requests, which go on where they were interrupted."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A rotation needs the feature level, and waits for the servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """``twisted-kv usage`` against simulated clusters."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """``recover`` of a directory whose group has lost its other servers."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

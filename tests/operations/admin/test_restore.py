@@ -1,7 +1,5 @@
 """What a restore refuses, writes and keeps, also after an interruption."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """One command undoes a mistake, and no regular backup is taken of a restore that is unfinished."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The configuration of all servers, derived from one description."""
 
-from __future__ import annotations
-
 import tomllib
 from typing import Any
 

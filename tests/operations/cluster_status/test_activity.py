@@ -1,7 +1,5 @@
 """Hot keys, busy users and slow calls, from the members to the reader."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

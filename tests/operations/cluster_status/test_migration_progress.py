@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from typing import Any
 
 from twisted_kv.operations.cluster_status.migration_progress import all_with_rates, arriving_shards, with_rates

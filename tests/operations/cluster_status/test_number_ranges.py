@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.operations.cluster_status.number_ranges import format_ranges

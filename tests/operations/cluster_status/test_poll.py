@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred

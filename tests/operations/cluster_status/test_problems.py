@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from typing import Any
 
 from twisted_kv.operations.cluster_status.problems import ProblemKind, Severity, problems, warning_lines

@@ -1,7 +1,5 @@
 """What ``status`` says about groups of two and spares, from the answers of their servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from twisted_kv.errors import BadRequest

@@ -1,7 +1,5 @@
 """What ``status`` and the plans say about hosts, from the answers of the servers. Hosts are named by letters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ Usage: ``python -m tests.operations.hosts.busy_application COUNT``, with TWISTED
 ``shop``. Each worker counts its calls in ``shop/calls/NUMBER``, and prints one line of JSON when it ends.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -4,8 +4,6 @@ Everything is created inside private namespaces of this process (``enter``): net
 removes them when the process ends, so nothing else on the machine changes. Needs root, iproute2 and unshare.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

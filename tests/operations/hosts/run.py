@@ -8,8 +8,6 @@ continue, a client on it must get an error, and after it is connected again it m
 Prints each step; exits with 1 if one fails.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -7,8 +7,6 @@ everything that was acknowledged is read, and the keys are deleted. No container
 resident memory of all processes of a host is added up twenty times a second, and must stay below it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import ssl

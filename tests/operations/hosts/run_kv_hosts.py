@@ -5,8 +5,6 @@ Usage: ``python -m tests.operations.hosts.run_kv_hosts``, as root.
 Clients write all the time, and the leader of the controllers is killed during each change.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import tempfile

@@ -6,8 +6,6 @@ The hosts get the arguments of the StatefulSet. As in Kubernetes, a name is unkn
 stands for another address after each restart.
 """
 
-from __future__ import annotations
-
 import signal
 import ssl
 import sys

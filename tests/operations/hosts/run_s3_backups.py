@@ -4,8 +4,6 @@ The server is SeaweedFS. It listens on loopback, with its telemetry off. The cli
 and search for no other credentials, so nothing else is contacted. Needs Linux and the extra ``s3``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """How the hosts measure CPU use, and when the controllers' leader counts a group's leader as busy."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Servers that end again and again, or whose files are damaged, and how they are replaced."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -1,7 +1,5 @@
 """``twisted-kv host``, with prepared answers in place of a cluster."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """No command deletes or overwrites a file that it has not written."""
 
-from __future__ import annotations
-
 import datetime
 import errno
 import fcntl

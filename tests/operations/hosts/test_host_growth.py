@@ -1,7 +1,5 @@
 """``--groups`` on real hosts."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

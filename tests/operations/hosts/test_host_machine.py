@@ -1,7 +1,5 @@
 """What a host asks of its machine, and what it changes in its own process."""
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

@@ -1,7 +1,5 @@
 """The parts of a host that need no process: tokens, files of credentials, certificates, and the checks at its start."""
 
-from __future__ import annotations
-
 import datetime
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """On three real hosts with two groups, an application cannot exceed its quota or disturb its neighbour."""
 
-from __future__ import annotations
-
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor

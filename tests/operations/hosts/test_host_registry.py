@@ -1,7 +1,5 @@
 """The answers of the controllers' leader to hosts and administrators, with the real table but without consensus."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

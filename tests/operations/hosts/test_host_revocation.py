@@ -1,7 +1,5 @@
 """Access is taken back as docs/operate/security.md says, on real hosts."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A password is rotated as docs/operate/security.md says, on real hosts under load."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

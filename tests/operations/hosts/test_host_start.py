@@ -1,7 +1,5 @@
 """A host keeps its options, listens where its name points, and ends only when it cannot go on."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """``--web``, ``probe`` and ``debug bundle`` on a real host with TLS."""
 
-from __future__ import annotations
-
 import os
 import signal
 import ssl

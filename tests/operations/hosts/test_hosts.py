@@ -1,7 +1,5 @@
 """A cluster on three hosts: ``python -m pytest -m hosts``, as root. The program ``run`` does the same by hand."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

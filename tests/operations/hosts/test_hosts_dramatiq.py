@@ -1,7 +1,5 @@
 """Tasks of Dramatiq on three hosts with TLS and a user, while workers and a host are killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """``twistd kv-host`` and its commands, on real processes with addresses of loopback."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

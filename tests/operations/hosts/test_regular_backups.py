@@ -1,7 +1,5 @@
 """The setting and the schedule of regular backups, and the process that takes them. run_s3_backups.py uses S3."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,8 +1,6 @@
 """A cluster without processes, on which the rules of placement are tried: the real state machine of the controllers,
 and of each group only its record of members."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 

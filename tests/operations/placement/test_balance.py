@@ -1,7 +1,5 @@
 """The exchange of shards for the sake of load."""
 
-from __future__ import annotations
-
 from random import Random
 
 from hypothesis import given

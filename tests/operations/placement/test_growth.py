@@ -1,7 +1,5 @@
 """The number of groups under ``--groups``, on the model of a cluster."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Where leaders run, and which hosts may stop."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from random import Random
 

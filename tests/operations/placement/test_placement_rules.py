@@ -1,7 +1,5 @@
 """The rules of placement, one by one, and from random states."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

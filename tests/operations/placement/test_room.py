@@ -1,7 +1,5 @@
 """Hosts keep the shards of each group within its memory."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A bad directory is found before the port is bound; a deleted or replaced one while the server runs."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import replace

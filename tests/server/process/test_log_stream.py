@@ -1,7 +1,5 @@
 """A log whose reader has stopped must not block the server."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The limit of connections follows that of open files."""
 
-from __future__ import annotations
-
 import resource
 import sys
 from pathlib import Path

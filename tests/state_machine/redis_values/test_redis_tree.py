@@ -1,7 +1,5 @@
 """A tree and its pages against a dict and a list."""
 
-from __future__ import annotations
-
 import math
 from random import Random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Help section "Data", second part: commands that copy all keys from and to files."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Help section "Coordination": commands that watch keys, and run programs under a lock."""
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Callable, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Help section "Data": commands that read and write keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, BinaryIO
 

@@ -1,7 +1,5 @@
 """Help section "Groups": commands that show and change the configuration. Each creates at most one configuration."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress

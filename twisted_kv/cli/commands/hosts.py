@@ -1,7 +1,5 @@
 """Help section "Hosts": creating a cluster of hosts, adding and removing hosts, and balancing the load."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import shlex

@@ -1,7 +1,5 @@
 """Help section "Setup": the command that prepares a new cluster."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

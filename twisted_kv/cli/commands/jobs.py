@@ -1,7 +1,5 @@
 """Help section "Jobs": MapReduce over the stored keys."""
 
-from __future__ import annotations
-
 import logging
 import runpy
 import signal

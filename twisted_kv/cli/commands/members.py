@@ -1,7 +1,5 @@
 """Help section "Servers": commands that change the servers of a group."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from random import Random

@@ -5,8 +5,6 @@ it, and votes or is a spare. Restarting a server that is alive but not serving d
 peers. A host is serving if it reports to the controllers and all its servers are ready.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

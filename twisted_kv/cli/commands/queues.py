@@ -1,7 +1,5 @@
 """``twisted-kv queue``: adds, lists and changes jobs, and runs a program for each job."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Help section "Quotas": the commands that limit the memory of applications and caches."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

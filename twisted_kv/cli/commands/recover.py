@@ -1,7 +1,5 @@
 """Help section "Servers", second part: the command that recovers a group which has lost its majority."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Help section "Status", last part: commands that compare the data of replicas, and show their directories."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from random import Random

@@ -3,8 +3,6 @@
 Secrets are not accepted on the command line, where other users could read them, and only a generated one is printed.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Callable, Mapping

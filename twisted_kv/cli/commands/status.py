@@ -1,7 +1,5 @@
 """Help section "Status": commands that show the state of clusters, servers and directories, and change nothing."""
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import nullcontext

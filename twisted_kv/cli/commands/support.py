@@ -1,7 +1,5 @@
 """Help section "Support": archives for bug reports, and shell completion."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

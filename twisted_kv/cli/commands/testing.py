@@ -1,7 +1,5 @@
 """Help section "Tests": the demo, the simulator, the model checker and the benchmark."""
 
-from __future__ import annotations
-
 import random
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """Help section "Data": the command that shows which prefixes and keys use the most memory."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any, Final

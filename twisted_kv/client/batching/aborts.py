@@ -1,7 +1,5 @@
 """What a Clerk does after a coordinator has aborted a cross-group transaction (docs/internals/two-phase-commit.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -6,8 +6,6 @@ again. Depending on its outcome, a call is settled, retried with the same IDs, o
 wait for a transaction are repeated in a separate long poll, so that they delay no other calls.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Sends one client's calls to one group, and rejects calls that could not be answered in time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import Any, Final

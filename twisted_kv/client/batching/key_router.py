@@ -6,8 +6,6 @@ group serves a shard at the moment, its calls wait until their timeouts. Session
 batches in batcher.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from math import inf

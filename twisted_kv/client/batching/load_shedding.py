@@ -4,8 +4,6 @@ A rejected call reports when to retry. Without this limit, an overlong queue wou
 outcomes of its writes unknown. No call is rejected while the queue is short or the rate is unknown.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import ldexp
 from typing import Final

@@ -1,7 +1,5 @@
 """Recognizes rejections by servers that are too old for a call, so that it can be retried after their upgrade."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from twisted_kv.state_machine.transactions import LEVEL_1_CROSS_SHARD_BYTES_MAX, LEVEL_1_STEPS_MAX, NEW_VERBS

@@ -9,8 +9,6 @@ servers discard results below it and refuse late copies of those writes. Source:
 several calls in flight.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, cast

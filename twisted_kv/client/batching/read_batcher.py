@@ -1,7 +1,5 @@
 """Sends the reads of one group in batches, without sessions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, ClassVar
 

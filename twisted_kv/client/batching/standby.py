@@ -5,8 +5,6 @@ where it holds a lease, because a slow failover could cost the lease. In its oth
 handshakes: with the follower that names the new leader, and with that leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 from typing import Final

@@ -1,7 +1,5 @@
 """Sends the writes of one group in batches, and opens the sessions that they need."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from math import inf

@@ -5,8 +5,6 @@ the next attempt reads the same keys from a snapshot if the previous one wrote n
 them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from operator import attrgetter

@@ -13,8 +13,6 @@ older servers, missing permissions and full groups. Reads also fall back for loc
 leaders.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A job becomes *due* when its delay ends or its worker dies. The servers move due
 when a worker takes a job. While all workers are busy or stopped, new jobs would therefore overtake the due jobs.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

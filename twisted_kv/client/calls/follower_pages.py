@@ -1,7 +1,5 @@
 """Reads the pages of long scans from a group's followers in rotation, to reduce the load on the leader."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -8,8 +8,6 @@ msgspec rejects some types that pydantic can decode, such as a union of models. 
 *stand-in*: the same type, in which that part is a class that msgspec does not know, and therefore passes to a hook.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial

@@ -1,7 +1,5 @@
 """A Clerk's basic calls on keys, on which its transactions, locks and queues are built."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property, partial

@@ -5,8 +5,6 @@ was cut off, so that no key is skipped. The next page continues from there. A ke
 therefore returned exactly once, even while shards move.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from operator import itemgetter

@@ -6,8 +6,6 @@ A shard keeps a lease for at least its time to live, counted from when the clien
 therefore use its own clock to decide whether the lease is still valid.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from math import ceil, inf

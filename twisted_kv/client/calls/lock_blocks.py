@@ -5,8 +5,6 @@ transaction with one more condition per lock: that the holder's key still has it
 no conditions, so the bookkeeping of leases, locks and queues is not affected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Implements the timeout for long-running calls, which may continue as long as the leaders stay responsive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final

@@ -4,8 +4,6 @@ The servers have no such step. If the counter does not exist yet, the client fir
 time to live.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 

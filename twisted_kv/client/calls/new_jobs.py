@@ -1,7 +1,5 @@
 """The steps that add jobs to their queues (state_machine/keys/jobs)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final

@@ -3,8 +3,6 @@
 The asyncio and blocking clients run the function themselves, and use ``attempts.Attempts`` for everything else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from inspect import isasyncgenfunction, isawaitable, iscoroutine, isgeneratorfunction
 from itertools import chain

@@ -3,8 +3,6 @@
 {"when": [{"key": "a", "revision": 17}], "then": [{"put": "a", "value": "9"}], "otherwise": [{"get": "a"}]}
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

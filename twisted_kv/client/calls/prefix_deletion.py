@@ -5,8 +5,6 @@ shard takes effect at that moment, without a log entry. All other shards get a d
 group reports nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
 from itertools import count

@@ -10,8 +10,6 @@ once per REFRESH_TAKES jobs.
 A transaction that adds a job checks the copy in that job's partition, and is retried if the cache was outdated.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress

@@ -5,8 +5,6 @@ own answer. If a response would be too long, the server omits the last reads, an
 server that does not support batches answers only the first read, and the client then sends the rest one by one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from typing import Any, Final, NamedTuple, TypeVar, cast
 

@@ -3,8 +3,6 @@
 The Clerk's public methods, its locks and watches, and the Redis and etcd listeners are built on this class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from math import inf

@@ -3,8 +3,6 @@
 For example, a request for a job must run to its end, because the server may already have assigned the job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Any, TypeVar

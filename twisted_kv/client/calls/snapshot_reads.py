@@ -6,8 +6,6 @@ keys keep changing, a server is older than 0.5.0, or the rounds would leave no t
 then uses two-phase commit, which also reports any error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, Protocol

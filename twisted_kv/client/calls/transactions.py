@@ -1,7 +1,5 @@
 """The arguments and results of ``Clerk.transact``, and their wire form (state_machine/transactions)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

@@ -11,8 +11,6 @@ A read-only function is retried on a snapshot instead. It takes a turn only if i
 data exceeds the limits of one transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Hashable, Iterable
 from math import inf
 from typing import Any, Final, NamedTuple

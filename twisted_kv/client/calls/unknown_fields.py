@@ -12,8 +12,6 @@ If it is unclear whether an element was changed or replaced, AmbiguousChange is 
 or give them to another element.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict, deque
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Converts typed values to and from the JSON text in which ``Clerk.typed`` stores them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, Final, TypeVar, get_origin

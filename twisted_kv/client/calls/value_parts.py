@@ -3,8 +3,6 @@
 Paths are written as in msgspec's errors, such as ``$.items[0].price``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

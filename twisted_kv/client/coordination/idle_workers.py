@@ -8,8 +8,6 @@ Workers that do not support partitions use only partition 0, and wait for a diff
 workers. Their keys in that lock reveal them, as does the key ``turn.older`` (state_machine/keys/job_partitions).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, repeat

@@ -6,8 +6,6 @@ worker takes the job. The job's value key is deleted if the job is cancelled, cl
 the claim is still valid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Literal
 

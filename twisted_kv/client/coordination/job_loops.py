@@ -9,8 +9,6 @@ variable is the only reference to the job, and no other function can read that v
 reference counts.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable
 from dis import get_instructions, opname

@@ -5,8 +5,6 @@ Only its holder watches for new jobs, while the other idle workers wait for the 
 not grow with the number of idle workers. partition_worker takes the jobs of a queue that has several partitions.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A dictionary of the keys with a prefix, which a watch keeps up to date."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any, Final, Self, cast

@@ -5,8 +5,6 @@ lock, and the other clients wait until a key ahead of theirs is deleted. Each ho
 revision than the previous holder's, so that revision serves as the fencing token.
 """
 
-from __future__ import annotations
-
 from asyncio import _get_running_loop
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 With this method, several workers can choose the same job. One of them gets the job, and the rest retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

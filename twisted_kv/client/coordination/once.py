@@ -5,8 +5,6 @@ the work therefore leaves a key with a time to live. If it fails or dies, it lea
 work.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ needs no log entry. Its result is a number of *credits* for each partition, and 
 take turns, and credits are limited, so a partition with many jobs cannot starve the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import Any, Final

@@ -4,8 +4,6 @@ No request is awaited for long. A slow take stays pending while the worker tries
 arrive ends the call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from math import inf

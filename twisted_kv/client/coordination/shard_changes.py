@@ -3,8 +3,6 @@
 Programs use ``KeyWatch``. This module is for interfaces that expose revisions, such as the etcd listener.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

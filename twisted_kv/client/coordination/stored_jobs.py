@@ -1,7 +1,5 @@
 """Counts, lists, cancels and retries the jobs of one partition of a queue, with ordinary reads and transactions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Counts, lists, cancels and retries the jobs in all partitions of a queue. stored_jobs does so for one partition."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ This is tracked for each shard, because the groups learn of a change at differen
 state_machine/readable_ranges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 

@@ -8,8 +8,6 @@ its keys. All of a Clerk's requests time out at about the same time, and are the
 there are very many ranges, or if their watches expect different permissions (state_machine/readable_ranges).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice

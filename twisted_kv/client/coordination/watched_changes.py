@@ -1,7 +1,5 @@
 """The changes that a watch returns, and the positions from which another watch can resume."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

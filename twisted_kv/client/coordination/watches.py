@@ -8,8 +8,6 @@ Servers keep a limited history of changes. If that history does not reach back f
 state instead (a *resync*). It also resyncs if a permission change hides or reveals keys in its range.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from dataclasses import replace

@@ -11,8 +11,6 @@ with a warning, if it has a certificate or half of the addresses. A single serve
 may have a certificate from the same CA.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from math import inf

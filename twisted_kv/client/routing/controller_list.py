@@ -6,8 +6,6 @@ therefore refreshes its list periodically, even if no call fails. Otherwise, all
 replaced one by one without the Clerk noticing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A controller list that stays up to date even while its client is idle. Clients inside a server use it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 

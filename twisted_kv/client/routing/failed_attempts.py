@@ -1,7 +1,5 @@
 """Classifies failed attempts to send a request, and builds the error that the caller gets after the last attempt."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -10,8 +10,6 @@ If only the client has lost its link to the leader, no follower reports a change
 overdue, so changes arrive up to about five seconds late, or eight if the group has only one member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -7,8 +7,6 @@ caller's deadline passes, the connection is lost, or the route changes.
 An attempt that ends with NotReached was definitely not executed. One that ends with NoAnswer may have been executed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any, Final

@@ -20,8 +20,6 @@ Some answers prove only that a server is alive, for example if the server is too
 is a *candidate*: it gets the next request if there is no other route. Initially, every server is a candidate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 Use it only for queries and idempotent commands, because it does not report whether an unanswered request was executed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf

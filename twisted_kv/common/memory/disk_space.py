@@ -7,8 +7,6 @@ large disk that other programs have almost filled.
 The log and the next checkpoint are not part of the margin. Instead, the log is kept to a fraction of the free space.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress

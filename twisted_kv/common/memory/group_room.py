@@ -4,8 +4,6 @@ A group does not begin to copy a shard that does not fit (replica/tasks/memory_w
 is cancelled, so such a change is not made in the first place.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 They change only how much memory and time the process needs, never a result. So the state machine may call them too.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ The resource limits also count the stacks of threads, so fewer data fit, and a s
 lower, is really free.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

@@ -10,8 +10,6 @@ unread replies, and a client that has not read for a second is disconnected. Scr
 and a large range fails with code 8.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from twisted_kv.common.constants import MIB

@@ -1,7 +1,5 @@
 """The clients' backoff policies: exponential, with jitter so that many clients do not retry together."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final, NamedTuple
 

@@ -8,8 +8,6 @@ The Clerk's estimate is the duration of its last write to the group, plus the ru
 call stops waiting early (``give_up_at``) only if its key is overloaded, as defined by ``commit_commands.OVERLOAD_MIN``.
 """
 
-from __future__ import annotations
-
 from math import ceil, inf
 from typing import Final, NamedTuple
 

@@ -7,8 +7,6 @@ The network sets ``CALLER`` while it calls a handler, so handler wrappers need n
 handler starts inherits it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from contextvars import ContextVar
 from math import inf

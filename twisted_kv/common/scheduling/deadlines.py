@@ -4,8 +4,6 @@ Most items are removed before their deadline, which should cost only a dictionar
 heap only when the timer fires, and the heap is discarded when most of its items are gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from operator import itemgetter

@@ -4,8 +4,6 @@ Stopping is always safe, even twice or before starting. The few timers on the pa
 directly, to save function calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ If a name is missing, the code falls back to Twisted's own behavior, and
 tests/common/scheduling/test_twisted_internals.py fails in that case.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any, Final

@@ -4,8 +4,6 @@ Every request uses such calls to wait for other requests in the same iteration. 
 read, because Twisted and asyncio keep all timers in heaps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Helpers that wait for concurrent calls."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Source: Lamport, Paxos Made Simple §2.2 (P1a: accept a proposal unless a higher
 follow the save, so promises and accepted values survive a crash).
 """
 
-from __future__ import annotations
-
 from twisted_kv.consensus.leadership import has_active_leader
 from twisted_kv.consensus.paxos import learner
 from twisted_kv.consensus.paxos.messages import (

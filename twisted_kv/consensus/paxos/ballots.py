@@ -4,8 +4,6 @@ Source: Lamport, Paxos Made Simple §2.4 ("different proposers choose their numb
 is the third round of node 2.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from twisted_kv.consensus.types import NodeID

@@ -4,8 +4,6 @@ Source: Lamport, Paxos Made Simple §2.2, §2.4. A message that is malformed, mi
 ignored.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple

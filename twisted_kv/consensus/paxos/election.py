@@ -5,8 +5,6 @@ no-ops for unused slots); Ongaro's thesis §9.6 (pre-vote: ask whether a majorit
 taken).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from twisted_kv.consensus.leadership import has_active_leader, may_campaign

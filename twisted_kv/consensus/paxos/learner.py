@@ -7,8 +7,6 @@ that its slot is. Other missing entries are requested from a peer, which offers 
 A chosen entry is never written again, because a checkpoint may refer to it.
 """
 
-from __future__ import annotations
-
 from twisted_kv.consensus.paxos.messages import ChosenAnswer, ChosenRequest, SlotsCompacted
 from twisted_kv.consensus.paxos.promise import become_follower, observe_ballot
 from twisted_kv.consensus.paxos.roles import Candidate, Leader

@@ -4,8 +4,6 @@ Source: Lamport, Paxos Made Simple §2.2 (phases 1 and 2), §3 (many instances u
 catching up are additions.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The Paxos core, which implements the hooks of ``Core`` using the rules in the other modules."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, Final
 

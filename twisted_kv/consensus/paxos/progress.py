@@ -4,8 +4,6 @@ Source: Ongaro's thesis §10.2.1 (pipelining). A slow peer fills only its own wi
 without it.
 """
 
-from __future__ import annotations
-
 from twisted_kv.consensus.progress import PeerProgress
 
 

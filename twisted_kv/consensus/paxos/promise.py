@@ -3,8 +3,6 @@
 Source: Lamport, Paxos Made Simple §2.2 (a promise excludes lower ballots).
 """
 
-from __future__ import annotations
-
 from twisted_kv.consensus.paxos.roles import Follower, Learner, PreCandidate
 from twisted_kv.consensus.paxos.state import State
 from twisted_kv.consensus.types import NOBODY, NodeID

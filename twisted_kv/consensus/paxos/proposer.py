@@ -3,8 +3,6 @@
 Source: Lamport, Paxos Made Simple §2.2 (phase 2), §3 (parallel slots under one leader).
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 
 from twisted_kv.consensus import leadership

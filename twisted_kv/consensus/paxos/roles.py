@@ -3,8 +3,6 @@
 Every node is also an acceptor and a learner (Paxos Made Simple §2.2). The role describes its part as a proposer.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from twisted_kv.consensus.paxos.messages import Promise

@@ -4,8 +4,6 @@ Source: Lamport, Paxos Made Simple §3: each slot is a separate instance, and th
 therefore be gaps, and accepted entries are deleted only when a checkpoint covers them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from twisted_kv.consensus.types import Entry, Position, entry_bytes

@@ -4,8 +4,6 @@ Source: Raft §5.1 and Figure 2, "Rules for Servers". A message that is malforme
 ignored.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 Source: Raft §5.2, §5.4.1; thesis §9.6 (pre-vote).
 """
 
-from __future__ import annotations
-
 from twisted_kv.consensus.leadership import has_active_leader, may_campaign
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.raft.messages import PreVoteAnswer, PreVoteRequest, TimeoutNow, VoteAnswer, VoteRequest

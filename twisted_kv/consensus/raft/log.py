@@ -4,8 +4,6 @@ Source: Raft §5.3, §7. Entries up to ``_taken`` were returned by ``take_unsave
 ``saved`` ≤ ``_taken`` ≤ ``last`` always holds, and truncating the log lowers all three.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from operator import attrgetter

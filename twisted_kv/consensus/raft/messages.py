@@ -3,8 +3,6 @@
 Source: Raft Figure 2; Ongaro's thesis §9.6 (pre-vote), §3.10 (leadership transfer), §6.4 (ReadIndex).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -3,8 +3,6 @@
 Source: a leader may send entries while it saves them (Ongaro's thesis §10.2.1).
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, Final
 

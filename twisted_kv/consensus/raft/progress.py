@@ -3,8 +3,6 @@
 Source: Raft §5.3 (nextIndex, matchIndex), thesis §10.2.1 (pipelining).
 """
 
-from __future__ import annotations
-
 import enum
 
 from twisted_kv.consensus.progress import PeerProgress

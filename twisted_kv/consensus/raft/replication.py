@@ -3,8 +3,6 @@
 Source: Raft §5.3, §5.4.2; thesis §10.2.1 (pipelining).
 """
 
-from __future__ import annotations
-
 from twisted_kv.consensus.leadership import confirm_reads, record_contact
 from twisted_kv.consensus.quorum import committed_index
 from twisted_kv.consensus.raft import snapshots, transfer

@@ -3,8 +3,6 @@
 Source: Raft §5.1, Figure 4; thesis §9.6 (``PreCandidate``), §4.2.1 (non-voting members).
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from twisted_kv.consensus.raft.progress import Progress

@@ -4,8 +4,6 @@ Source: Raft §7. The core moves no data: the leader offers a snapshot, and the 
 (``SnapshotSource``) and reports the result (``SnapshotInstalled``, ``SnapshotFailed``).
 """
 
-from __future__ import annotations
-
 from twisted_kv.consensus.raft.messages import AppendAck, SnapshotOffer
 from twisted_kv.consensus.raft.progress import Progress
 from twisted_kv.consensus.raft.roles import Follower, Learner

@@ -1,7 +1,5 @@
 """The state of a Raft node, on which the handlers in the other modules operate."""
 
-from __future__ import annotations
-
 from random import Random
 
 from twisted_kv.consensus.raft.log import Log

@@ -3,8 +3,6 @@
 Source: Ongaro's thesis §3.10. The leader waits until the target's log equals its own, and asks it to campaign.
 """
 
-from __future__ import annotations
-
 from twisted_kv.consensus.leadership import start_transfer
 from twisted_kv.consensus.raft.messages import TimeoutNow
 from twisted_kv.consensus.raft.roles import Leader

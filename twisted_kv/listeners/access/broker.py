@@ -8,8 +8,6 @@ caller and adds the caller's name to the request. The leader then checks the req
 directly.
 """
 
-from __future__ import annotations
-
 import os
 from collections import ChainMap
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Caches the clients that a server uses to execute calls on behalf of its callers. Each caller has its own client."""
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ A server without TLS serves everyone. With TLS, a client either presents a clust
 user's password. Each limit is shared by all of the server's listeners.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import time

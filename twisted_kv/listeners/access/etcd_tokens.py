@@ -9,8 +9,6 @@ failed logins. The two are counted separately, so that a program with a wrong pa
 valid tokens.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode

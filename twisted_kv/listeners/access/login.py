@@ -1,7 +1,5 @@
 """The result of a client's authentication."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from twisted_kv.state_machine.users import Verifier

@@ -16,8 +16,6 @@ Accounts are never locked, because an attacker could then lock out their owner. 
 address.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable

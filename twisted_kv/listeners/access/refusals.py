@@ -13,8 +13,6 @@ Roles and reasons are constants, never a name that a client chose, because they 
 - "requests": the user has exceeded ``--requests-per-second``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, Protocol
 

@@ -5,8 +5,6 @@ registers here, and is called a *holder*. A holder is ended when its client's pa
 loses a permission that it needs. Connections with a revoked certificate are closed by transport/tls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final, Protocol

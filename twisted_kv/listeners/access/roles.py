@@ -6,8 +6,6 @@ command is applied (state_machine/users). In a message between servers, the send
 certificate of the connection.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from enum import Enum

@@ -1,7 +1,5 @@
 """A bounded cache that the users of a listener share fairly."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable
 

@@ -1,7 +1,5 @@
 """Errors with etcd's codes and messages, since its clients compare both."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

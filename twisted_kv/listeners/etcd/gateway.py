@@ -1,7 +1,5 @@
 """Handles etcd's calls: one function for each path of the JSON API. gRPC uses the same ones."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import zlib

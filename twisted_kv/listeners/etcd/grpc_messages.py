@@ -6,8 +6,6 @@ field numbers and types are sent, so messages with the same structure share one 
 Source of names and numbers: rpc.proto, kv.proto, auth.proto, v3lock.proto and v3election.proto of etcd 3.5.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@ server cannot send trailers.
 Source: doc/PROTOCOL-HTTP2.md of gRPC.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Mapping
 from contextlib import nullcontext, suppress

@@ -4,8 +4,6 @@ Servers record a shard's changes only while it is watched (replica/handlers/watc
 watches a key that never changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ newline-terminated chunk, because some clients parse every chunk as one message.
 since a browser on this machine can reach a server that has no authentication.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from http import HTTPStatus
 from io import BytesIO

@@ -4,8 +4,6 @@ The transaction is executed without these results, which are then read from the 
 were before the transaction, plus the changes of the preceding steps.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from operator import attrgetter

@@ -4,8 +4,6 @@ The probe is one read per second. It also makes the Clerk find a new leader if t
 responding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 

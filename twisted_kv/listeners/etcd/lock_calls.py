@@ -4,8 +4,6 @@ Each waiter watches the key before its own. Responses and errors match etcd 3.5,
 Clients can therefore also read the keys, and a key disappears with its lease.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial

@@ -8,8 +8,6 @@ These keys start with ``{etcd-listeners}``, and a ``kv-node`` has none. Reads of
 (state_machine/keys/listener_keys), and so do dumps and backups, because they have a lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import ip_address

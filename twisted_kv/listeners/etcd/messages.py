@@ -6,8 +6,6 @@ Requests may also contain plain numbers, camel-case field names, and unknown fie
 Source: https://protobuf.dev/programming-guides/json.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Reads a range at a revision when the space's leader is too old to support that request."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from twisted_kv.common.entry import Entry

@@ -1,7 +1,5 @@
 """Translates etcd's key requests into transaction steps, and their results into responses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice

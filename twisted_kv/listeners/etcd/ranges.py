@@ -1,7 +1,5 @@
 """Reads ranges of any size, in pages at one revision."""
 
-from __future__ import annotations
-
 from itertools import groupby
 from typing import Final, NamedTuple
 

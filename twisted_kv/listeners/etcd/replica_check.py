@@ -5,8 +5,6 @@ leader, so the listener must compare the replicas itself. A follower can be read
 have changed since the leader's page are therefore skipped, and so is a follower that does not respond.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

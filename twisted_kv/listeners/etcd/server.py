@@ -1,7 +1,5 @@
 """The listener of ``--etcd``: binds its endpoint, and connects it with the store when the server has started."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

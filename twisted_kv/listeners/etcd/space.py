@@ -4,8 +4,6 @@ An etcd key is bytes. It is stored as ``{etcd:NAME}`` followed by the key decode
 The hash tag puts all keys of a space into the same shard, so that transactions and revisions can cover all of them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from twisted_kv.listeners.etcd.errors import EMPTY_KEY, EtcdError

@@ -1,7 +1,5 @@
 """Reads and changes a space through the Clerks of this server. It raises the same errors as a Clerk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

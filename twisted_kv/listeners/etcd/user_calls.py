@@ -8,8 +8,6 @@ Changing a role takes several changes to the table. Members lose permissions bef
 it, so a failed call can be retried and leaves no permission that cannot be revoked.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial

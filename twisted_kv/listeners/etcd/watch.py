@@ -1,7 +1,5 @@
 """Serves watches as streams of messages. With gRPC, many watches share a stream."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, count
 from typing import Any, Final

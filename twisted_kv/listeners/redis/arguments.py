@@ -1,7 +1,5 @@
 """Parses numbers in arguments and values as Redis does."""
 
-from __future__ import annotations
-
 import math
 import re
 from fractions import Fraction

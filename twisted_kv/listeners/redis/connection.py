@@ -11,8 +11,6 @@ than a second. A flush, a divided command that has begun, and a script that has 
 A pop is undone if its reply cannot be delivered (redis/execution/returned_pops).
 """
 
-from __future__ import annotations
-
 import socket
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The cursors and options of SCAN, HSCAN, SSCAN and ZSCAN."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Hashable, Sequence
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 Consecutive commands on keys are executed together. Any other command waits for the preceding ones.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -4,8 +4,6 @@ Such a group may refuse collection edits, large transactions and cross-shard tra
 them until the upgrade ends, so the listener withdraws them and sends the commands in an older form.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred

@@ -1,7 +1,5 @@
 """The patterns of KEYS and SCAN: ``*``, ``?``, ``[a-c]``, ``[^a]`` and ``\\``."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

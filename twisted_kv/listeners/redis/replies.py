@@ -4,8 +4,6 @@ A reply is None, an int, a float, bytes, a str (a status), a list, a dict, NO_AR
 classes here. An error that Redis also has uses Redis's wording, since clients compare them.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal
 
 from twisted_kv.common.constants import MIB

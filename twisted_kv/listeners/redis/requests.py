@@ -4,8 +4,6 @@ Source: https://redis.io/docs/latest/develop/reference/protocol-spec/. Short, co
 fast path. It uses hiredis if that is installed, unless this module is compiled, which is faster still.
 """
 
-from __future__ import annotations
-
 import re
 from importlib import import_module
 from typing import Any, Final, NamedTuple

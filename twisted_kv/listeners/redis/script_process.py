@@ -4,8 +4,6 @@ sandbox.lua decides what a script can access. Python functions are exposed only 
 any attribute of a Python object.
 """
 
-from __future__ import annotations
-
 import gc
 import resource
 import secrets

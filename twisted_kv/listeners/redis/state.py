@@ -1,7 +1,5 @@
 """The state of a listener and of each of its clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

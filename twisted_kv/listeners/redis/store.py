@@ -5,8 +5,6 @@ There is a queue for each group. Commands that need several groups share a queue
 queue, so they keep their order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain

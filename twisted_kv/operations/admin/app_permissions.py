@@ -1,7 +1,5 @@
 """The key prefixes that belong to one application, for ``user set --app``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Replaces a file atomically: writes a temporary file, syncs it, renames it, and syncs the directory."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

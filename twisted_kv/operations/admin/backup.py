@@ -8,8 +8,6 @@ the backup began (``backup_sources``). If no snapshot has a complete copy of som
 group also stores the user table, and the backup keeps the newest version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

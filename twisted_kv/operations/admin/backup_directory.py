@@ -9,8 +9,6 @@ exactly if it has a manifest, even after a power failure. The manifest contains 
 To load the keys of an incomplete backup without any checks: ``gzip -dc DIR/*.gz | twisted-kv load --age AGE -``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -13,8 +13,6 @@ toward the number of backups to keep.
 All functions block, and raise one of STORAGE_ERRORS.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -4,8 +4,6 @@ To achieve this, the leaders stop granting new locks and copying shards (replica
 lasts until all snapshots exist, or until a group stops answering.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from random import Random

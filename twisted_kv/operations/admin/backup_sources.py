@@ -11,8 +11,6 @@ copy can have accepted writes:
 Any other frozen copy is rejected, because its destination may already serve the shard and have newer writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 

@@ -7,8 +7,6 @@ All functions block, and raise one of STORAGE_ERRORS if the storage fails. The s
 from the environment, and those values are removed from error messages.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator

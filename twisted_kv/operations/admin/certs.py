@@ -4,8 +4,6 @@ One directory contains ``ca.pem``, ``ca.key``, and a ``.pem`` and a ``.key`` fil
 ECDSA P-256. Needs the extra ``tls``.
 """
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import os

@@ -5,8 +5,6 @@ command's machine instead. The command has no vote otherwise, because it may run
 Servers before version 0.6 do not report their time. If no server does, the command's clock is used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from statistics import median_low

@@ -5,8 +5,6 @@ group, all members are at the same index. In a busy group, each member is asked 
 no member has reached yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from random import Random

@@ -5,8 +5,6 @@ has changed. After the change, the new file replaces the old one. If the passwor
 not replaced, the new file is kept under its temporary name.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import stat

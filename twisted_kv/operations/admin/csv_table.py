@@ -8,8 +8,6 @@ cells are padded with spaces. Spreadsheets may put a title or a ``sep=;`` line a
 concatenated, each header applies to the rows below it.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ listed in the manifest.
 The files' names, order and timestamps are fixed, so that equal contents give equal archives.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -3,8 +3,6 @@
 The checkpoint is loaded, and the log entries after it are applied. As in a recovery, every entry counts as committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Final

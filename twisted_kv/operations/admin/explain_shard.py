@@ -5,8 +5,6 @@ from the status of one member of each group, preferably the leader. A status omi
 those are inferred from the configuration that the group has applied.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass

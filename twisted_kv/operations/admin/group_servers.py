@@ -5,8 +5,6 @@ configuration's endpoints are therefore not rebuilt from the member list. Only t
 and only the new server's endpoint is added.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 

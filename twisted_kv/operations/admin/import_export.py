@@ -8,8 +8,6 @@ collection is dumped and loaded as one value, and a queue keeps the order of its
 the time at which it was read, and ``load`` subtracts the time that has passed since.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import closing
 from itertools import chain

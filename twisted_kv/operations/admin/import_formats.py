@@ -5,8 +5,6 @@ up to ``LINE_BYTES_MAX``. This applies to an array, an export that is a single o
 several lines.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json

@@ -4,8 +4,6 @@ The replica may be running. Files are opened read-only, and a running replica's 
 Every problem is reported as a line in the report, never as a traceback.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 import sqlite3

@@ -5,8 +5,6 @@ code. Data that must be kept until the end of a shard is stored in a temporary d
 grow with the amount of data.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from base64 import b64encode
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping

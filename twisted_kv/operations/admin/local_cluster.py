@@ -1,7 +1,5 @@
 """Starts and stops a cluster of twistd processes on loopback, for the demo."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

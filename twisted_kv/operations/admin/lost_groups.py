@@ -1,7 +1,5 @@
 """Abandons a group that is permanently lost, after showing what that loses (``twisted-kv abandon``)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ Each step is idempotent, so an interrupted command continues when it is run agai
 the new voters have elected a leader. A majority then knows about the change, so it survives the loss of any one server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final

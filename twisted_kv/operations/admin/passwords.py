@@ -1,7 +1,5 @@
 """Generates passwords, and rotates them: the old password stays valid for a grace period."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Awaitable, Callable, Sequence

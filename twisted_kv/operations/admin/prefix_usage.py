@@ -8,8 +8,6 @@ If a shard moves, reading continues from the same key in its new group. A key th
 counted exactly once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from heapq import nsmallest
 from itertools import chain

@@ -1,7 +1,5 @@
 """Predicts what a change to the quotas would evict, and restores the quotas of a backup."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import NamedTuple
 

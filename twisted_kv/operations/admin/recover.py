@@ -4,8 +4,6 @@ See replica/membership/recovery. The directories are opened as a server would op
 The recovery is a single transaction in the log of the chosen directory.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Sequence

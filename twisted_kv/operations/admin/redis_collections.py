@@ -12,8 +12,6 @@ report the damaged collection, and exit with status 1.
 The commands count each page as a key. While a collection is being written, clients that read it can get an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress
 from itertools import islice

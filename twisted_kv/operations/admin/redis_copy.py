@@ -7,8 +7,6 @@ failure, because the replica may lack keys. Scripts are not copied, since client
 Expiry times are copied as durations, so that a wrong clock at either end does not delete keys.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence

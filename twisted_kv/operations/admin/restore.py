@@ -11,8 +11,6 @@ The cluster keeps its ID, configurations and sessions. Its revisions are raised 
 from another cluster, because clients use revisions as lock tokens.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Compares a backup's keys with a cluster's keys, for ``restore`` and for ``restore --check``."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ backup's snapshots are therefore all from before the restore, or all from after 
 contains a mark.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each configuration is checked by the servers' own parser (``server_settings``). 
 same files.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import os

@@ -1,7 +1,5 @@
 """Collects the busiest users, the hottest keys and the slow calls of a cluster, for ``top`` and the console."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ of them knows a leader. It is therefore briefly reported as leaderless during an
 checked while they are still needed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The next configuration comes from the function that the controllers use (state_m
 bytes to be moved are estimated: the mean size of the group's shards, or the exact size if the status contains it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any

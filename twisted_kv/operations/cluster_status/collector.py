@@ -1,7 +1,5 @@
 """Collects the status of all servers of a cluster, and the endpoints that do not answer."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Explains the number of groups in a cluster of hosts, for the command line and the console."""
 
-from __future__ import annotations
-
 from twisted_kv.operations.cluster_status.number_ranges import counted
 from twisted_kv.operations.cluster_status.report import ClusterReport
 

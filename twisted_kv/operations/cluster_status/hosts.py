@@ -4,8 +4,6 @@ A host is the address in a server's endpoint. A group of two also depends on the
 of its servers may serve alone only if a majority of the controllers agrees.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple

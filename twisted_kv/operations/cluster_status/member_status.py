@@ -5,8 +5,6 @@ find the groups even if the controllers have no quorum. Clients read these value
 (cluster_status/report), which must have every field that is sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Describes how full a group's memory and disks are, from the status of its members (docs/operate/memory.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from twisted_kv.common.constants import MIB

@@ -1,7 +1,5 @@
 """Computes transfer rates and remaining times of moving shards from two status reports."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from twisted_kv.operations.cluster_status.report import NO_MEMBER, ArrivingShard, ClusterReport, Members, MemberStatus

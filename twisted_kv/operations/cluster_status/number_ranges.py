@@ -1,7 +1,5 @@
 """Formats the numbers of shards, groups and servers: as counts, and as ranges."""
 
-from __future__ import annotations
-
 
 def counted(number: int, noun: str) -> str:
     """Return a number with a noun whose plural ends in s.

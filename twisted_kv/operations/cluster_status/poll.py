@@ -1,7 +1,5 @@
 """Collects the status of a cluster at a fixed interval."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any

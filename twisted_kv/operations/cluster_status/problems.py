@@ -3,8 +3,6 @@
 The command line and the console use each problem's kind to decide whether to show it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 from enum import Enum, IntEnum, auto
 from typing import Final

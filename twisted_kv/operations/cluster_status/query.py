@@ -1,7 +1,5 @@
 """Asks single servers for their status; needs no majority."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from typing import Any, Final, Protocol
 

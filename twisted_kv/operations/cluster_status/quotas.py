@@ -1,7 +1,5 @@
 """Describes the usage of the quotas, from the status of the groups' leaders."""
 
-from __future__ import annotations
-
 from twisted_kv.client.quota_usage import QuotaStatus, combine_figures
 from twisted_kv.common.constants import KIB
 from twisted_kv.common.memory.process_memory import FILLING_SHARE

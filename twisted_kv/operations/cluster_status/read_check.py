@@ -4,8 +4,6 @@ The status of the servers explains the known kinds of outage. These reads also d
 is unreachable from this machine, or a move that cannot finish.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from typing import Any, Final

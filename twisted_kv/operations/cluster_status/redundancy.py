@@ -1,7 +1,5 @@
 """Counts the failures that a group survives: by its majority, as a group of two, and with its spares."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 
 from twisted_kv.operations.cluster_status.report import (

@@ -5,8 +5,6 @@ destination reports a pending copy, so the removed group is reported as FREE (no
 possible destination has responded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from typing import Final, NamedTuple
 

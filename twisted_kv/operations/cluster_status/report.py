@@ -5,8 +5,6 @@ for older servers. A new finding needs a line in ``ClusterReport``, its value in
 ``problems``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal, Self
 

@@ -1,7 +1,5 @@
 """Describes the scheduled backups of a cluster of hosts, for the command line and the console."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Computes how many failures a group survives before and after a change of its servers, without making it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

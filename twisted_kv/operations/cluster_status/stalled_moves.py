@@ -1,7 +1,5 @@
 """Finds the shards whose move waits for a group that cannot serve, and says who has their data and what to do."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from twisted_kv.operations.cluster_status.number_ranges import format_ranges

@@ -1,7 +1,5 @@
 """Finds the users whose rate limits have recently delayed requests (replica/handlers/rate_limits)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from twisted_kv.operations.cluster_status.number_ranges import format_ranges

@@ -3,8 +3,6 @@
 Members report counters, so a rate needs two reports. It is None after the first report or a restart of the server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import itemgetter
 from typing import Any, Final

@@ -4,8 +4,6 @@ Their servers announce themselves to the controllers. Each controller keeps this
 for a limited number of servers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Describes which versions run in a cluster."""
 
-from __future__ import annotations
-
 from twisted_kv.operations.cluster_status.hosts import host_of
 from twisted_kv.operations.cluster_status.report import ClusterReport
 

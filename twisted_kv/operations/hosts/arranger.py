@@ -5,8 +5,6 @@ controller can still send one outdated step. Each step therefore names the state
 refused if the host table, the configuration or the group's membership has changed since.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

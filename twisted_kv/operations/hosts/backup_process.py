@@ -4,8 +4,6 @@ The child (cli/regular_backup) inherits the host's environment, and connects wit
 It exits when its standard input is closed, so it does not outlive a controller that was killed.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -7,8 +7,6 @@ A failed backup is retried after 10 s, with exponential backoff. A backup is can
 both an hour and the interval. Only this cluster's backups are ever deleted from the target.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

@@ -10,8 +10,6 @@ store them, so the list is available before any port opens. An allowlist would n
 would refuse the new members from which it must catch up. A CRL needs the CA key, which no server process has.
 """
 
-from __future__ import annotations
-
 import datetime
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 It also takes the reports of hosts that cannot reach the controllers themselves, because they have no certificate yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial

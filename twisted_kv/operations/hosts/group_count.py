@@ -1,7 +1,5 @@
 """Describes the number of groups in a layout, and previews a change of ``--groups``."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Administrators' requests about hosts and load balance, for the command line, the console and the simulator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
 from math import inf

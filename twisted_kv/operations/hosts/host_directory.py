@@ -7,8 +7,6 @@ A host deletes only files that it knows by name. If a server's directory contain
 suffix ``.deleted``, and the host logs ``directory_left``.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

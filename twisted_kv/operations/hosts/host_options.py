@@ -3,8 +3,6 @@
 The address, port, zone and number of replica slots are in its row instead (hosts/host_start).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace

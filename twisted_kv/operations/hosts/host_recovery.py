@@ -4,8 +4,6 @@ The controllers are recovered first. Restarted group members wait for them, and 
 majority. A recovered group also needs the controllers to register it as the owner of its gid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final

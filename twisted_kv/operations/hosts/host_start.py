@@ -4,8 +4,6 @@ A host with an empty directory never founds a cluster by itself, since that may 
 checks precede the first change, so a refused start leaves the directory unchanged.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import secrets

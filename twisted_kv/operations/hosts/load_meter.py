@@ -1,7 +1,5 @@
 """Computes each shard's load from the counters that group leaders report, and finds the leaders that stay busy."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping

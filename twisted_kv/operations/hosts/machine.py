@@ -1,7 +1,5 @@
 """Inspects a host's machine: its CPU cores, the address family of its name, and the speed of its disk."""
 
-from __future__ import annotations
-
 import math
 import os
 import socket

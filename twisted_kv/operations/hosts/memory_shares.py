@@ -9,8 +9,6 @@ member's headroom stops growing where the others would have less than half of an
 host leaves them room for new data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Messages between hosts, the controllers and administrators. An answer is ``Done`` with one of these as JSON."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection
 from typing import Any, Final

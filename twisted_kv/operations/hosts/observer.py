@@ -4,8 +4,6 @@ All of it is in memory. A new leader has no reports, so it changes nothing until
 measures how long the others are unresponsive from the start of its leadership.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Any, Final

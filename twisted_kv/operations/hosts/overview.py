@@ -1,7 +1,5 @@
 """Describes a layout for administrators: the hosts with their servers, and the failures that the cluster survives."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator

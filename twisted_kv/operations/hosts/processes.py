@@ -6,8 +6,6 @@ state to a second pipe. An empty line requests its metrics, which it writes to a
 offers none of these pipes.
 """
 
-from __future__ import annotations
-
 import json  # unlike msgspec, it accepts the surrogates in a path that the locale cannot decode
 import os
 import re

@@ -4,8 +4,6 @@ Each request starts with a linearizable read. Successive responses to a host the
 is never refused by a controller that has not yet applied its row.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial

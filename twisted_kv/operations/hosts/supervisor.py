@@ -5,8 +5,6 @@ controllers, so a cluster recovers from a power failure. It deletes a directory 
 a server is missing from the row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol

@@ -4,8 +4,6 @@ The probes do not depend on the load, so the figures are also known on an idle h
 host keeps the measurements and reports a summary, so a new controller leader knows them immediately.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial

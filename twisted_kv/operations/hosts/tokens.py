@@ -1,7 +1,5 @@
 """The token with which a host joins. It contains the cluster's addresses and identity, and a secret that expires."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 from typing import Final

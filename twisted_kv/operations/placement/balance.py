@@ -7,8 +7,6 @@ terminates, and the two measures cannot undo each other's work.
 The request rate includes scans, counts and atomic reads. Very low loads are ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 from typing import Final, NamedTuple
 

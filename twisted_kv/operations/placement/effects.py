@@ -1,7 +1,5 @@
 """Converts a placement step into changes to the host table and the configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Literal
 

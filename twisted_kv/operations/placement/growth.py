@@ -4,8 +4,6 @@ Each group makes calls on several keys more expensive, so the cluster grows only
 only if its hosts have the cores and the memory for more members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from math import inf
 from statistics import fmean

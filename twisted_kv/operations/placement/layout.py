@@ -1,7 +1,5 @@
 """The types of the placement rules: the input (the controller leader's view of the cluster) and the output (a step)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -11,8 +11,6 @@ for an hour, except on a host in maintenance; after a minute, a slow disk, a bro
 override the choice.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cached_property

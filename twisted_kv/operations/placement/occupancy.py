@@ -1,7 +1,5 @@
 """Queries on a layout for the placement rules: where servers are, where a new one goes, and how many groups fit."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Relieves a group that is filling up, by choosing shards to move to or exchange with a group that has capacity."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from typing import Final, NamedTuple
 

@@ -13,8 +13,6 @@ all its slots could never heal. A rebalancing step must lower a sum of squares, 
 one move ahead, so with very unequal hosts they can stop short of the best arrangement.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Computes which host failures the groups can survive, given the caught-up members and the working links."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from itertools import combinations

@@ -4,8 +4,6 @@ The snapshot contains every write that was acknowledged before the request. A li
 and a checkpoint is written if the newest one is older.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ after its snapshots. Correctness depends only on that comparison. A pause merely
 need not be logged.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

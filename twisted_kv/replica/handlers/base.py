@@ -3,8 +3,6 @@
 A request that cannot be executed gets an answer that says why (ErrorAnswer, NotLeading, Busy …), never an exception.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The kinds of call in a leader's lock queue, and which kinds wait for each other (docs/internals/overload.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import IntEnum, auto

@@ -4,8 +4,6 @@ A client may know only one controller, which need not be the leader. That contro
 at most once and with the same body, so that it is executed only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Determines how many keys an operation deleted, and under which prefix, for the log of mass deletions."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@ When the rate limit for log lines is reached, the largest sums are logged first,
 large one.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

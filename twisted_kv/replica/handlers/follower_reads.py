@@ -8,8 +8,6 @@ Followers answer only the later, longer pages of a scan. For a short page, confi
 more than reading the page itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Handles a group's requests: client reads and sessions, and shard transfers to other groups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import compress

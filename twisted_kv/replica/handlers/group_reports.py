@@ -4,8 +4,6 @@ This lets the leader reject changes that would harm a group, whichever program r
 clients which servers lead, so that they need not search for each group's leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

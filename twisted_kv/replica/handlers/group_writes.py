@@ -8,8 +8,6 @@ A write is validated and then appended to the log unchanged. Permissions are che
 work runs at once (long_work). The operation then waits for its keys (lock_queue), and is logged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial

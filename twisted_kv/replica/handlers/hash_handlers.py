@@ -4,8 +4,6 @@ Every member answers from its own state, without a quorum. The keys are hashed i
 blocked. Until that is done, the answer is "counting" and the request must be repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final

@@ -9,8 +9,6 @@ members keep; the largest revision of the last second; and the old values of the
 reading.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ If a probe already names the current leader, the response is delayed until this 
 one (client/routing/leader_change).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Reports the size and load of a group's shards, for placement and balancing, and the usage of its quotas."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ its coordinator shard is down. The leader therefore asks the coordinator shard a
 calls that wait for that lock delay other calls.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from twisted_kv.replica.contention_settings import QueueSettings

@@ -11,8 +11,6 @@ The queue provides fairness, and lets a backup pause locks. Correctness does not
 the locks itself, and every commit checks what its function has read.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from itertools import count, islice

@@ -11,8 +11,6 @@ for an aborted transaction stops. Between requests, the leader keeps the decoded
 work is repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import compress
 from math import inf

@@ -1,7 +1,5 @@
 """Holds requests until a condition is true or a timeout expires, so that clients need not poll often."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

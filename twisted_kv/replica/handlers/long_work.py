@@ -15,8 +15,6 @@ such requests have a separate limit of the same size.
 A client waits in several short attempts, so the leader remembers when each call first arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from enum import IntEnum, auto

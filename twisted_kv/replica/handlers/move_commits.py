@@ -1,7 +1,5 @@
 """Asks the controllers whether a group may hand over a shard (state_machine/controller/moves)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final

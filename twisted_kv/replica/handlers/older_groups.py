@@ -1,7 +1,5 @@
 """Reports groups whose keys have an older format. No shard moves between such a group and an upgraded one."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from twisted.logger import Logger

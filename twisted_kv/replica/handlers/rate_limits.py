@@ -11,8 +11,6 @@ enough for a definite error.
 These handlers wrap the measured ones, so that throttling triggers no alert for latency or overload.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

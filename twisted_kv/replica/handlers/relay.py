@@ -5,8 +5,6 @@ If the caller was authenticated, the leader also receives its name, and checks i
 (listeners/access/broker).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Each key that a call names, or that a range read returns, costs 1. So does each 
 A step that only counts a range visits no keys, and costs only its bytes. Idle workers send many such steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

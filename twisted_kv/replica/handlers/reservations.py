@@ -8,8 +8,6 @@ Reservations exist only in the leader's memory. Correctness does not depend on t
 itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from twisted.internet.defer import Deferred, succeed

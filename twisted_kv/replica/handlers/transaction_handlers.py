@@ -1,7 +1,5 @@
 """Handles the steps of two-phase commit (docs/internals/two-phase-commit.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import compress

@@ -4,8 +4,6 @@ Thousands of turns can wait for one key, and the queue is examined after every l
 an older one is *parked* behind it, and is examined only when that one has left. The other turns are the *heads*.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Iterable, Iterator

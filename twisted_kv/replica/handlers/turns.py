@@ -5,8 +5,6 @@ exist only in the leader's memory, and expire after a while. Losing a turn costs
 wrong result, because every commit checks what its function has read.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, succeed

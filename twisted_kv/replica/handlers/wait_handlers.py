@@ -1,7 +1,5 @@
 """Handles the long polls in which clients wait for locked keys, for turns, or for the decision of a transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf

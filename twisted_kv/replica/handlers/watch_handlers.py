@@ -5,8 +5,6 @@ read once for all requests, and an index finds the requests that they affect. A 
 (state_machine/keys/history) records a range from its first watch until it has not been watched for a while.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Remembers what has been watched at a leader, so that the histories can stop recording everything else."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 

@@ -5,8 +5,6 @@ The thresholds are ``extents.LONG_KEYS`` and ``proposals.LARGE_BYTES``.
 ``GroupWrites._execute`` carries out the plan in one coroutine. Small puts skip the plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

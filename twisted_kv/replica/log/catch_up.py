@@ -8,8 +8,6 @@ Writes are slowed down only while the member makes progress. A member that is st
 gets no further than before, does not affect them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

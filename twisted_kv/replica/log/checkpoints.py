@@ -9,8 +9,6 @@ The log keeps growing in memory during this work. To keep up, the slices get lar
 ``log_bytes_max`` bytes have been applied, a merge is suspended until after the next checkpoint.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sized
 from contextlib import suppress

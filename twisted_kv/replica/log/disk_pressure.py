@@ -8,8 +8,6 @@ The obsolete data are estimated as the size of the file, minus the size of the k
 the difference that remained after the last compaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -6,8 +6,6 @@ the large message, and the peer would reject them. This module therefore drops t
 entries. To the core, it looks like a network that delays and loses messages.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import inf

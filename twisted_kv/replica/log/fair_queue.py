@@ -17,8 +17,6 @@ that is *blocked*, for example because a long command has reserved its shard, is
 window. Reads have a separate queue.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Loads the state machine from the data file: at the start, and after a snapshot was written to that file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

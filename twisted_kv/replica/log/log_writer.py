@@ -1,7 +1,5 @@
 """Saves each ``Ready`` of a replica in its log, and notices a disk that hangs or is full."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """The interfaces through which a replica's loop (ready_loop) calls its collaborators."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Protocol
 

@@ -4,8 +4,6 @@ A message is dropped unless it is addressed to this node and comes from a direct
 whose directory was deleted has a new incarnation, and must not count as the voter that it used to be.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final

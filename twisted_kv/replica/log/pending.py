@@ -4,8 +4,6 @@ A command is registered by (index, position), with the term in which it was prop
 applied at that index, the command was overwritten and never executed. All calls end when leadership is lost.
 """
 
-from __future__ import annotations
-
 import heapq
 from typing import Any
 

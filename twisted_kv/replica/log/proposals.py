@@ -14,8 +14,6 @@ wait with it. It therefore starts only when no hold conflicts with it, and no co
 fragment is logged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

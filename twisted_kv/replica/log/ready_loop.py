@@ -8,8 +8,6 @@ Entries are applied and reads are answered by a queue (work_queue), which may ne
 keeps saving and sending meanwhile, so long-running work does not cause an election.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum
 from functools import partial

@@ -5,8 +5,6 @@ The entries are released if the member falls too far behind or stops making prog
 The next checkpoint then deletes them, and the member needs another snapshot.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

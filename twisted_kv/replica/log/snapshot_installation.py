@@ -6,8 +6,6 @@ repairs. The snapshot is written only to disk, and is loaded from there after th
 With Paxos, the log keeps the slots beyond the snapshot: they may belong to a write that no other surviving member has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -10,8 +10,6 @@ The next chunk is read while the previous one is being sent. While the replica i
 for as long as it took to read, which leaves at least half of the time for the clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial

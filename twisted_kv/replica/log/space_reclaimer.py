@@ -8,8 +8,6 @@ With ``--log-bytes-max -1``, only memory is reclaimed. If scattered keys were de
 the process for new values, until a restart.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from twisted.internet.defer import Deferred

@@ -8,8 +8,6 @@ The exception is a single *long* job, for which the leader has reserved some sha
 with the jobs that do not use those shards. All other jobs wait until it ends.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final

@@ -12,8 +12,6 @@ A server that restarts with an empty directory also waits, because no record lis
 forgotten its votes and the entries that it acknowledged, so its vote could elect a leader that lacks a committed write.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

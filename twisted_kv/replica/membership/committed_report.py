@@ -10,8 +10,6 @@ just when it is needed. The check cannot be made later either, because each elec
 would hide the fact that entries are missing.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 

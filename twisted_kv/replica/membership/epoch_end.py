@@ -5,8 +5,6 @@ voter therefore treats its whole log as committed, up to the first gap. No serve
 gap.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 from typing import NamedTuple
 

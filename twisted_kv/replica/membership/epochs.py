@@ -8,8 +8,6 @@ In a group with two voters, a voter can also leave an epoch before it has ended 
 receives no messages from then on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Protocol

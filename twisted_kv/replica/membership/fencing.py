@@ -8,8 +8,6 @@ wrong server. A check can store a *fact*, a named value in the directory. ``REFU
 every later start.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from enum import Enum, auto

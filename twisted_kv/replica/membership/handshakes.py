@@ -4,8 +4,6 @@ A server trusts only responses, because they come from an address that it chose.
 server to send its own handshake.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Checks whether the servers that were lost before a recovery have come back."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 from typing import Final

@@ -8,8 +8,6 @@ address, the leader makes it a learner in that member's place, and promotes it w
 stays unresponsive, a spare replaces it. Each step is derived from the record, so a new leader needs no handover.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The leader's view of the members' progress, and whether the group could serve after a change of voters."""
 
-from __future__ import annotations
-
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.consensus.types import CoreStatus, NodeID
 from twisted_kv.replica.recent_commits import RecentCommits

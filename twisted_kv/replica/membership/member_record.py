@@ -7,8 +7,6 @@ must never be older than the data. A checkpoint therefore waits until the record
 only after its sender's record has been saved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial

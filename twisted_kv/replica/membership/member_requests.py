@@ -3,8 +3,6 @@
 A change that would leave the group without a reachable majority is refused, with the reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final

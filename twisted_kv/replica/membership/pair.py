@@ -13,8 +13,6 @@ Without step 2, the other server could still commit entries beyond the requested
 ``replicas`` setting is 2 does this, because a group of three also has two voters while a server is being replaced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -14,8 +14,6 @@ numbers, the numbers in change logs and the versions of the controllers' lists a
 condition could match a write that the client never read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple

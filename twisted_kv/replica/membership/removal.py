@@ -4,8 +4,6 @@ The server keeps answering handshakes with its membership record until a majorit
 new epoch. Otherwise, if the first voter to begin that epoch were lost, no other server would know of it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from twisted.internet.defer import Deferred, succeed

@@ -4,8 +4,6 @@ The leader sets a *goal* for each cache that is too large: the size to which it 
 random keys from the group's sorted index, and evicts the stalest of them (state_machine/keys/recency).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import accumulate, islice

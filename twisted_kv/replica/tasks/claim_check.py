@@ -6,8 +6,6 @@ the previous group's claim to it. After that, any servers of the previous group 
 detect here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

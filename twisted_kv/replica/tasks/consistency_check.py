@@ -9,8 +9,6 @@ Members of different versions compare their hashes too, so a change to the hash 
 upgrade would stop healthy members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal, NamedTuple
 

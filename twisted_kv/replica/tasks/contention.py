@@ -8,8 +8,6 @@ later transactions there directly. This helps only if the transaction's hot keys
 take exclusive locks, because each must return the key's exact new value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from math import inf
 from typing import Final

@@ -13,8 +13,6 @@ conditions and steps, or if its Clerk is older than 0.4.0. If locking in order w
 are asked in parallel.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from math import inf

@@ -9,8 +9,6 @@ If many keys expire at once, each entry advances only some of the shards, in rot
 later entries.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final
 

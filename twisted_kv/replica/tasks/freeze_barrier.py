@@ -10,8 +10,6 @@ failing.
 The barrier is only the current leader's policy. It is not replicated, and no safety rule relies on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The background tasks of a group's leader, for configurations, users, shard moves and transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial

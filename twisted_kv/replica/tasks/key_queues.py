@@ -5,8 +5,6 @@ never idle. The rest wait here, where they hold no lock, send no request and are
 therefore cost almost nothing.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import islice

@@ -1,7 +1,5 @@
 """The controllers' endpoints, as known to a group."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import overload
 

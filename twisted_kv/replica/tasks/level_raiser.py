@@ -5,8 +5,6 @@ group with a dead member therefore keeps its level until that member, or a learn
 administrator replaces it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 

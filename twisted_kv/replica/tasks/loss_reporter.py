@@ -1,7 +1,5 @@
 """Reports what other groups need to know if this one is lost (state_machine/controller/loss_records)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

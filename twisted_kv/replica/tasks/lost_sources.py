@@ -1,7 +1,5 @@
 """Finds the groups that stored a shard before or after a group that was abandoned (``twisted-kv abandon``)."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

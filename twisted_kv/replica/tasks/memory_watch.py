@@ -9,8 +9,6 @@ resident size is unsuitable, because Python keeps freed memory, so the group wou
 A group is also full while no majority has disk space to spare (common/memory/disk_space).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import ceil
 from typing import Any, Final

@@ -4,8 +4,6 @@ The applied configuration may have an outdated address, because a shard that is 
 that contains its old owner's new address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 

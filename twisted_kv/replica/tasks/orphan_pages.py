@@ -6,8 +6,6 @@ together with the key that refers to it. A page that existed before that key was
 used again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final

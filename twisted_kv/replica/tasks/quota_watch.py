@@ -4,8 +4,6 @@ Every member counts its own shards, so that a new leader is ready immediately. O
 other groups, decides and evicts. Without quotas, nothing runs.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Mapping
 from typing import Final

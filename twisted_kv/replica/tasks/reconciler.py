@@ -4,8 +4,6 @@ The tasks are derived from the state (state_machine/leader_tasks) and stored now
 no recovery. Two concurrent leaders do no harm, because every decision is a log command that names its configuration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, Final

@@ -4,8 +4,6 @@ The lost servers may have taken over a shard, which its old owner has then delet
 over, in which case no group will ask again for this group's copy to be deleted.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from twisted.internet.interfaces import IReactorTime

@@ -1,7 +1,5 @@
 """Reports a group's voters, feature level and last committed entry to the controllers (state_machine/claims)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final

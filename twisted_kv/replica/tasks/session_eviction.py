@@ -8,8 +8,6 @@ A client that is still running opens a new session. Only a write whose response 
 OutcomeUnknown.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The destination's part of a move: copy a shard in chunks, and then have the source delete it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final

@@ -5,8 +5,6 @@ therefore not reuse their revisions or session numbers, or run their transaction
 (docs/internals/moving-shards.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 from typing import Final

@@ -3,8 +3,6 @@
 Steps of the same kind for the same group share a request if they are sent in the same reactor iteration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final

@@ -4,8 +4,6 @@ Each leader asks the first other group that responds, in the order of the gids. 
 and the traffic is linear in their number. Unresponsive groups before it are asked too, to notice their return.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

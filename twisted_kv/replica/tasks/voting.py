@@ -1,7 +1,5 @@
 """A coordinator's in-memory state for one open transaction (replica/tasks/coordinator)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import inf

@@ -5,8 +5,6 @@ fails to start. New ones are created afterwards, so that a start whose port is i
 directory is deleted or replaced, writes still succeed but a restart would not find them, so the server must stop.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Debug events, messages and tracebacks are left out. As in the log, no event contains a key or a value.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Decides when the garbage collector of a server runs."""
 
-from __future__ import annotations
-
 import gc
 from time import thread_time
 from typing import Final

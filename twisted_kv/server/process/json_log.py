@@ -4,8 +4,6 @@ It goes where twistd would write its own log: to standard output in the foregrou
 twistd.log, which is rotated by size and at SIGUSR1. ``--logger`` of twistd takes precedence.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -5,8 +5,6 @@ write of at most PIPE_BUF bytes, which then fits (pipe(7)). While the reader kee
 so a crash loses none.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import select

@@ -1,7 +1,5 @@
 """Derives the limit of connections from the limit of open files."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from typing import Final

@@ -4,8 +4,6 @@ With the server's own loop (reactor_setup), the lag is the longest iteration, wh
 any other loop, it is how late that timer fires, so blocks shorter than its interval may be missed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, Final

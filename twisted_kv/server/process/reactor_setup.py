@@ -1,7 +1,5 @@
 """Prepares a server's reactor: gives it a monotonic clock, and a faster path for calls without a delay."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

@@ -6,8 +6,6 @@ serves. The watchdog messages come from a timer of the reactor: if it is blocked
 Without NOTIFY_SOCKET, nothing is sent.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable, Mapping

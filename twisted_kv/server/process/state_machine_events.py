@@ -3,8 +3,6 @@
 Commands after the last checkpoint are applied again after a restart; their events are then logged again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ leader in the whole group. Groups that change their voters by themselves are che
 (runner/recovery.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import combinations
 from typing import Any, Final, Protocol

@@ -12,8 +12,6 @@ These checks run at every tick, using the clock of the member's host, with limit
 The checks that run after the faults have ended are in runner/recovery.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from math import inf
 from typing import Any, Final

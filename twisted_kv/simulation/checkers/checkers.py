@@ -3,8 +3,6 @@
 Each violation names its checker. A test shows for every checker that it can fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

@@ -9,8 +9,6 @@
 The expected number of shards per group is computed here, independently of state_machine/controller/rebalance.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Observes the messages and local events of a core, each Ready, and the core's sta
 one kind of core are in raft_kind.py and paxos_kind.py, and events of several members in event_coverage.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 

@@ -4,8 +4,6 @@ raft_kind.py and paxos_kind.py describe the two cores. Other code for whole clus
 core.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple, Protocol
 

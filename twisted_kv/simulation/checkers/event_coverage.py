@@ -4,8 +4,6 @@ This module observes the calls through the wrappers in nemesis/observed_member.p
 changing anything. Events of a group are counted at the first replica that applies an entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ definitely failed are removed. Calls of unknown outcome have no return, because 
 time.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from copy import copy

@@ -1,7 +1,5 @@
 """Reimplements sharding, operations and permissions, independently of the code that the simulator checks."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import zlib

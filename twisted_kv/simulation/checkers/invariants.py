@@ -6,8 +6,6 @@ call the methods here (nemesis/observed_member.py). The parts that depend on the
 and client results are checked in linearizability.py.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack

@@ -8,8 +8,6 @@ value twice. A call of unknown outcome has no return: it can come anywhere after
 If the limit of steps is reached, the verdict is UNDECIDED, which does not count as OK.
 """
 
-from __future__ import annotations
-
 import enum
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence

@@ -8,8 +8,6 @@
 See docs/internals/moving-shards.md. Results of client operations are checked by ``ReferenceModel``.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The reference model's record of all changes to one shard, and the checks of watch responses against it."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple

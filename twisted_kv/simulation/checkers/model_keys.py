@@ -5,8 +5,6 @@ that appears in both is missed. Each command works on a copy of all keys, which 
 Comparing the copy with the original shows what the command changed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 This was written from docs/operate/quotas-and-caches.md, and shares no code with the state machine's index and meters.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence

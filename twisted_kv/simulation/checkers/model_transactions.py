@@ -4,8 +4,6 @@ A decision must contain the result that the whole transaction would have at that
 That moment is its place in the serial order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ With the old id, servers could find the forgotten session, or use its number aga
 under it.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from twisted.internet.defer import Deferred

@@ -6,8 +6,6 @@ Source: Lamport, Paxos Made Simple §2.1 (one value is chosen), §2.2 (P2c, phas
 owner), §2.5 (promises are on disk before they are sent), §3 (one instance per slot).
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable
 from operator import attrgetter

@@ -12,8 +12,6 @@ Source: docs/operate/security.md. Senders are recorded where requests leave, not
 evaluated by separate code (independent_rules.py).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from typing import Any

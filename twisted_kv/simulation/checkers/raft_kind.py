@@ -5,8 +5,6 @@ It covers the safety properties, the purpose of each message and what it promise
 Source: Raft Figures 2 and 3.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Any, ClassVar, Final

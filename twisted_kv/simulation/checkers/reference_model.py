@@ -9,8 +9,6 @@ of bytes. Permissions are evaluated with the table that the group uses; permissi
 one.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy

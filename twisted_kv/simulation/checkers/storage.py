@@ -9,8 +9,6 @@ The production stores and state machine run inside wrappers that change nothing.
 restarts.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from copy import deepcopy

@@ -4,8 +4,6 @@ A watch must not skip a change of a key. It may restart from the current state i
 continues from the revision that was read.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from twisted_kv.client.coordination.watched_changes import Change

@@ -5,8 +5,6 @@ on behalf of a user and is trusted. Every call is reported to ``PermissionChecke
 caller is known whatever happens to it on the way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from typing import Any, Final, NamedTuple

@@ -5,8 +5,6 @@ state machine, stores and Clerks as real servers. A killed member loses everythi
 committed.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The state of a simulated cluster: its members, their leaders, and the work left until all have caught up."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 

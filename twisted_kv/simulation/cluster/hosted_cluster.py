@@ -4,8 +4,6 @@ A process is named ``MACHINE/PROCESS``. A member's name also contains the number
 treat a recreated directory as a new member.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ The members are placed on three machines, each with one member of every group, a
 simulated TCP.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import permutations, product
 from math import inf

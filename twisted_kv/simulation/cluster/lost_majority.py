@@ -4,8 +4,6 @@ By default, the directories together have every committed entry, so no acknowled
 apply. The caller can instead choose directories that may be old.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing

@@ -4,8 +4,6 @@ A member consists of its host, open directory, disks and ``Member`` with core, s
 starts and stops them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Clerks that record their calls, and the linearizability check on them. Exported by ``twisted_kv.testing``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial, wraps
 from inspect import signature

@@ -1,7 +1,5 @@
 """Members of a simulated cluster that are lost permanently, removed, or replaced by new ones."""
 
-from __future__ import annotations
-
 import os
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence

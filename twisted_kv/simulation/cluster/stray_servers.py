@@ -4,8 +4,6 @@ They run the production classes too, but the checkers of the cluster do not see 
 links. The tests check only their effect on the members and the clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from twisted.python.failure import Failure

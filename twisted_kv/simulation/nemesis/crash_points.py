@@ -4,8 +4,6 @@ Random kills rarely hit these steps. A fault waits until a member reaches its st
 rare. Most of these faults kill the member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 

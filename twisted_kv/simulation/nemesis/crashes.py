@@ -1,7 +1,5 @@
 """Faults that end processes, cut the power or destroy disks. At most a minority of a group loses its disks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The base class of all faults, and the interface of the cluster into which they are injected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 

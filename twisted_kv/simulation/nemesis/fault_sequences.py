@@ -3,8 +3,6 @@
 Each step is a fault that ``Nemesis.calm`` can undo.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 

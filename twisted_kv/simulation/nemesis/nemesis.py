@@ -4,8 +4,6 @@ Each fault is a method of ``Nemesis`` or its base classes. It is undone after so
 immediately. The cluster is used through the protocol ``TargetCluster``.
 """
 
-from __future__ import annotations
-
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.simulation.nemesis.crash_points import CrashPoints
 from twisted_kv.simulation.nemesis.crashes import Crashes

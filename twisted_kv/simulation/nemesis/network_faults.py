@@ -3,8 +3,6 @@
 Only one of them is active at a time. A new fault ends the previous one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final

@@ -3,8 +3,6 @@
 A plan lists ``Nemesis`` methods with their weights. There is a plan for each area of the code, and one with everything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Faults of running processes: pauses, clocks, disks, memory, changed addresses, second groups, replayed commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from twisted_kv.simulation.nemesis.fault_base import Faults

@@ -4,8 +4,6 @@ Values are passed as arguments where the production classes have them. Others, s
 patched for one run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from math import inf

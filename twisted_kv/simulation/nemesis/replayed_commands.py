@@ -16,8 +16,6 @@ number; a Write of another caller; a Claim with another identity; a Found with a
 cluster, or with other content under a known number; a newer table of users of another cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from random import Random
 from typing import Any, Final

@@ -5,8 +5,6 @@ them (``program``: a digest of its source). A line is written after ``RUNS_PER_R
 interruption. An incomplete last line is ignored.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing

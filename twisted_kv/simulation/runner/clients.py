@@ -1,7 +1,5 @@
 """The clients of one run, and their Clerks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain, count

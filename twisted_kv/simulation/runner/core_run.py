@@ -5,8 +5,6 @@ It has no Clerks, state machines, stores or request handlers, so thousands of st
 elect a leader and catch up (Raft §5, thesis §3.10, §9.6 and §10.2).
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from random import Random

@@ -6,8 +6,6 @@ on it. Afterwards the cluster must settle by itself, with all placement rules me
 fault is injected (lasting_host_faults).
 """
 
-from __future__ import annotations
-
 import tempfile
 import traceback
 from collections import Counter

@@ -3,8 +3,6 @@
 The clients keep making calls meanwhile. The checks inspect the machines directly, rather than the controllers' view.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random

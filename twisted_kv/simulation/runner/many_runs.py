@@ -4,8 +4,6 @@ Each seed runs with the plan named, or with all plans in turn. The caller decide
 reads no real clock.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -6,8 +6,6 @@ succeed. From ``NOTICE_SECONDS`` later, and during large work (workloads/neighbo
 bound.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import ExitStack, contextmanager

@@ -5,8 +5,6 @@ the system commands of the group (workloads/overload.py). The run lasts until al
 caller has finished some work. Together the callers must finish nearly as much as they would if they ran sequentially.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final

@@ -16,8 +16,6 @@ member with a newer term returns. The first election after a change of the voter
 must stay, and an idle cluster must send few messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The report of one run: its result, its violations, and the events around the first violation."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby

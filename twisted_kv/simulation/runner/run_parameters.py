@@ -1,7 +1,5 @@
 """Draws a run's *shape* from its seed: the cluster, the workload, and everything else except the faults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from random import Random
 from typing import Final, Literal

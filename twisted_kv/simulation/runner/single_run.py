@@ -6,8 +6,6 @@ stay down or isolated until later; or after a power failure of all members. Fina
 (``recovery``).
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import re

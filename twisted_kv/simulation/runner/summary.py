@@ -4,8 +4,6 @@ A series fails if it has a violation, if more than one run in ``VOID_ONE_IN`` wa
 request, it also fails if a rare event never happened.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

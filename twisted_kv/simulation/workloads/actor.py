@@ -1,7 +1,5 @@
 """The loop that all simulated clients and operators share, and the Clerks that they call."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """Administrators who change the configuration, and a ``ControllerClerk`` whose results are checked."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from random import Random

@@ -5,8 +5,6 @@ Clerk also keeps making calls that need the failed group, or keys that the group
 calls share every queue in the Clerk and the leaders.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A watch must receive every change once and in order. The keys of a lease must ex
 lease is lost. A lock or a semaphore must never have too many holders.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf

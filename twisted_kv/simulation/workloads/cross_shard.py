@@ -4,8 +4,6 @@ A ``TransactionHistory`` checks the appends, transfers and scans from the client
 transactions as the servers execute them.
 """
 
-from __future__ import annotations
-
 import re
 import tempfile
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Writes that finish a job or depend on a lock, by clients that may be frozen or killed meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any, Final

@@ -4,8 +4,6 @@ The other clients rarely reach these paths. Their keys are contended, so their r
 transactions lock in order, and their watches cover keys whose history is already recorded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Any, Final

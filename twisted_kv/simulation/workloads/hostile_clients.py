@@ -6,8 +6,6 @@ They connect to a server now and then, and send a call that must not be executed
 - a call whose arguments are each smaller than the limit of one message, and together larger.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Any, Final, cast

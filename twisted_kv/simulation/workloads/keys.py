@@ -6,8 +6,6 @@ add large values, deletions, expiry, scans, calls on many keys and transactions.
 Clerk, which may be closed and replaced during their calls.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

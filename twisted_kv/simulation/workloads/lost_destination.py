@@ -6,8 +6,6 @@ Between the loss and the removal, the other faults pause. Each shard that does n
 available. A destination that serves before it dies may also outlast a restore and the retirement of a source.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import count

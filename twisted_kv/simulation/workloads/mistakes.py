@@ -3,8 +3,6 @@
 Some mistakes are refused only if the servers can reach each other, so their last step comes after the faults, too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial

@@ -3,8 +3,6 @@
 The sizes come from large requests in real programs, divided by ``SCALE`` where the processor decides their duration.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from math import inf

@@ -1,7 +1,5 @@
 """Operators who replace servers, and recover groups that have lost their majority, while faults are injected."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final

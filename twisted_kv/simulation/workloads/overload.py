@@ -3,8 +3,6 @@
 The sizes come from real programs, divided by ``SCALE`` (workloads/neighbours.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial

@@ -4,8 +4,6 @@ They also check that an ID admits one job, and that a worker overlooks no partit
 The reference model checks each request where it is executed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress

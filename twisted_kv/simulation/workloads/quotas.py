@@ -1,7 +1,5 @@
 """Applications that write more than their quotas allow, their neighbour, and an administrator who changes quotas."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 The group later finds configurations from before its join, which it may skip, and from after it, which it must not.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -6,8 +6,6 @@ the recovery, each user tries every operation once more: then all groups use the
 it exactly (``checkers.permissions``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from random import Random

@@ -6,8 +6,6 @@ same, but sorts all calls at each ``callLater``, which is slow for thousands of 
 by ``step``.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable

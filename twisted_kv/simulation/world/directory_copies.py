@@ -4,8 +4,6 @@ A copy is restored only if this does no harm: nothing may depend on what the mem
 At any other time an acknowledged write could be lost, and no program could detect it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ commit that fails may have succeeded. When the host dies, work that has not run 
 of its clock.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import deque
 from collections.abc import Callable

@@ -6,8 +6,6 @@ or one bit is flipped, which must be harmless or detected. The last two transact
 flipped, because there damage looks like a torn write (docs/internals/storage.md).
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable, Collection, Mapping

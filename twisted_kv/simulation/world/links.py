@@ -4,8 +4,6 @@ A link is a pair of hosts in one direction. ``UNRELIABLE`` has the values of the
 (MIT 6.5840).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import permutations
 from math import inf

@@ -4,8 +4,6 @@ Caching and sharing of look-ups are the code under test (transport/resolver.py).
 concurrent look-ups.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from typing import Any, Final, Literal

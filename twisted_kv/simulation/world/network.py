@@ -5,8 +5,6 @@ Callers get the errors of a real network: NotSent only if the connection was ref
 for everything else, also if the request was never delivered. Messages are not ordered.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence

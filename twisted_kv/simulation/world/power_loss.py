@@ -7,8 +7,6 @@ once the file itself has been synced; POSIX promises no more. This is applied to
 Damage to a directory that is in use is in disk_corruption.py.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

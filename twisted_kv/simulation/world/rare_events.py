@@ -5,8 +5,6 @@ have certainly happened (``World.reach``), and ``simulate --demand-rare`` fails 
 branches that were wrong in some other system.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

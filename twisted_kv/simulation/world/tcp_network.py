@@ -6,8 +6,6 @@ connections (tcp_reactor.py). It also checks that closed processes release all c
 Endpoints are ``tcp:HOST:PORT``, with the name of a simulated host.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Final

@@ -17,8 +17,6 @@ Code of a process runs on the clock of its host, which can be paused; the work o
 that. TLS and half-closed connections are not simulated.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence

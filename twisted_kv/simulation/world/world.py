@@ -4,8 +4,6 @@ Two runs of one seed have the same trace digest. Random numbers come from ``rand
 because these return the same numbers on every version of Python.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

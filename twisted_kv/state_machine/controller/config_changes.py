@@ -5,8 +5,6 @@ not at all. The texts of refusals are stored in the audit log, which is replicat
 versions must write the same text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 

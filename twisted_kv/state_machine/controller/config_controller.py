@@ -5,8 +5,6 @@ first replica group that claims a gid becomes its owner, so two groups with the 
 Changes are refused until a leader has created the cluster.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

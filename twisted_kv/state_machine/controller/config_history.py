@@ -3,8 +3,6 @@
 Most configurations differ from the previous one in a few shards, so only the differences are stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple, overload
 

@@ -11,8 +11,6 @@ A move is *finished* once its source group has deleted its copy of the shard. Fr
 source.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 

@@ -9,8 +9,6 @@ A group at a lower level could not apply a cancellation, so the moves that were 
 from it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 

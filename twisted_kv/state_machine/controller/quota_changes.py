@@ -1,7 +1,5 @@
 """Computes the next user table from a change to a quota."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from twisted_kv.common.constants import REDIS_PAGE_MARK

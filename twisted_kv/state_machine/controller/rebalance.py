@@ -6,8 +6,6 @@ the most shards get the larger numbers, which minimizes the moves. Ties are brok
 All replicas must compute the same result, even with different versions, so it must never change for a given input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from twisted_kv.state_machine.configuration import NO_GROUP

@@ -1,7 +1,5 @@
 """Computes the next user table from a change that an administrator has requested."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from twisted_kv.state_machine.commands import ErrorOutcome

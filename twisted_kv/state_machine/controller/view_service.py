@@ -4,8 +4,6 @@ Source: Liskov and Cowling, Viewstamped Replication Revisited (views); Lamport, 
 service decides the next configuration). An epoch is a view, its leader the primary, its follower the backup.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from twisted_kv.state_machine.claims import Claims

@@ -4,8 +4,6 @@ Shard ownership and permissions are checked when a write is applied, not when it
 decision, and a group never executes a write for a shard that it has lost meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain

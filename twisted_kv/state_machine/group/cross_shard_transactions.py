@@ -12,8 +12,6 @@ lock. It must give the lock's *token*, which is the shard's revision when the lo
 these two steps therefore cannot execute a part twice, because the first FinishPart has raised the revision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
 from typing import Any, Final
 

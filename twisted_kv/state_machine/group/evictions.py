@@ -3,8 +3,6 @@
 The keys and the quotas can change while the command is on its way into the log, so each key is checked again here.
 """
 
-from __future__ import annotations
-
 from twisted_kv.common.constants import REDIS_PAGE_MARK, REDIS_PREFIXES
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.feature_level import SAFE_DEFAULTS_LEVEL

@@ -4,8 +4,6 @@ To count the keys in a range, the leader must first sort the shard's keys. After
 in a large shard. It is done in advance, because a request that sorted the keys itself would delay all later requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from sys import maxsize

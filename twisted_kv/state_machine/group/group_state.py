@@ -4,8 +4,6 @@ A *pending drop* records that a shard was pulled from another group, which keeps
 delete that copy.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter
 from collections.abc import Mapping

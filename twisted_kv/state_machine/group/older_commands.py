@@ -34,8 +34,6 @@ numbering. An old command that comes later in the log is ignored. This can happe
 for which no client has received an answer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, Final, NamedTuple

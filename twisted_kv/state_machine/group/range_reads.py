@@ -1,7 +1,5 @@
 """Reads the keys in a range one page at a time, either from several shards or from one shard at a past revision."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice, repeat
 from typing import Any, Final

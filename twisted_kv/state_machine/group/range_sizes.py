@@ -4,8 +4,6 @@ A page is at most one slice of work, and the server keeps nothing between pages.
 the sizes are available even while a transaction is stuck.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 Requests of clients are in client_requests.py, configurations and moving shards in shard_moves.py.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final

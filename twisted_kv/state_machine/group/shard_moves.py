@@ -6,8 +6,6 @@ Every step is a command in the log. The leader's next tasks are derived from the
 continues where the previous one stopped, and repeated commands do no harm.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final

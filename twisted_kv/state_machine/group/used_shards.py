@@ -3,8 +3,6 @@
 The simulator asserts that no command or query accesses any other shard (simulation/nemesis/observed_member).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Combines the votes on a transaction's parts into the result that a single group would have computed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

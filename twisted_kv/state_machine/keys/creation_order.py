@@ -5,8 +5,6 @@ range is empty. The indexes are neither stored nor replicated. Their ranges do n
 each key at most once.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator

@@ -3,8 +3,6 @@
 The totals are derived from the keys, and are not part of the stored state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

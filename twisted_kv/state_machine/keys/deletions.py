@@ -1,7 +1,5 @@
 """Tells how long an absent key has been absent, for reads across groups (docs/internals/snapshot-reads.md)."""
 
-from __future__ import annotations
-
 from array import array
 from typing import Final
 

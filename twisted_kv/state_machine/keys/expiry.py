@@ -9,8 +9,6 @@ A shard's clock is paused while the shard moves. A key can be attached to a leas
 (state_machine/keys/leases).
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
 from functools import lru_cache

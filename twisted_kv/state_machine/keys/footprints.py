@@ -3,8 +3,6 @@
 Two calls conflict if one of them writes something that the other uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ All members must make the same decision, so these rules belong to a feature leve
 use (replica/tasks/memory_watch and quota_watch).
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -24,8 +24,6 @@ The log cannot serve as the history. It contains requests and not their effects,
 stays behind when a shard moves.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence

@@ -1,7 +1,5 @@
 """Computes the effect of taking or finishing a job (state_machine/keys/jobs) without applying it."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import chain, islice

@@ -11,8 +11,6 @@ follows, and optionally the id that the program chose. Before version 0.3, a nam
 ('t000000005dc000000000007', '00000000000000ab')
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -16,8 +16,6 @@ name. These keys are added:
 ('mail/#partition#3.71', ('mail', 3), ('mail/#partition#3.0', 0))
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from itertools import count

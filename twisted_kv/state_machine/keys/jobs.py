@@ -25,8 +25,6 @@ Taking a job never scans the whole queue. The oldest waiting job comes from an i
 contains an abandoned job if it has more ``running`` keys than ``worker`` keys, so a binary search finds the first one.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, Literal
 

@@ -5,8 +5,6 @@ in slices. A change only records the key, and whether it exists is looked up whe
 therefore be recorded repeatedly and in any order, even for shards that leave and return meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ Every change gets the next number of the shard, its *revision*, which is stored 
 (records.py).
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from itertools import chain, islice

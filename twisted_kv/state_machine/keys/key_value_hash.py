@@ -8,8 +8,6 @@ Members of different versions compare these hashes and stop if they differ, so t
 the same message name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Final

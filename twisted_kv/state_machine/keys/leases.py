@@ -4,8 +4,6 @@ A lease has a number, which the client chooses. A client that needs keys in seve
 number in each of them.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal, NamedTuple
 
 import msgspec

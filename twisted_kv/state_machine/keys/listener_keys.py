@@ -3,8 +3,6 @@
 A range that lies within one of these prefixes still has its keys.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from twisted_kv.common.constants import ETCD_LISTENERS, REDIS_LISTENERS

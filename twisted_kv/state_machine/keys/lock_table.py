@@ -3,8 +3,6 @@
 Both tables are stored and move with the shard (state_machine/commit_commands).
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -6,8 +6,6 @@ because a listener need not run on a member of the group. The group therefore re
 really needs to remove the second tree sends an edit, or deletes the key first.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

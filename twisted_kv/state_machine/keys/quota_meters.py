@@ -3,8 +3,6 @@
 A shard has a meter only while there are quotas. A new meter counts the existing keys in steps, while they change.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Finds the ranges that contain a key, without examining every range."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from twisted_kv.state_machine.commands import KeyRange

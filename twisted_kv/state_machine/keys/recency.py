@@ -5,8 +5,6 @@ popular keys when many keys are used only once. Keys share a table of fixed-size
 a collision only makes a key seem more valuable.
 """
 
-from __future__ import annotations
-
 from array import array
 from typing import Final
 

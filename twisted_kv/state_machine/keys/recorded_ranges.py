@@ -7,8 +7,6 @@ A shard skips the ranges whose keys all have another shard's tag.
 Only watched ranges are recorded because recording a change costs about as much as the write itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 

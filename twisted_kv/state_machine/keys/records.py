@@ -15,8 +15,6 @@ b'20 17 2\\nb'
 'é'
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from operator import sub
 from typing import Any, Final

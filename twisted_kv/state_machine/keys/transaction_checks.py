@@ -3,8 +3,6 @@
 A transaction can be large, so its validation can pause (state_machine/slices).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Computes the effect of a transaction (state_machine/transactions) without applying it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from heapq import merge
 from itertools import chain, islice

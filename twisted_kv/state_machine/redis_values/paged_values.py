@@ -4,8 +4,6 @@ A page never changes, so a key and the pages that it refers to form a consistent
 of when each page was read.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final

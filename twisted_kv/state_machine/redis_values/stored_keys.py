@@ -14,8 +14,6 @@ so that the same permissions apply, and contains a hash tag, so that it is in th
 collection share a random *generation*.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -9,8 +9,6 @@ these pages, and moves down a level when that patch or its node is full. So one 
 (Brodal and Fagerberg, "Lower bounds for external memory dictionaries", 2003).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise

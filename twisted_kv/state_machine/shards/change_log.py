@@ -6,8 +6,6 @@ the copy, so a number means the same on every replica, also after a restart or a
 The log index cannot serve as the number, because one entry can change more rows than fit into a chunk.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Final

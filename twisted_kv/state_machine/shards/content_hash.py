@@ -8,8 +8,6 @@ Replicas apply an entry at different times. A comparison therefore names a futur
 hashes when it applies the first command after that entry (docs/internals/consensus.md, "Consistency checks").
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from twisted_kv.state_machine.keys.key_value_hash import MASK, hash_item

@@ -3,8 +3,6 @@
 The estimate is not part of the replicated state, so it can follow the implementation from version to version.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from twisted_kv.state_machine.shards.shard import Shard

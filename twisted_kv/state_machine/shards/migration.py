@@ -21,8 +21,6 @@ In a normal move, the two copies go through these states:
   shard's history is discarded, because watches may have seen writes that are now lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal
 

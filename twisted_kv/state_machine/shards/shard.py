@@ -3,8 +3,6 @@
 Each operation is executed exactly once: its session is checked first, and its result is stored afterward.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 Each row is sent with its value at the time when it is read (docs/internals/moving-shards.md).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice

@@ -11,8 +11,6 @@ applies that command interleaved with later commands, while the followers apply 
 command uses them. ``LocalShard.contents`` asserts both conditions.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """Describes the shard copies of a group for status, metrics and logs. Nothing here is part of the replicated state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The command ``manage.py kvworker``: its options, log and signals."""
 
-from __future__ import annotations
-
 import logging
 import signal
 from argparse import ArgumentParser

@@ -1,7 +1,5 @@
 """The commands on the bits of strings (https://redis.io/docs/latest/commands/?group=bitmap)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import partial, reduce

@@ -1,7 +1,5 @@
 """The publish/subscribe commands (https://redis.io/docs/latest/commands/?group=pubsub)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """The subcommands of CLIENT. Users can list and close only their own connections to this server."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Mapping

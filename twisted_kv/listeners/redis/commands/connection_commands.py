@@ -1,7 +1,5 @@
 """The commands about the connection and the server, which clients send when they connect."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Mapping
 from typing import Final

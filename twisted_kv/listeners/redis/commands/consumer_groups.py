@@ -12,8 +12,6 @@ pending entries and one consumer's pending entries are therefore each a range of
 located in O(log n).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Code shared by the commands on hashes, lists, sets, sorted sets and streams."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial

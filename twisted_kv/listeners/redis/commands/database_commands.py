@@ -1,7 +1,5 @@
 """The commands that act on a whole database, such as KEYS and FLUSHDB. Most read page by page, and are not atomic."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from typing import Final

@@ -6,8 +6,6 @@ https://redis.io/docs/latest/commands/?group=cluster and
 https://redis.io/docs/latest/develop/reference/sentinel-clients/.
 """
 
-from __future__ import annotations
-
 import hashlib
 from binascii import crc_hqx
 from collections.abc import Callable, Mapping, Sequence

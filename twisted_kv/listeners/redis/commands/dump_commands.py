@@ -1,7 +1,5 @@
 """DUMP and RESTORE. The format differs from Redis's, so only twisted-kv can restore a value."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from typing import Final

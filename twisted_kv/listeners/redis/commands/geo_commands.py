@@ -4,8 +4,6 @@ Places are the members of a sorted set. A score has 52 bits, which alternate bet
 geohash). So the scores of all places in a cell of any size are one range.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

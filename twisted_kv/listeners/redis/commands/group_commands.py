@@ -1,7 +1,5 @@
 """The commands on the consumer groups of streams (https://redis.io/docs/latest/commands/?group=stream)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The commands on hashes (https://redis.io/docs/latest/commands/?group=hash). A hash is a tree of fields and values."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -4,8 +4,6 @@ A HyperLogLog is a string in Redis's format, so one that was copied from Redis k
 Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", 2017, algorithm 6.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 import re

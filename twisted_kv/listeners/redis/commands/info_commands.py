@@ -4,8 +4,6 @@ If a group is down, a request for keys or memory gets an error. INFO without a s
 connect, leaves these fields out after 0.5 s instead.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Keys are given in their stored form. A function raises its RedisError before it changes anything.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -3,8 +3,6 @@
 Source: https://redis.io/docs/latest/commands/command/ and command-getkeys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -7,8 +7,6 @@ They are the lock of redis-py 4.6 to 8.2, ``incr`` of django-redis 5.4 to 7.0, a
 limits 4.8 to 5.8, which Flask-Limiter uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple

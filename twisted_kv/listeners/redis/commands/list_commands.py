@@ -1,7 +1,5 @@
 """The commands on lists (https://redis.io/docs/latest/commands/?group=list)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice

@@ -6,8 +6,6 @@ change the list has no counter, and the keys are ignored until the list is small
 all keys, drop the counter too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Sending a command to the listener costs several times as much, and uses the serv
 responds to this module's messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, cast
 

@@ -8,8 +8,6 @@ waits for the store do not count. Unlike in Redis, a read-only script gets an er
 change or publish something, and an error in ``return redis.call(…)`` has no line number.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Mapping

@@ -8,8 +8,6 @@ continues as a speculative run, or *trial*, which treats unread keys as missing 
 are then read together, and the script starts again.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

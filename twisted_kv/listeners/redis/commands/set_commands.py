@@ -1,7 +1,5 @@
 """The commands on sets (https://redis.io/docs/latest/commands/?group=set). A set is a tree with empty values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final

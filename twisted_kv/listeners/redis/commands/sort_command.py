@@ -1,7 +1,5 @@
 """SORT (https://redis.io/docs/latest/commands/sort/)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import product

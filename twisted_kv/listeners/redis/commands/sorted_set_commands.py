@@ -4,8 +4,6 @@ A sorted set consists of two trees. One maps members to scores, and the other is
 stored as eight bytes that sort in numeric order.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Callable, Mapping, Sequence

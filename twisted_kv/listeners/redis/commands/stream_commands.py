@@ -1,7 +1,5 @@
 """The commands on streams (https://redis.io/docs/latest/commands/?group=stream)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple

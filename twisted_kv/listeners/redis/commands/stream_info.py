@@ -1,7 +1,5 @@
 """XINFO (https://redis.io/docs/latest/commands/xinfo-stream/)."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from twisted_kv.listeners.redis.arguments import integer

@@ -3,8 +3,6 @@
 A stream is a tree of ids and entries. An id is a number of 128 bits: the milliseconds, and then the sequence number.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The table of commands that run on a view, except scripts, and the errors for unsupported commands."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final

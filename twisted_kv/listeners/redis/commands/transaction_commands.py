@@ -4,8 +4,6 @@ The queued commands become one job, so they are atomic. WATCH reads the versions
 them. The version of an absent key changes if it is created and deleted again, and also if its leader changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ A coordinator that fails blocks all keys of its transactions. A batch must there
 of its clients needs anyway, which is called its *anchor*. Few anchors mean few, large batches.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Final

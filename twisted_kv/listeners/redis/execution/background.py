@@ -1,7 +1,5 @@
 """A listener's background tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ conflicts, the batch takes a *turn*, which is an advisory lock (client/calls/tur
 wait for it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from itertools import chain, islice

@@ -4,8 +4,6 @@ A page never changes, so a cached page is never outdated. A cached key can be. I
 depends on it is sent before a transaction or a read has confirmed its value (redis/execution/command_queue).
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping

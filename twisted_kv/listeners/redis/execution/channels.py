@@ -9,8 +9,6 @@ whose outcome is unknown to its own listener, which then disconnects the publish
 longer than the change history is retained disconnects all its subscribers.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, Protocol

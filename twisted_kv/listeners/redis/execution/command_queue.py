@@ -8,8 +8,6 @@ Batches that use the same keys would conflict. The commands of the batch that lo
 shared queue.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, Protocol

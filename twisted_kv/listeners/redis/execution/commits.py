@@ -1,7 +1,5 @@
 """Turns the changes of a view into a transaction of the store."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

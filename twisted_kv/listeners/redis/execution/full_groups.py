@@ -8,8 +8,6 @@ Commands that remove or move members or change a TTL still succeed, as do consum
 NX`` is refused. So is a ``SET`` that gives a key its first TTL, unless the value gets shorter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -8,8 +8,6 @@ then *in doubt*, and a key's deadline is checked against its time to live in the
 clocks (state_machine/keys/expiry). That is not done always, because the store does not count the time of an outage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from math import inf
 from typing import Final, NamedTuple

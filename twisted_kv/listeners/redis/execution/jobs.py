@@ -1,7 +1,5 @@
 """Commands as functions of a view, and the loop that runs several of them and reads what they need."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -4,8 +4,6 @@ A key whose deadline has passed is deleted before any command sees it, on the co
 another server could still extend its deadline after this one has replied that it is absent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 

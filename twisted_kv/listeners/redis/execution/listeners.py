@@ -11,8 +11,6 @@ A listener that cannot read the registry for 2 s names no master, so that its cl
 another 2 s does it name itself. If it is not preferred once it can read the registry again, it closes its connections.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A new node gets a new random number, so a page never changes.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from functools import partial

@@ -4,8 +4,6 @@ A transaction that is certain to fail is then not sent. It would lock its keys i
 successful one, delaying later batches until they are set aside and conflict too.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection, Iterable, KeysView

@@ -5,8 +5,6 @@ its committed pops until their replies are sent. Pops in a MULTI or a script are
 may depend on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final

@@ -5,8 +5,6 @@ After any failure the caller uses the Clerk, which also finds the new leader or 
 can respond without waiting, it is asked immediately, without batching.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

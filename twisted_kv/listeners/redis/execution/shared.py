@@ -1,7 +1,5 @@
 """The parts of a listener that the stores of all its users share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from twisted_kv.listeners.redis.execution.background import ListenerTasks

@@ -7,8 +7,6 @@ Before a key gets pages, it is also added to a registry. Every listener scans th
 deleted even if their key was removed without being read, or if a server has died.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

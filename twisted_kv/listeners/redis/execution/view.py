@@ -5,8 +5,6 @@ keys still have their versions (optimistic concurrency control). Pages need no c
 and every change of a collection changes its key.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Protocol

@@ -9,8 +9,6 @@ Between listeners, the order holds for clients that arrive more than about 0.2 s
 The clients of a listener that has died delay the others for up to 3 s.
 """
 
-from __future__ import annotations
-
 import secrets
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence

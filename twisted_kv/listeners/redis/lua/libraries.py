@@ -4,8 +4,6 @@ Source: https://redis.io/docs/latest/develop/programmability/lua-api/#runtime-li
 exception's message becomes the error in the script.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -5,8 +5,6 @@ interrupt it. A process runs one script at a time, for any user. It has a separa
 that a script leaves behind reaches another user.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import select

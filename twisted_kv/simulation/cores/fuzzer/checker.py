@@ -5,8 +5,6 @@ index must have the same state, an acknowledged command must be applied, and a r
 acknowledged before it began.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Protocol
 

@@ -8,8 +8,6 @@ Each member executes a Ready as ``interfaces.IConsensus`` demands. A save takes 
 meanwhile, the save may or may not reach the disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 

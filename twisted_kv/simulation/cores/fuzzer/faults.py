@@ -5,8 +5,6 @@ before are more probable: crashes at steps of a save or an election, messages th
 elected, and leaders that are isolated with uncommitted entries. Some phases run a script instead (scripted_faults.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 

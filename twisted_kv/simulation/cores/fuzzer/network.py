@@ -4,8 +4,6 @@ Attributes define which links are cut, how many messages are lost, duplicated or
 until there is another leader. Every old message can be delivered again. Time is counted in turns.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from random import Random

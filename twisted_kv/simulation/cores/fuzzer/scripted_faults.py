@@ -4,8 +4,6 @@ Each begins with a leader and takes some turns. They use only clocks, links, mes
 bugs: late answers that confirm a newer read, votes of earlier terms, and non-voting copies that count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The log and the state machine of a member, in memory. The state machine only hashes its commands."""
 
-from __future__ import annotations
-
 import zlib
 
 import msgspec

@@ -6,8 +6,6 @@ Another kind needs a class here and a line in ``CORE_ADAPTERS``. The search reli
 the fields they leave out have no effect, and that node ids can be exchanged.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Mapping

@@ -7,8 +7,6 @@
 - ``walk``: at random, for models that are too large to visit completely.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from heapq import heappop, heappush

@@ -8,8 +8,6 @@ A voter in a group of two may leave its epoch at any time, and continues alone u
 rule stands in for the controllers. A winner whose answer is lost is modeled as one that takes no further step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

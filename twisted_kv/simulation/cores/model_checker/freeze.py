@@ -4,8 +4,6 @@
 ``rename`` exchanges node ids and commands in such a value.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -5,8 +5,6 @@ thesis §6.4. In addition, a majority of the disks must always have all committe
 too, with ballots as terms (Paxos Made Simple §2, P2c). Rules for a single node are checked in ``node``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

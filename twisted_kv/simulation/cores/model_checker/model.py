@@ -13,8 +13,6 @@ sent messages, the remaining budget, and a violation. So equal states are equal 
 node is computed by the real core only once.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from struct import Struct

@@ -6,8 +6,6 @@ that the node can crash during it. Rules for a single node are checked here: mes
 Figure 2), the disk never loses terms, votes or committed entries, and applied entries are in the node's own log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from traceback import extract_tb
 from typing import Any, Final, NamedTuple

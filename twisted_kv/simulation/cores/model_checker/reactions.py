@@ -3,8 +3,6 @@
 Nodes, messages, events and results are interned, and represented by their numbers (``ValueNumbers``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 

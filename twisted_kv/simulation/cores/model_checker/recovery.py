@@ -6,8 +6,6 @@
 - The recovered consensus core must be able to commit a new command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cache
 from itertools import permutations

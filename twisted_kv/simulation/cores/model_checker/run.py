@@ -4,8 +4,6 @@ A plan limits the number of events so that all states can be visited, mostly wit
 them run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from random import Random
 from typing import Final

@@ -5,8 +5,6 @@ smallest packed state represents all such renamings. To avoid trying every renam
 the part of their state without any names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import permutations, product
 from typing import Any
