@@ -9,6 +9,7 @@ import inspect
 import pkgutil
 import re
 import sys
+from annotationlib import Format
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple, get_args
@@ -19,7 +20,8 @@ from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.options import CommonOption
 from twisted_kv.settings.connection import VARIABLES
 from twisted_kv.settings.server_settings import Kind, options_of
-from twisted_kv.web.metric_definitions import MEMBER, SECTIONS
+from twisted_kv.web.all_metrics import SECTIONS
+from twisted_kv.web.member_metrics import MEMBER
 
 REFERENCE = Path(__file__).resolve().parent / "reference"
 PACKAGE = REFERENCE.parents[1] / "twisted_kv"
@@ -116,7 +118,11 @@ def call_of(name: str, member: Any) -> str:
     """Return how a class or a function is called, without types; of an attribute, only its name."""
     if not callable(member):
         return name
-    parameters = [each for each in inspect.signature(member).parameters.values() if each.name != "self"]
+    parameters = [
+        each
+        for each in inspect.signature(member, annotation_format=Format.STRING).parameters.values()
+        if each.name != "self"
+    ]
     shown = str(inspect.Signature([each.replace(annotation=each.empty) for each in parameters]))
     return name + re.sub(r"<[^<>]*>", "...", shown)
 

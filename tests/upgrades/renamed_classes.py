@@ -70,7 +70,7 @@ RENAMED: dict[str, str] = {
     "twisted_kv.transport.wire:VERDICT": "twisted_kv.transport.protocol:MAJORITY_HASHES",
     "twisted_kv.transport.wire:Step": "twisted_kv.transport.protocol:PeerStep",
     "twisted_kv.transport.wire:Verdict": "twisted_kv.transport.protocol:MajorityHashes",
-    "twisted_kv.web.metrics": "twisted_kv.web.metric_definitions",
+    "twisted_kv.web.metrics": "twisted_kv.web.all_metrics",
 }
 """Released name → today's: ``MODULE``, ``MODULE:NAME`` or ``MODULE:CLASS.FIELD``, both complete."""
 

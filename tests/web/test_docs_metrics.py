@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 import twisted_kv.web
-from twisted_kv.web.metric_definitions import METRICS
-from twisted_kv.web.metric_values import OUTCOMES
+from twisted_kv.web.all_metrics import METRICS
+from twisted_kv.web.member_metrics import OUTCOMES
 from twisted_kv.web.process_metrics import ProcessMetrics
 
 DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "reference" / "metrics.md").read_text()

@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.stats import Histogram
 from twisted_kv.web.exposition import Exposition, merge_texts
-from twisted_kv.web.metric_values import Sample
+from twisted_kv.web.metric_types import Sample
 
 MEMBER = ("group", "1", "2")
 

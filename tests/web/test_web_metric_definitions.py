@@ -2,7 +2,8 @@ import re
 
 import pytest
 
-from twisted_kv.web.metric_definitions import MEMBER, METRICS
+from twisted_kv.web.all_metrics import METRICS
+from twisted_kv.web.member_metrics import MEMBER
 
 LABELS = {*MEMBER, "shard", "peer", "verb", "outcome", "reason", "role", "operation", "direction", "result"}
 LABELS |= {"api", "code", "home", "waits_for", "server", "host", "queue", "state", "call", "error", "quota"}

@@ -29,8 +29,7 @@ from twisted_kv.operations.placement.layout import Action
 from twisted_kv.replica.stats import Histogram, Throttling
 from twisted_kv.state_machine.hosts import PlacementSettings
 from twisted_kv.transport.protocol import KV_READ, KV_WRITE, ErrorAnswer, NotLeading, Outcomes
-from twisted_kv.web.metric_definitions import METRICS
-from twisted_kv.web.metric_values import samples_of
+from twisted_kv.web.all_metrics import METRICS, samples_of
 from twisted_kv.web.server_view import HostView, MemberView, ServerView
 
 GROUP = ("group", "100", "1")
@@ -219,7 +218,7 @@ def test_hosts_and_placement() -> None:
 
 def test_every_metric_has_a_value(tmp_path: Path) -> None:
     view = group_view(tmp_path, Replica(), memory_limit=1 << 30, quotas=[{"name": "shop", "memory": 9, "used": 8}])
-    queues = Mock(read=lambda: {"mail": JobCounts(1, 2, 3, 4, 5.0)}, has_more=False, older_workers={"mail": 1})
+    queues = Mock(read=lambda: {"mail": JobCounts(1, 2, 3, 4, 5.0)}, has_more=False)
     view = replace(view, queues=queues)
     view.member.stats.count_answer(KV_WRITE, Outcomes)
     view.member.stats.throttled["shop"] = Throttling(3)
@@ -228,6 +227,9 @@ def test_every_metric_has_a_value(tmp_path: Path) -> None:
         8,
         9,
     )
+    jobs = {name[-1]: value for name, value in values(view).items() if name[0] == "queue_jobs"}
+    assert jobs == {"waiting": 1, "running": 2, "delayed": 3, "failed": 4}
+    assert (values(view)["queue_oldest_job_seconds", *GROUP, "mail"], values(view)["queues_omitted", *GROUP]) == (5, 0)
     returned = {f"twisted_kv_{name[0]}" for name in values(view, guard=FakeRefusals())}
     assert returned | {name for name, _ in of_hosts()} == METRICS.keys()
 

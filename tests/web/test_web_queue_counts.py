@@ -7,11 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.client.test_queue_partitions import hold_as_older_worker
 from twisted_kv import Enqueue
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.web import queue_counts
-from twisted_kv.web.metric_values import _of_queues
 from twisted_kv.web.queue_counts import QueueCounts
 
 
@@ -35,10 +33,10 @@ def test_only_the_leader_reports_a_queue(cluster: SimulatedCluster) -> None:
     cluster.run(clerk.put_many(dict.fromkeys(map(str, range(20)), "")))
     cluster.run(clerk.transact(then=[Enqueue("mail", "1"), Enqueue("mail", "2"), Enqueue("mail", "3", delay=5000)]))
     leader, follower, _ = members(cluster)
-    *jobs, (_, _, age), omitted = _of_queues(QueueCounts(leader))
-    numbers = {"waiting": 2, "running": 0, "delayed": 1, "failed": 0}
-    assert jobs == [("queue_jobs", ("mail", state), number) for state, number in numbers.items()]
-    assert isinstance(age, float) and 1000 <= age < 2000 and omitted == ("queues_omitted", (), False)
+    counts = QueueCounts(leader)
+    ((name, mail),) = counts.read().items()
+    assert (name, mail.waiting, mail.running, mail.delayed, mail.failed) == ("mail", 2, 0, 1, 0)
+    assert 1000 <= mail.oldest_seconds < 2000 and not counts.has_more
     assert sum(copy.contents.keys._order is not None for copy in leader.machine.served_copies) == 1
     assert QueueCounts(follower).read() == {}
 
@@ -46,13 +44,10 @@ def test_only_the_leader_reports_a_queue(cluster: SimulatedCluster) -> None:
 @pytest.mark.slow
 def test_partitions_count_as_one_queue(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_counts, "QUEUES_MAX", 1)
-    hold_as_older_worker(cluster)
     counts, queue = QueueCounts(members(cluster)[0]), cluster.clerk().queue("q", partitions=8)
-    assert [*counts.read()] == ["q"] and not counts.older_workers
     for _ in range(8):
         cluster.run(queue.put("job"))
     assert {name: each.waiting for name, each in counts.read().items()} == {"q": 8} and not counts.has_more
-    assert ("queue_older_workers", ("q",), 1) in _of_queues(counts)
 
 
 def test_long_counting_goes_on_in_the_background(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,8 +19,8 @@ from twisted.python.failure import Failure
 from twisted_kv.common.scheduling.tasks import Occurrence
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.stats import Histogram
-from twisted_kv.web.metric_definitions import METRICS
-from twisted_kv.web.metric_values import Sample
+from twisted_kv.web.all_metrics import METRICS
+from twisted_kv.web.metric_types import Sample
 from twisted_kv.web.process_metrics import ProcessMetrics
 
 try:

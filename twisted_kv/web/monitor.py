@@ -6,8 +6,9 @@ from typing import Any
 
 from twisted.internet.interfaces import IReactorTime
 
+from twisted_kv.web.all_metrics import samples_of
 from twisted_kv.web.health import Check, run_checks
-from twisted_kv.web.metric_values import Sample, samples_of
+from twisted_kv.web.metric_types import Sample
 from twisted_kv.web.peer_probes import Probes
 from twisted_kv.web.server_view import MemberView, ServerView
 

@@ -5,7 +5,6 @@ to wait or takes longer than one slice of work, the metrics show the last comple
 """
 
 import time
-from itertools import starmap
 from typing import Final
 
 from twisted_kv.replica.member import Member
@@ -16,7 +15,6 @@ from twisted_kv.state_machine.keys.job_partitions import (
     LAYOUT_KEY,
     parse_layout,
     partition_prefix,
-    ranges_of_older_workers,
     split_partition_name,
 )
 from twisted_kv.state_machine.keys.jobs import queue_of, range_of_kind
@@ -25,7 +23,7 @@ from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.slices import SLICE_WORK, STEP_WORK, Work
 
 QUEUES_MAX: Final = 100
-"""The maximum number of queues reported per group. Each queue has five or six series."""
+"""The maximum number of queues reported per group. Each queue has five series."""
 
 
 class QueueCounts:
@@ -33,13 +31,10 @@ class QueueCounts:
 
     Attributes:
         has_more: whether the last result leaves out some queues.
-        older_workers: for each partitioned queue whose partition 0 is in this group, a lower bound on the workers that
-            do not support partitions.
     """
 
     def __init__(self, member: Member) -> None:
         self.has_more = False
-        self.older_workers: dict[str, int] = {}
         self._member = member
         self._found: dict[str, list[tuple[dict[str, int], str]]] = {}
         self._counting: Work[None] | None = None
@@ -48,7 +43,7 @@ class QueueCounts:
         """Return the counts of this group's partitions by queue name, or nothing unless this member is the leader."""
         machine, replica = self._member.machine, self._member.replica
         if not isinstance(machine, GroupMachine) or replica is None or not replica.is_leader:
-            self._found, self.older_workers, self.has_more = {}, {}, False
+            self._found, self.has_more = {}, False
         elif self._counting is None:
             self._counting = self._count(machine)
             replica.between_jobs().addCallback(self._continue)
@@ -67,7 +62,6 @@ class QueueCounts:
 
     def _count(self, machine: GroupMachine) -> Work[None]:
         found: dict[str, list[tuple[dict[str, int], str]]] = {}
-        older_workers: dict[str, int] = {}
         copies = {copy.shard: copy for copy in machine.served_copies}
         shards = len(machine.configuration.shards)
         for shard in sorted(copies):
@@ -86,12 +80,9 @@ class QueueCounts:
                             order = yield from _sorted_keys(copy.contents.keys)
                             counted = {kind: order.count(*range_of_kind(prefix, kind)) for kind in COUNTED_KINDS}
                             parts.append((counted, next(order.range(*range_by_time(prefix)), "")))
-                            if size > 1 and not partition:
-                                older_workers[queue] = max(starmap(order.count, ranges_of_older_workers(prefix)))
                         yield 3 * STEP_WORK
                 yield STEP_WORK
         self._found, self.has_more = dict([*found.items()][:QUEUES_MAX]), len(found) > QUEUES_MAX
-        self.older_workers = {queue: count for queue, count in older_workers.items() if queue in self._found}
 
 
 def _sorted_keys(keys: KeyTable) -> Work[KeyOrder]:
