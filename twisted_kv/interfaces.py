@@ -8,6 +8,8 @@ from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol
 
+from twisted_kv.state_machine.status import MachineStatus
+
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
@@ -193,7 +195,7 @@ class IStateMachine(Protocol):
     def level(self) -> int:
         """The feature level of the group (state_machine/feature_level)."""
 
-    def status(self) -> Mapping[str, Any]:
+    def status(self) -> MachineStatus:
         """Return statistics for display: keys, bytes, shards and migrations."""
 
 

@@ -84,7 +84,7 @@ async def run_task(reactor: Any, task: IdleGroups) -> str:
         await administrator.join(
             {gid: [f"tcp:127.0.0.1:{port}"] for gid, port in enumerate(ports, 1)}, timeout=TIMEOUT_SECONDS
         )
-        while not all(member.status()["configuration"] for member in members):
+        while not all(member.status().configuration for member in members):
             await deferLater(reactor, POLL_SECONDS)
         await deferLater(reactor, SETTLED_SECONDS)
         calls.clear()

@@ -11,11 +11,12 @@ from tests.cli.fake_command_line import CommandLine
 from twisted_kv.cli.commands import groups
 from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.errors import CommandRefused, NotAuthorized, Overloaded
 from twisted_kv.operations.admin import group_changes, lost_groups
 from twisted_kv.operations.cluster_status import collector
 from twisted_kv.operations.cluster_status.availability import find_outages
-from twisted_kv.operations.cluster_status.report import ClusterReport, ConfigurationStatus, MemberStatus, from_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport, ConfigurationStatus, MemberStatus
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.transport.protocol import GroupLoad, Iam
 

@@ -8,9 +8,10 @@ import pytest
 
 from tests.cli.fake_command_line import CommandLine
 from tests.support.real_processes import COMMAND, RealServers, run_kv
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.errors import NotAuthorized, Unavailable
 from twisted_kv.operations.cluster_status import collector
-from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 
 

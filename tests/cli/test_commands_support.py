@@ -10,10 +10,11 @@ import pytest
 from twisted.internet.defer import Deferred, succeed
 
 from tests.cli.fake_command_line import CommandLine
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.errors import BadRequest, Unavailable
 from twisted_kv.operations.admin.debug_bundle import CONFIGURATIONS_MAX
 from twisted_kv.operations.cluster_status import collector
-from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport
 from twisted_kv.operations.hosts.host_admin import HostAdmin
 from twisted_kv.state_machine.configuration import Configuration
 

@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 
 from twisted_kv.cli import render
-from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.common.status_fields import from_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 
 CONFIGURATION = Configuration(num=3, shards=(100, 100, 0, 100), members=(GroupEntry(100, 1, ("tcp:a:1", "tcp:b:1")),))

@@ -102,7 +102,7 @@ def test_a_key_that_a_committed_transaction_has_yet_to_create_is_deleted(cluster
     writing = cluster.start(clerk.transact(then=[Put(key, "") for key in keys]))
 
     def stored() -> list[int]:
-        return [inner.machine(name).status()["keys"] for name in leaders]
+        return [inner.machine(name).status().keys for name in leaders]
 
     assert cluster._pass_until(lambda: sum(stored()) == 1, 5)
     cluster.partition(*[[name] for name in leaders])

@@ -146,7 +146,7 @@ def _check_member(
         if (member.replica is not None) != formed:
             return f"a member started on it {'has' if member.replica else 'has not'} formed its group; stored: {formed}"
         status = member.status()
-        if formed and (status["term"], status["applied"]) != (log.term, data.at):
+        if formed and (status.term, status.applied) != (log.term, data.at):
             return f"a member started on it is at {status}, its files at term {log.term} and index {data.at}"
         return ""
     last = max([data.at, *(entry[0] for entry in log.entries)])

@@ -98,7 +98,7 @@ class CommandLine(Target):
     @property
     def exhausted(self) -> bool:
         [controller] = [each for each in self.servers.members(7000) if each.parts.kind == "controller"]
-        return controller.machine.status()["configurations"] > 1 if self._served else False
+        return controller.machine.status().configurations > 1 if self._served else False
 
     def close(self) -> None:
         self.servers.close()

@@ -109,7 +109,7 @@ class Port(Target):
     def exhausted(self) -> bool:
         """Whether a granted change moved shards away, or terms are so high that no member follows."""
         controller = self.servers.members(CONTROLLER_PORT)[0]
-        if controller.machine.status()["configurations"] > 1:
+        if controller.machine.status().configurations > 1:
             return True
         return any(
             fingerprint.term > TERMS_MAX for port in GROUP_PORTS for fingerprint in self.servers.fingerprints(port)

@@ -108,7 +108,7 @@ def test_a_founder_that_is_wiped_founds_no_second_group(make_group):
     group.network.deaf.clear()
     group.advance(6)
     assert {member.identity for member in group.members.values()} == {first}
-    assert all(member.status()["voter"] for member in group.members.values())
+    assert all(member.status().voter for member in group.members.values())
 
 
 @pytest.mark.parametrize("has_late_handshake", [False, True])
@@ -158,11 +158,11 @@ def test_a_wiped_member_has_no_vote_before_the_leader_gives_it_one(make_group, e
     group.stop(3)
     wipe(group, 1)
     group.advance(5)
-    assert group.members[1].status()["role"] == "forming" and not group.members[2].replica.is_leader
+    assert group.members[1].status().role == "forming" and not group.members[2].replica.is_leader
     assert "node 2: has a group with another directory of node 1" in reports(events)[0]
     group.start(3)
     group.advance(5)
-    assert group.members[1].status()["voter"] and len(group.digests()) == 1
+    assert group.members[1].status().voter and len(group.digests()) == 1
 
 
 def test_a_server_whose_number_was_removed_stops(make_group):

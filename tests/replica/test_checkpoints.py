@@ -17,6 +17,7 @@ from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.log.checkpoints import Checkpoints, merge, slices
 from twisted_kv.replica.log.retention import LogRetention
 from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.state_machine.large_dict import LargeDict
 from twisted_kv.state_machine.rows import BATCH_ROWS, ChangedRows, Changes, EncodedRows
 from twisted_kv.storage.directory import open_directory
@@ -327,15 +328,10 @@ def test_status_of_the_last_checkpoint(env):
     """Only changed rows are counted."""
     env.apply(1, **{f"k{number}": "x" for number in range(3 * BATCH_ROWS)})
     env.turns()
-    assert env.checkpoints.status()["checkpoint_rows"] == 3 * BATCH_ROWS
+    assert env.checkpoints.status().checkpoint_rows == 3 * BATCH_ROWS
     env.apply(2, k1="y", k2="y")
     env.turns()
-    assert env.checkpoints.status() == {
-        "checkpoints": 2,
-        "checkpoint_rows": 2,
-        "checkpoint_ms": 0.0,
-        "fetched_bytes": 0,
-    }
+    assert env.checkpoints.status() == ReplicaStatus(checkpoints=2, checkpoint_rows=2)
     assert sum(env.counts.checkpoints.counts) == 2
     assert env.counts.checkpoint_rows == 3 * BATCH_ROWS + 2
 

@@ -162,4 +162,4 @@ def test_status_says_why_a_group_serves_nothing(mine, is_recovered, is_confirmed
     env.machine.recoveries = Recoveries(identity="me" * is_recovered)
     if not is_confirmed:
         env.restart()
-    assert env.group.status(0.0) == shown
+    assert env.group.status(0.0).set_fields() == shown

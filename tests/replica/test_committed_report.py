@@ -59,7 +59,7 @@ def read(answer: Any, restored: Restored = LOG, peers: Any = None) -> Position |
     found: list[Position | None] = []
     check = ReportCheck(parts, record, handshakes, restored)
     ensureDeferred(check.run()).addCallback(found.append)
-    assert check.status() == ({} if found else {"unchecked": True})
+    assert check.is_waiting is (not found)
     check.stop()
     parts.clock.advance(1.0)
     return found[0]

@@ -72,11 +72,11 @@ def test_a_configuration_that_contradicts_an_earlier_one_is_shown():
     env = Env([NextConfiguration(1)], **{CTL_NEXT: ConfigurationAnswer("C", configuration(), "me")})
     env.replica.submit = lambda command: succeed(ErrorOutcome("BadRequest", "this configuration contradicts"))
     env.reconciler.poke()
-    assert env.group.status(0.0) == {"contradicted": True}
+    assert env.group.status(0.0).set_fields() == {"contradicted": True}
     env.replica.submit = lambda command: succeed(Done(True))
     env.clock.advance(PAUSE_SECONDS)
     env.reconciler.poke()
-    assert env.group.status(0.0) == {}
+    assert env.group.status(0.0).set_fields() == {}
 
 
 @pytest.mark.parametrize("newest", [1, 2])
@@ -92,11 +92,11 @@ def test_no_configuration_is_applied_after_one_that_the_controllers_have_lost(ne
     env.machine.applied = AppliedConfiguration("C", True, applied)
     env.reconciler.start()
     env.clock.pump([PAUSE_SECONDS] * 4)
-    assert env.logged() == [] and env.group.status(env.clock.seconds()) == {"contradicted": True}
+    assert env.logged() == [] and env.group.status(env.clock.seconds()).set_fields() == {"contradicted": True}
     assert len(logged_lines) == 1
     history[1] = msgspec.structs.replace(history[1], shards=(7,))  # other endpoints do no harm
     env.clock.pump([PAUSE_SECONDS] * 4)
-    assert env.group.status(env.clock.seconds()) == {} and bool(env.logged()) is (newest == 2)
+    assert env.group.status(env.clock.seconds()).set_fields() == {} and bool(env.logged()) is (newest == 2)
 
 
 USERS = Users(4, (User("bob"),))

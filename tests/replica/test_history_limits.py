@@ -95,4 +95,4 @@ def test_a_server_limits_the_history_within_one_command():
     ]
     for index, command in enumerate(commands, 1):
         machine.apply(index, GROUP_COMMANDS.encode(command))
-    assert LIMIT / 2 < machine.status()["history_bytes"] < ALL_MAX
+    assert LIMIT / 2 < machine.status().history_bytes < ALL_MAX

@@ -77,7 +77,7 @@ def test_a_group_with_two_releases_waits_for_the_last_member(make_group, monkeyp
     group.start(2)
     group.advance(5)
     assert {machine.level for machine in group.machines.values()} == {1}
-    assert group.members[1].status()["level"] == 1
+    assert group.members[1].status().level == 1
 
 
 def test_stop_while_a_command_is_in_flight():

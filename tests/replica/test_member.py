@@ -32,7 +32,7 @@ def test_three_members_elect_a_leader_and_replicate(make_group):
 def test_a_single_member_leads(make_group):
     group = make_group(size=1)
     group.initialize(2)
-    assert group.members[1].status()["role"] == "leader"
+    assert group.members[1].status().role == "leader"
 
 
 def test_all_members_report_the_same_identity(make_group):
@@ -65,10 +65,10 @@ def test_a_member_reads_its_rows_over_several_turns(make_group):
         write_rows(checkpoint, [Row(0, 1, "key", f"{number:04}", "2 2 1\n" + "v" * 1000) for number in range(2500)])
         checkpoint.commit(1, 1)
     group.start(1)
-    seen = [group.members[1].status()["keys"]]
+    seen = [group.members[1].status().keys]
     while seen[-1] < 2500:
         one_iteration(group.clock)
-        seen.append(group.members[1].status()["keys"])
+        seen.append(group.members[1].status().keys)
     assert max(after - before for before, after in pairwise([0, *seen])) < 400
     group.stop(1)
     checkpoints = []
@@ -110,8 +110,8 @@ def test_the_members_write_checkpoints_at_different_times(make_group):
     while len(first) < 3:
         group.put(1)
         for node, member in group.members.items():
-            if member.status()["checkpoints"]:
-                first.setdefault(node, member.status()["applied"])
+            if member.status().checkpoints:
+                first.setdefault(node, member.status().applied)
     assert max(first.values()) - min(first.values()) > 5
 
 

@@ -158,7 +158,7 @@ def test_a_server_without_its_directory_finds_the_present_members(changing):
     group.start(wiped)
     group.advance(5)
     assert changing.epochs() == {wiped: 6, 4: 6, 5: 6}
-    assert group.members[wiped].status()["voter"]
+    assert group.members[wiped].status().voter
     assert len(group.digests()) == 1 and group.failures == []
 
 
@@ -175,7 +175,7 @@ def test_a_server_that_cannot_save_a_later_epoch_stops(changing):
     group.network.cut.clear()
     group.advance(5)
     assert [failure.type for failure in group.failures] == [OSError]
-    assert group.members[cut_off].status()["role"] == "stopped"
+    assert group.members[cut_off].status().role == "stopped"
 
 
 @pytest.mark.pure
@@ -228,7 +228,7 @@ def test_a_learner_that_loses_its_directory_keeps_its_place(changing):
     group.stop(4)
     group.start(4, path=group.path / "empty", joins=True)
     group.advance(3)
-    assert group.members[4].status()["role"] == "copy" and len(group.digests()) == 1
+    assert group.members[4].status().role == "copy" and len(group.digests()) == 1
     assert changing.change(changing.admin.add(4, "e4")).incarnations[4] == group.members[4].record.incarnation
 
 
@@ -238,7 +238,7 @@ def test_a_lost_directory_that_turns_up_stops(changing):
     group.stop(lost)
     group.start(lost, path=group.path / "empty")
     group.advance(4)
-    assert group.members[lost].status()["voter"]
+    assert group.members[lost].status().voter
     group.stop(lost)
     group.start(lost)
     group.advance(2)
@@ -306,12 +306,10 @@ def test_a_new_directory_votes_only_when_it_has_the_data(changing):
     handlers = group.network.handlers[f"e{lost}"]
     group.network.handlers[f"e{lost}"] = {**handlers, PEER_STEP: lambda body: None}
     group.advance(4)
-    assert (
-        group.members[lost].status()["role"] == "copy" and lost not in group.members[lost].record.members.incarnations
-    )
+    assert group.members[lost].status().role == "copy" and lost not in group.members[lost].record.members.incarnations
     group.network.handlers[f"e{lost}"] = handlers
     group.advance(3)
-    assert group.members[lost].status()["voter"] and len(group.digests()) == 1
+    assert group.members[lost].status().voter and len(group.digests()) == 1
 
 
 def test_a_learner_that_is_down_never_counts_as_answering(changing):
@@ -322,7 +320,7 @@ def test_a_learner_that_is_down_never_counts_as_answering(changing):
     group.stop(4)
     for _ in range(20):
         group.advance(0.1)
-        assert [learner["answers"] for learner in group.members[group.leader()].status()["learners"]] == [False]
+        assert [learner.answers for learner in group.members[group.leader()].status().learners] == [False]
 
 
 def test_the_old_machine_of_a_moved_server_stops(changing):

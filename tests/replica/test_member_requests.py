@@ -125,7 +125,7 @@ def test_requests_for_other_groups_are_refused(changing):
     answers = []
     member.handlers[ADM_MEMBERS](CHANGE_MEMBERS.encode(ChangeMember(GID + 1, "show"))).addBoth(answers.append)
     changing.group.advance(0.1)
-    assert ANSWERS.decode(answers[0]) == WrongServer(member.status()["node"], GID, GID + 1)
+    assert ANSWERS.decode(answers[0]) == WrongServer(member.status().node, GID, GID + 1)
 
 
 def test_the_leader_of_another_group_with_the_same_gid_is_not_asked(changing):
@@ -258,15 +258,15 @@ def test_a_member_that_lacks_a_few_entries_for_seconds_is_no_copy(changing):
     group.advance(2)
     delayed = [delay_entries(group, node) for node in (slow, 4)]
     group.put(1)
-    assert "lagging" not in leader.status(), "a busy follower is always a little behind"
+    assert not leader.status().lagging, "a busy follower is always a little behind"
     group.put(5)
-    assert leader.status()["lagging"] == [slow] and leader.status()["learners"][0]["late"]
-    assert group.members[slow].status()["late"] and "late" not in group.members[other].status()
+    assert leader.status().lagging == [slow] and leader.status().learners[0].late
+    assert group.members[slow].status().late and not group.members[other].status().late
     assert "entries behind" in request("promote", 4).text
     assert f"could not serve without node {other}" in request("remove", other).text
     for deliver in delayed:
         deliver()
-    assert "lagging" not in leader.status() and isinstance(request("promote", 4), Done)
+    assert not leader.status().lagging and isinstance(request("promote", 4), Done)
 
 
 def test_a_leader_reports_a_member_that_has_its_entries_and_has_not_applied_them(changing):

@@ -59,7 +59,7 @@ def test_an_older_copy_of_a_directory_stops_the_member_for_good(make_group, cons
     restore_older_copy(group, node, 5)
     group.start(node)
     group.advance(1)
-    assert group.members[node].status()["role"] == "stopped"
+    assert group.members[node].status().role == "stopped"
     assert [failure.type for failure in group.failures] == [StartRefused]
     assert "older copy" in group.failures[0].value.text
     del group.members[node]
@@ -75,7 +75,7 @@ def test_a_member_stops_for_good_also_if_its_disk_is_broken(make_group):
     member.parts.log_disk.run = lambda work: fail(OSError("I/O error"))
     member._running.on_directory_outdated(7)
     assert [failure.type for failure in group.failures] == [StartRefused]
-    assert member.status()["role"] == "stopped"
+    assert member.status().role == "stopped"
 
 
 @pytest.mark.slow
@@ -102,7 +102,7 @@ def test_a_non_voter_continues_from_an_older_copy_of_its_directory(make_group):
     group.start(node, joins=True)
     changing.change(changing.admin.add_learner(node, "e4"))
     group.advance(3)
-    assert group.members[node].status()["role"] == "copy"
+    assert group.members[node].status().role == "copy"
     restore_older_copy(group, node, 5)
     sent = []
     group.start(node)
@@ -188,13 +188,13 @@ def test_status_contains_the_number_of_missing_entries(make_group, consensus):
     delay_snapshots(group, 4.0)
     group.start(node)
     group.advance(2)
-    assert group.members[node].status()["behind"] is None, "unknown while it fetches a snapshot"
+    assert group.members[node].status().behind is None, "unknown while it fetches a snapshot"
     group.advance(30)
-    assert group.members[node].status()["behind"] == 0
+    assert group.members[node].status().behind == 0
     group.network.cut.add(group.peers[node])
     group.put(5)
     group.network.cut.clear()
-    assert group.members[group.leader()].status()["behind"] == 0
+    assert group.members[group.leader()].status().behind == 0
 
 
 def test_missing_entries_are_counted_from_the_next_heartbeat():

@@ -67,7 +67,7 @@ def test_a_shard_that_was_found_again_is_not_given_up():
     for state in ("gone", "wait", "gone"):
         env.client.answers[SHARD_PULL] = PullAnswer(state, identity="nine")
         env.clock.pump([0.5] * round(1.5 * LOST_SHARD_SECONDS))
-        assert env.group.status(env.clock.seconds()).get("gone") == ([3] if state == "gone" else None)
+        assert env.group.status(env.clock.seconds()).gone == ([3] if state == "gone" else [])
     assert env.logged() == []
 
 
@@ -78,7 +78,7 @@ def test_a_shard_is_not_given_up_if_another_group_with_the_gid_lacks_it():
     env.machine.older = 0
     env.reconciler.start()
     env.clock.pump([0.5] * round(4 * LOST_SHARD_SECONDS))
-    assert env.logged() == [] and env.group.status(env.clock.seconds())["gone"] == [3]
+    assert env.logged() == [] and env.group.status(env.clock.seconds()).gone == [3]
 
 
 def test_a_shard_that_was_given_up_has_new_sessions():

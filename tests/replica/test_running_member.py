@@ -23,7 +23,7 @@ def test_the_consistency_check_follows_its_member(make_group):
     assert group.tasks[follower].calls[-1] == "follows"
     group.members[follower].on_failed(Failure(StartRefused("it differs")))
     group.advance(1)
-    assert group.members[follower].status()["role"] == "stopped"
+    assert group.members[follower].status().role == "stopped"
     assert [failure.value.text for failure in group.failures] == ["it differs"]
     assert "stop" in group.tasks[follower].calls
     assert "stop" not in group.tasks[leader].calls
@@ -66,7 +66,7 @@ def test_the_status_of_a_leader_says_that_it_reaches_no_controller():
 
         def cut_off_after(seconds):
             cluster.pass_time(seconds)
-            return [name for name in inner.groups[100] if inner.running(name).member.status().get("cut_off")]
+            return [name for name in inner.groups[100] if inner.running(name).member.status().cut_off]
 
         assert cut_off_after(30) == []
         cluster.kill("ctl-1")
@@ -92,7 +92,7 @@ def test_without_the_controllers_a_group_survives_restarts_one_by_one_but_not_of
         cluster.restart(*inner.groups[100])
         with pytest.raises(Unavailable):
             cluster.run(clerk.get("key", timeout=30))
-        assert all(inner.running(name).member.status()["unchecked"] for name in inner.groups[100])
+        assert all(inner.running(name).member.status().unchecked for name in inner.groups[100])
         cluster.restart("ctl-1")
         assert cluster.run(clerk.get("key")) == "value"
 

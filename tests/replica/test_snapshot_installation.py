@@ -205,7 +205,7 @@ def test_a_chunk_is_requested_while_the_previous_one_is_written(env):
     disk.finish()  # the transaction is open
     seen = []
     while peer.requests < 5:
-        seen.append((peer.requests, len(disk.waiting), checkpoints.status()["fetched_bytes"] > 0))
+        seen.append((peer.requests, len(disk.waiting), checkpoints.status().fetched_bytes > 0))
         disk.finish()
     assert seen == [(3, 1, True), (4, 1, True)]
     assert env.events == []

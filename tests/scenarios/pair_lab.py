@@ -12,6 +12,7 @@ from tests.scenarios.kv_lab import GID, KvLab
 from tests.scenarios.lab_cluster import TIMEOUT_SECONDS
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.operations.admin.member_admin import MemberAdmin
+from twisted_kv.operations.cluster_status.member_status import server_status, to_wire
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.world.world import World
 
@@ -63,7 +64,7 @@ class PairLab(KvLab):
         return self.cluster.replica(self.server(node)).members.epoch
 
     def status(self, node: int) -> dict[str, Any]:
-        return self.cluster._running[self.server(node)].member.status()
+        return to_wire(server_status(self.cluster._running[self.server(node)].member))
 
     async def until(self, condition: Callable[[], Any], seconds: float) -> None:
         deadline = self.clock.seconds() + seconds

@@ -14,9 +14,9 @@ from twisted_kv.interfaces import NotSent
 from twisted_kv.operations.admin.lost_groups import find_loss, overflow_warning
 from twisted_kv.operations.admin.restore import announce_revision, raise_revisions
 from twisted_kv.operations.cluster_status.collector import StatusCollector
-from twisted_kv.operations.cluster_status.member_status import controller_status
+from twisted_kv.operations.cluster_status.member_status import controller_status, server_status, to_wire
 from twisted_kv.operations.cluster_status.problems import warning_lines
-from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport, ConfigurationStatus, MemberStatus
 from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.state_machine.controller.moves import Moves
@@ -177,7 +177,7 @@ def status_lines(store):
         for name, endpoint in zip(names, cluster.endpoints(gid), strict=True):
             if name in cluster.alive:
                 member = cluster.running(name).member
-                statuses[endpoint] = member.status() if gid else controller_status(member)
+                statuses[endpoint] = to_wire(server_status(member) if gid else controller_status(member))
     network = SimpleNamespace(ask=lambda at, *_, **__: succeed(statuses[at]) if at in statuses else fail(NotSent()))
     return warning_lines(store.run(StatusCollector(network, cluster.endpoints(0)).collect()))
 
@@ -210,8 +210,8 @@ def test_a_retired_source_is_not_awaited(store):
     store.cluster.lose_group(LOST)
 
     async def collect(_):
-        groups = {HEALTHY: [dict(store.machine(HEALTHY).status())]}
-        return from_plain(ClusterReport, {"controller": [], "groups": groups, "config": {}, "unreachable": []})
+        groups = {HEALTHY: [MemberStatus.combined(store.machine(HEALTHY).status())]}
+        return ClusterReport(controller=[], groups=groups, config=ConfigurationStatus(), unreachable=[])
 
     with patch.object(StatusCollector, "collect", collect):
         loss = store.run(find_loss(store.admin, None, ["controller"], LOST, 10))

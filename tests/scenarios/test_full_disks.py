@@ -10,9 +10,10 @@ from twisted_kv import BadRequest, GroupFull
 from twisted_kv.common.constants import MIB
 from twisted_kv.common.memory.disk_space import DiskReading
 from twisted_kv.common.scheduling.waiting import gather
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.operations.cluster_status.memory import fill_warning
 from twisted_kv.operations.cluster_status.read_check import find_failed_reads
-from twisted_kv.operations.cluster_status.report import MemberStatus, from_plain
+from twisted_kv.operations.cluster_status.report import MemberStatus
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.storage.sqlite_file import page_bytes_of
 

@@ -94,7 +94,7 @@ def test_sizes_and_status_are_available_while_a_shard_is_held(store):
     store.begin_deletion()
     machine = store.machine
     assert machine.shard_table.forbidden == {HELD}
-    assert machine.status()["keys"] == store.keys_left() + 1 == sum(each.keys for each in machine.loads())
+    assert machine.status().keys == store.keys_left() + 1 == sum(each.keys for each in machine.loads())
     assert len(machine.shards_status()) == len(machine.unchanged_keys()) == SHARDS
     assert machine.memory_need() > machine.index_need() and machine.highest_revision() > 0
     assert HELD in machine.session_uses() and machine.next_deadline() is None

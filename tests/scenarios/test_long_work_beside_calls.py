@@ -133,8 +133,8 @@ def test_keys_of_many_shards_expire_a_few_shards_at_a_time(store):
     store.run(store.large.put_many({f"brief{number}": "" for number in range(100)}, ttl=5, timeout=30))
     counts = [len(NAMES) + 101]
     while counts[-1] > len(NAMES) + 1:
-        store.wait_until(lambda: store.machine.status()["keys"] != counts[-1])
-        counts.append(store.machine.status()["keys"])
+        store.wait_until(lambda: store.machine.status().keys != counts[-1])
+        counts.append(store.machine.status().keys)
     assert max(before - after for before, after in pairwise(counts)) <= extents.LONG_KEYS
 
 

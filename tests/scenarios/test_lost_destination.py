@@ -13,7 +13,7 @@ from twisted_kv.client.controller_clerk import abandon_group
 from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.lost_groups import find_loss
 from twisted_kv.operations.cluster_status.collector import StatusCollector
-from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport, ConfigurationStatus, MemberStatus
 from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks import group_tasks
 from twisted_kv.replica.tasks.freeze_barrier import STALLED_SECONDS
@@ -79,8 +79,10 @@ class Store:
 
         async def collect(_):
             alive = {each: [*{*self.cluster.groups[each]} & {*inner.alive}] for each in (SOURCE, THIRD, DESTINATION)}
-            groups = {each: [dict(inner.machine(name).status()) for name in alive[each]] for each in alive}
-            return from_plain(ClusterReport, {"controller": [], "groups": groups, "config": {}, "unreachable": []})
+            groups = {
+                each: [MemberStatus.combined(inner.machine(name).status()) for name in alive[each]] for each in alive
+            }
+            return ClusterReport(controller=[], groups=groups, config=ConfigurationStatus(), unreachable=[])
 
         with patch.object(StatusCollector, "collect", collect):
             return self.cluster.run(ensureDeferred(find_loss(self.admin, None, ["controller"], gid, 10)))
@@ -226,7 +228,7 @@ def test_a_new_group_that_dies_during_the_copy_of_many_shards_has_none_of_them(s
         cluster.settle()
         cluster.pass_time(5)  # until all have the feature level
         cluster.run(admin.join({THIRD: cluster.endpoints[THIRD]}))
-        assert cluster._pass_until(lambda: inner.machine(cluster.leader(THIRD)).status()["keys"] > share * 320, 30)
+        assert cluster._pass_until(lambda: inner.machine(cluster.leader(THIRD)).status().keys > share * 320, 30)
         cluster.kill(*cluster.groups[THIRD])
         assert cluster.run(clerk.get_many(values)) == values
         cluster.run(admin.leave([THIRD]))
@@ -245,7 +247,7 @@ def test_the_shards_of_a_source_that_has_left_do_not_wait_for_a_large_one(order)
         for step in steps if order == "drain" else reversed(steps):
             cluster.run(step())
         assert cluster._pass_until(lambda: len(inner.machine(cluster.leader(THIRD)).serving) >= SHARDS - 1, 30)
-        assert inner.machine(cluster.leader(THIRD)).status()["keys"] < 30
+        assert inner.machine(cluster.leader(THIRD)).status().keys < 30
 
 
 def test_a_dead_source_delays_the_shards_of_another_one_only_briefly():

@@ -188,7 +188,7 @@ def test_a_move_continues_under_every_new_leader(make_harness: Any) -> None:
             harness.start(leader)
     assert killed >= 4, "the move ended too early"
     assert harness.cluster.settle()
-    assert {gid: harness.cluster.machine(harness.leader(gid)).status()["shards"] for gid in (100, 101)} == {
+    assert {gid: harness.cluster.machine(harness.leader(gid)).status().shards for gid in (100, 101)} == {
         100: 5,
         101: 5,
     }

@@ -159,10 +159,10 @@ def test_a_change_of_the_limit_applies_to_waiting_calls(shared: Shared) -> None:
         flood = shared.flood(500)
         shared.cluster.pass_time(2)
         assert not flood.called
-        assert shared.members()[0].status()["throttled"] == {"shop": 1}
+        assert shared.members()[0].status().throttled == {"shop": 1}
         shared.set_rate(rate)
         assert shared.seconds(lambda flood=flood: flood) < 2 and shared.run(shared.api.count("{tag}/flood")) == 500
-    assert "throttled" not in shared.members()[0].status()
+    assert not shared.members()[0].status().throttled
 
 
 def test_a_scan_continues_at_a_rate_far_below_its_page_size(shared: Shared) -> None:

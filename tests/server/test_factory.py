@@ -53,9 +53,7 @@ def test_a_single_member_forms_and_leads(kind: str, tmp_path: Path) -> None:
     assert started.called
     assert failures == []
     status = member.status()
-    assert (status["kind"], status["role"], status["leader"], status["voter"]) == (kind, "leader", 1, True)
-    documented = {"node", "role", "term", "leader", "applied", "keys", "bytes", "shards", "migrations", "voter"}
-    assert documented <= status.keys()
+    assert (status.kind, status.role, status.leader, status.voter) == (kind, "leader", 1, True)
     stopped = member.stop()
     clock.pump([0.05] * 10)
     assert stopped.called

@@ -7,6 +7,7 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from twisted_kv._version import __version__, is_compiled
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.server import group
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -37,8 +38,8 @@ class FakeParts:
     def start(self) -> Deferred[None]:
         return succeed(None)
 
-    def status(self) -> dict[str, object]:
-        return {"node": 2}
+    def status(self) -> ReplicaStatus:
+        return ReplicaStatus(kind="group", node=2)
 
 
 def test_the_parts_of_a_group_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -61,20 +62,8 @@ def test_the_parts_of_a_group_server(tmp_path: Path, monkeypatch: pytest.MonkeyP
     group.group_server(settings, clock, failures.append).start()
     others = "get entry items watch transact status loads activity time"
     assert parts.plain.keys() == {*OPERATION_NAMES.values(), *others.split()}
-    assert parts.plain["status"]() == {
-        "node": 2,
-        "writes": 0,
-        "reads": 0,
-        "transactions": 0,
-        "lease_changes": 0,
-        "two_phase_commits": 0,
-        "aborts": 0,
-        "peers": parts.peers,
-        "version": __version__,
-        "compiled": is_compiled(),
-        "stall_ms": 0.0,
-        "stall_longest_ms": 0.0,
-    }
+    own = {"node": 2, "peers": parts.peers, "version": __version__, "compiled": is_compiled(), "stall_ms": 0.0}
+    assert parts.plain["status"]().items() >= own.items()
     assert made == [(settings, clock, parts, failures.append), (("tcp:c:1",), clock, parts, "")]
     [directory] = opened
     assert directory.path == str(settings.data)

@@ -6,6 +6,7 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from twisted_kv.errors import StartRefused
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.server.server import ListeningServer, ServerParts, close_in_order, describe_member
 from twisted_kv.state_machine.users import Users
 
@@ -115,8 +116,8 @@ class Member:
     def transfer_leadership(self) -> Deferred[None]:
         return self.env.record(f"{self.name} transferred leadership")
 
-    def status(self) -> dict[str, Any]:
-        return {"kind": self.name, "gid": 0, "node": 1, "role": "leader", "term": 2, "leader": 1}
+    def status(self) -> ReplicaStatus:
+        return ReplicaStatus(kind=self.name, gid=0, node=1, role="leader", term=2, leader=1)
 
     def stop(self) -> Deferred[None]:
         return self.env.record(f"{self.name} stopped")
@@ -269,7 +270,7 @@ def test_steps_of_a_stop_run_one_after_the_other() -> None:
     ],
 )
 def test_the_state_of_a_member_as_text(status: dict[str, Any], words: str) -> None:
-    assert describe_member({"kind": "group", "gid": 7, "node": 2, **status}) == f"group 7 node 2: {words}"
+    assert describe_member(ReplicaStatus(kind="group", gid=7, node=2, **status)) == f"group 7 node 2: {words}"
 
 
 def test_every_member_is_described() -> None:

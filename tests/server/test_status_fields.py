@@ -1,85 +1,54 @@
-"""Servers build their status as a dictionary. ``MemberStatus``, which clients read, must have all its fields."""
+"""The status that a server sends keeps the form of version 0.5.0, which scripts and other versions read."""
 
-import ast
-import inspect
-import textwrap
-from collections.abc import Callable
-from typing import Any
-
-import msgspec
 import pytest
 
-from twisted_kv.operations.cluster_status.member_status import controller_status, group_status
-from twisted_kv.operations.cluster_status.report import (
-    ArrivingShard,
-    ConfigurationStatus,
-    LearnerStatus,
-    MemberStatus,
-    PendingShard,
-)
-from twisted_kv.operations.cluster_status.unjoined_groups import UnjoinedGroups
-from twisted_kv.replica.log.checkpoints import Checkpoints
-from twisted_kv.replica.member import Member
-from twisted_kv.replica.membership.committed_report import ReportCheck
-from twisted_kv.replica.membership.member_requests import MemberRequests
-from twisted_kv.replica.running_member import RunningMember
-from twisted_kv.replica.tasks.claim_check import ClaimCheck
-from twisted_kv.replica.tasks.group_tasks import GroupTasks
-from twisted_kv.server.process.reactor_lag import ReactorLag
-from twisted_kv.state_machine.shards import status as shards_status
-from twisted_kv.state_machine.shards.shard_table import LocalShard
+from twisted_kv.common.status_fields import from_plain
+from twisted_kv.operations.cluster_status.member_status import controller_status, server_status, to_wire
+from twisted_kv.operations.cluster_status.report import MemberStatus
+from twisted_kv.replica.status import LearnerStatus, OldestLock
+from twisted_kv.state_machine.status import ArrivingShard, PendingShard
 from twisted_kv.testing import SimulatedCluster
+from twisted_kv.transport.protocol import QuotaFigures
 
-
-def fields_of(*kinds: type[msgspec.Struct]) -> set[str]:
-    return {name for kind in kinds for name in kind.__struct_encode_fields__}
-
-
-def keys_written_by(*functions: Callable[..., Any]) -> set[str]:
-    """Return the texts that the source of these functions stores as keys of dictionaries."""
-    keys: list[ast.expr | None] = []
-    for function in functions:
-        for node in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function)))):
-            if isinstance(node, ast.Dict):
-                keys += node.keys
-            elif isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store):
-                keys.append(node.slice)
-    return {key.value for key in keys if isinstance(key, ast.Constant)}
+OF_ALL = {"node", "gid", "kind", "voter", "role", "term", "leader", "applied", "commit", "behind", "voters", "peers"}
+OF_ALL |= {"checkpoints", "checkpoint_rows", "checkpoint_ms", "fetched_bytes", "cluster", "users", "level", "sessions"}
+OF_ALL |= {"keys", "bytes", "shards", "migrations", "version", "compiled", "stall_ms", "stall_longest_ms"}
+OF_CONTROLLERS = {"configurations", "config", "former", "keepers", "waiting"}
+OF_GROUPS = {"configuration", "copies", "arriving", "pending", "pending_untold", "expiring", "leases", "locks"}
+OF_GROUPS |= {"open_transactions", "history_bytes", "writes", "reads", "transactions", "lease_changes"}
+OF_GROUPS |= {"two_phase_commits", "aborts"}
 
 
 @pytest.mark.slow
-def test_the_status_of_running_members_has_known_fields_and_types(monkeypatch: pytest.MonkeyPatch) -> None:
-    # The simulator wraps the state machines.
-    monkeypatch.setattr(
-        "twisted_kv.operations.cluster_status.member_status.group_machine", lambda member: member.machine
-    )
+def test_healthy_members_send_the_same_fields_even_if_they_are_0():
     with SimulatedCluster(groups=1, controllers=1) as cluster:
-        inner = cluster._cluster
         cluster.run(cluster.clerk().put("key", "value"))
-        members = [inner.running(name).member for names in inner.groups.values() for name in names]
-        assert {member.parts.kind for member in members} == {"controller", "group"}
-        for member in members:
-            sent = controller_status(member) if member.parts.kind == "controller" else group_status(member)
-            assert sent.keys() <= fields_of(MemberStatus)
-            assert sent.get("config", {}).keys() <= fields_of(ConfigurationStatus)
-            msgspec.convert(sent, MemberStatus)
+        running = cluster._open_cluster.running
+        controller = to_wire(controller_status(running(cluster.controllers[0]).member))
+        group = to_wire(server_status(running(cluster.leader(100)).member))
+    assert controller.keys() == OF_ALL | OF_CONTROLLERS and controller["config"].keys() == {"num", "shards", "groups"}
+    assert group.keys() == OF_ALL | OF_GROUPS and (group["keys"], group["writes"], group["aborts"]) == (1, 1, 0)
 
 
-@pytest.mark.pure
-def test_fields_that_are_sent_only_at_times_are_known() -> None:
-    """A healthy cluster does not send them, so they are read from the source."""
-    of_members = keys_written_by(
-        Member.status,
-        RunningMember.status,
-        ReportCheck.status,
-        Checkpoints.status,
-        ClaimCheck.status,
-        GroupTasks.status,
-        controller_status,
-        ReactorLag.status,
-        UnjoinedGroups.add_to,
+def test_optional_fields_are_sent_as_plain_values():
+    status = MemberStatus(
+        kind="group",
+        memory_limit=9,
+        disk_spare=0,
+        arriving=[ArrivingShard(0, 7, 0, 5)],
+        pending=[PendingShard(0, 1, "owed", 7), PendingShard(1, 2, "pulling", 7, 0, 0, 0)],
+        oldest_lock=OldestLock(home_gid=7, waits_for="home"),
+        learners=[LearnerStatus(node=4, endpoint="a", returns=True)],
+        quotas=[QuotaFigures("shop", 8)],
     )
-    assert {"disk_full", "cut_off", "waiting"} <= of_members <= fields_of(MemberStatus)
-    assert {"spare"} <= keys_written_by(MemberRequests.learners) <= fields_of(LearnerStatus)
-    assert {"total_bytes"} <= keys_written_by(LocalShard.describe) <= fields_of(PendingShard)
-    assert keys_written_by(shards_status.group_status) <= fields_of(MemberStatus, ArrivingShard, PendingShard)
+    sent = to_wire(status)
+    assert (sent["memory_capacity"], sent["memory_need"], sent["disk_spare"]) == (0, 0, 0)
+    assert sent["arriving"] == [{"shard": 0, "from": 7, "bytes": 0, "total_bytes": 5}]
+    assert sent["pending"] == [
+        {"shard": 0, "num": 1, "phase": "owed", "gid": 7},
+        {"shard": 1, "num": 2, "phase": "pulling", "gid": 7, "keys": 0, "bytes": 0, "total_bytes": 0},
+    ]
+    assert sent["oldest_lock"] == {"shard": 0, "seconds": 0.0, "home": 0, "home_gid": 7, "waits_for": "home"}
+    assert sent["learners"] == [{"node": 4, "endpoint": "a", "answers": False, "behind": None, "returns": True}]
+    assert sent["quotas"][0].items() >= {"name": "shop", "memory": 8, "used": 0}.items()
+    assert from_plain(MemberStatus, sent).arriving[0].source == 7

@@ -275,7 +275,7 @@ def test_a_second_group_with_the_same_gid_never_serves(tmp_path):
     assert len(harness.cluster.groups[-100]) == 3
     assert harness.cluster.settle()
     assert harness.world.reached["another group of the gid"] == 1
-    assert all(harness.cluster.machine(name).status()["copies"] == 0 for name in harness.cluster.groups[-100])
+    assert all(harness.cluster.machine(name).status().copies == 0 for name in harness.cluster.groups[-100])
     assert harness.wait(harness.clerk.get("k")) == "v"
     assert list(harness.cluster.addresses) == [100]
     harness.end()

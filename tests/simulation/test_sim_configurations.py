@@ -105,7 +105,7 @@ def test_the_real_controller_violates_nothing(seed):
     for machine in controllers.machines:
         controllers.chronicle.check_history(machine, "it")
     assert controllers.checker.violations == []
-    assert controllers.machines[0].status()["configurations"] > 10
+    assert controllers.machines[0].status().configurations > 10
 
 
 def test_a_restarted_controller_has_the_same_history():

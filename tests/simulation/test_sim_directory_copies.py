@@ -6,7 +6,7 @@ from tests.simulation.test_sim_cluster import ClusterSetup
 from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import Unavailable
 from twisted_kv.operations.cluster_status.availability import find_outages
-from twisted_kv.operations.cluster_status.report import MemberStatus, from_plain
+from twisted_kv.operations.cluster_status.report import MemberStatus
 from twisted_kv.replica.tasks.reporter import REPORT_SECONDS
 from twisted_kv.simulation.world.directory_copies import DirectoryCopies
 from twisted_kv.testing import SimulatedCluster
@@ -30,7 +30,7 @@ def test_an_outdated_directory_is_detected_and_replaced(tmp_path, consensus):
     assert world.run_until(lambda: "outdated directory detected" in world.reached, 10)
     world.run_for(5)
     assert cluster.settle()
-    assert cluster.machine(name).status()["keys"] == 1
+    assert cluster.machine(name).status().keys == 1
     assert harness.cluster.replica(name).status().voter
     harness.end()
 
@@ -94,7 +94,7 @@ def test_outdated_directories_of_a_majority_are_noticed(tmp_path, consensus, res
         world.run_for(15)
         assert cluster.leader(100) is None
         statuses = [cluster._running[name].member.status() for name in names]
-        assert min(status["missing"] for status in statuses) >= 5
+        assert min(status.missing for status in statuses) >= 5
     for name in cluster.alive:
         cluster.kill(name)
 
@@ -121,7 +121,7 @@ def test_outdated_directories_are_noticed_when_the_controllers_start_later(tmp_p
     world.run_for(20)
     assert read[0].check(Unavailable)
     statuses = [server.member.status() for server in cluster.strays.running.values()]
-    assert [(status["leader"], status["missing"] >= 9) for status in statuses] == [(0, True)] * 3
+    assert [(status.leader, status.missing >= 9) for status in statuses] == [(0, True)] * 3
     cluster.strays.stop(*names)
     cluster.kill("ctl-1")
 
@@ -153,5 +153,5 @@ def test_an_older_copy_makes_no_majority_with_a_member_that_was_paused(consensus
         inner.resume(paused)
         with pytest.raises(Unavailable):
             cluster.run(clerk.get("key"))
-        statuses = [from_plain(MemberStatus, inner.running(name).member.status()) for name in (copied, paused)]
+        statuses = [MemberStatus.combined(inner.running(name).member.status()) for name in (copied, paused)]
         assert find_outages(0, [], {100: 3}, {100: statuses})[-1].missing >= 20

@@ -17,6 +17,7 @@ from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, Ad
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.move_commands import Drop, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING, Cursor, Row
+from twisted_kv.state_machine.status import MachineStatus
 from twisted_kv.transport.protocol import PEER_HELLO, PEER_ROWS, ROWS_ANSWER, RowsAnswer
 
 
@@ -26,7 +27,7 @@ class Machine:
     full = None
 
     def status(self):
-        return {"migrations": 0}
+        return MachineStatus()
 
 
 @pytest.fixture

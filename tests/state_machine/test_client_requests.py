@@ -1,5 +1,7 @@
 """Requests of clients: a group checks whether it serves the shard when a command is applied."""
 
+from msgspec.structs import replace
+
 from tests.state_machine.group_examples import K0, K1, moving, serving_both
 from tests.state_machine.scripted_groups import CLUSTER, Group, History, append, installing, put, settle
 from twisted_kv.common.constants import ROWS_CHUNK_BYTES
@@ -114,8 +116,8 @@ def test_applied_writes_and_answered_reads_are_counted():
     before = groups[1].machine.operations
     groups[1].get(K0)
     groups[1].get(K1)
-    assert groups[1].machine.operations == {**before, "reads": before["reads"] + 2}
-    assert before["writes"] == sum(len(command.operations) for command in groups[1].log if isinstance(command, Write))
+    assert groups[1].machine.operations == replace(before, reads=before.reads + 2)
+    assert before.writes == sum(len(command.operations) for command in groups[1].log if isinstance(command, Write))
 
 
 def test_operations_are_counted_for_each_copy():

@@ -46,6 +46,7 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import InitCluster
 from twisted_kv.state_machine.members import GroupMember, formed_members
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, batches_of
+from twisted_kv.state_machine.status import MachineStatus
 from twisted_kv.state_machine.users import User
 
 SERVERS = {gid: tuple(f"tcp:10.0.{gid}.{node}:7000" for node in (1, 2, 3)) for gid in range(1, 30)}
@@ -593,7 +594,7 @@ def test_groups_follow_the_users_of_recovered_controllers(is_known: bool) -> Non
         cluster.changed(SetUser(bob))
         follow()
     later = cluster.machine.users.with_user(User("eve", admin=True))
-    group.apply(1, GROUP_COMMANDS.encode(AdoptUsers(cluster.machine.status()["cluster"], later)))
+    group.apply(1, GROUP_COMMANDS.encode(AdoptUsers(cluster.machine.status().cluster, later)))
     members = formed_members({1: "a"}, {}).recovered(GroupMember(1, "b", ""), "recovered")
     assert cluster.apply(SetMembers(members)) == SetMembers(members)
     follow()
@@ -635,7 +636,7 @@ def test_a_late_retry_is_not_executed_again() -> None:
 def test_the_same_nonce_opens_one_session() -> None:
     cluster = Cluster()
     assert cluster.apply(OpenAdminSession(b"admin")) == Done(cluster.session)
-    assert cluster.machine.status()["sessions"] == 1
+    assert cluster.machine.status().sessions == 1
 
 
 def test_the_digest_includes_sessions() -> None:
@@ -709,15 +710,7 @@ def test_damaged_rows_raise_malformed(row: Row) -> None:
 def test_status() -> None:
     cluster = Cluster()
     cluster.changed(join(1))
-    numbers = dict.fromkeys(("keys", "bytes", "shards", "migrations"), 0)
-    assert cluster.machine.status() == {
-        "cluster": "c" * 32,
-        "configurations": 1,
-        "sessions": 1,
-        "users": 0,
-        "level": 0,
-        **numbers,
-    }
+    assert cluster.machine.status() == MachineStatus(cluster="c" * 32, configurations=1, sessions=1)
 
 
 # ── comparison with a model ────────────────────────────────────────────────────────────────────────

@@ -26,7 +26,7 @@ def test_groups_and_controllers_have_the_same_command():
 @MACHINES
 def test_a_level_is_raised_once_and_survives_a_restart(make):
     machine = make()
-    assert machine.level == machine.status()["level"] == 0
+    assert machine.level == machine.status().level == 0
     before = machine.digest()
     assert [raised(machine, 1), raised(machine, 1)] == [Done(True), Done(False)]
     assert machine.level == 1 and machine.digest() != before

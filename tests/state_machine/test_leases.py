@@ -96,8 +96,8 @@ def test_what_the_status_counts() -> None:
     group = groups[1]
 
     def counted() -> list[int]:
-        facts = {**group.machine.status(), **group.machine.operations}
-        return [facts[name] for name in ("leases", "expiring", "transactions", "lease_changes")]
+        status, counters = group.machine.status(), group.machine.operations
+        return [status.leases, status.expiring, counters.transactions, counters.lease_changes]
 
     assert counted() == [1, 2, 1, 1]
     group.write(change("revoke", 4))

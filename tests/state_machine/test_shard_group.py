@@ -1,6 +1,7 @@
 """The state machine of a group, one rule for each test. Random runs are in test_shard_moves."""
 
 import pytest
+from msgspec.structs import replace
 
 from tests.state_machine.group_examples import K0, K1, cluster, moving, serving_both
 from tests.state_machine.scripted_groups import (
@@ -36,6 +37,7 @@ from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Instal
 from twisted_kv.state_machine.rows import BEGINNING, Cursor, Row
 from twisted_kv.state_machine.shards.shard_table import KEYS_FREED_AT_ONCE
 from twisted_kv.state_machine.shards.status import PENDING_TOLD_MAX, ConfigurationApplied, PhaseChanged
+from twisted_kv.state_machine.status import MachineStatus, PendingShard
 
 # ── served shards ──────────────────────────────────────────────────────────────────────────────────
 
@@ -113,30 +115,11 @@ def test_groups_outside_the_configuration_follow_it():
     history.assign(2, 2)
     for gid in (3, 2, 1):
         groups[gid].configure(history.newest)
-    assert groups[3].machine.status()["configuration"] == 2
+    assert groups[3].machine.status().configuration == 2
     assert groups[1].ask(0, 1, bytes_max=0).state == "ahead", "still served"
     assert groups[1].ask(0, 1, freeze=True).state == "rows"
     settle(groups, history)
-    assert groups[1].machine.status() == {
-        "keys": 0,
-        "bytes": 0,
-        "shards": 0,
-        "copies": 0,
-        "migrations": 0,
-        "arriving": [],
-        "pending": [],
-        "pending_untold": 0,
-        "sessions": 0,
-        "expiring": 0,
-        "leases": 0,
-        "locks": 0,
-        "open_transactions": 0,
-        "history_bytes": 0,
-        "users": 0,
-        "level": 0,
-        "configuration": 2,
-        "cluster": CLUSTER,
-    }
+    assert groups[1].machine.status() == MachineStatus(configuration=2, cluster=CLUSTER)
 
 
 def test_status_shows_the_progress_of_a_moving_shard():
@@ -147,15 +130,15 @@ def test_status_shows_the_progress_of_a_moving_shard():
         groups[gid].configure(history.newest)
     destination = groups[2]
     pull = next(task for task in destination.machine.tasks() if isinstance(task, Pull))
-    assert destination.machine.status()["arriving"] == []
+    assert destination.machine.status().arriving == []
     answer = groups[1].ask(pull.shard, pull.source.num, bytes_max=0)
     assert answer.runs
     destination.apply(installing(answer, pull.shard, pull.num))
-    (arriving,) = destination.machine.status()["arriving"]
-    assert arriving["shard"] == pull.shard and arriving["from"] == 1
-    assert 0 < arriving["bytes"] <= arriving["total_bytes"] == answer.total_bytes
+    (arriving,) = destination.machine.status().arriving
+    assert arriving.shard == pull.shard and arriving.source == 1
+    assert 0 < arriving.bytes <= arriving.total_bytes == answer.total_bytes
     settle(groups, history)
-    assert destination.machine.status()["arriving"] == []
+    assert destination.machine.status().arriving == []
 
 
 def test_a_group_that_was_down_for_long_finds_its_data():
@@ -560,15 +543,13 @@ def test_status_counts_keys_shards_and_moves():
     """A copy that is LEAVING is counted until it is deleted."""
     _, groups = moving()
     status = groups[1].machine.status()
-    assert (status["keys"], status["shards"], status["copies"], status["migrations"]) == (2, 2, 2, 1)
-    assert status["bytes"] == len(K0) + len(K1) + 2
-    assert status["sessions"] == 2
+    assert (status.keys, status.shards, status.copies, status.migrations) == (2, 2, 2, 1)
+    assert status.bytes == len(K0) + len(K1) + 2
+    assert status.sessions == 2
     groups[1].apply(Freeze(0, 1))
-    assert groups[1].machine.status() == {
-        **status,
-        "shards": 1,
-        "pending": [{**status["pending"][0], "phase": "leaving"}],
-    }
+    assert groups[1].machine.status() == replace(
+        status, shards=1, pending=[replace(status.pending[0], phase="leaving")]
+    )
     assert groups[1].machine.configuration.num == 2
     assert groups[1].machine.cluster == CLUSTER
     assert groups[1].machine.shards_status()[0] == {
@@ -589,16 +570,16 @@ def test_status_lists_moving_shards_with_the_other_group():
     source, destination = groups[1], groups[2]
     for gid in (3, 2, 1):
         groups[gid].configure(history.newest)
-    of_source = {line["shard"]: line for line in source.machine.status()["pending"]}
-    assert of_source[0] == {"shard": 0, "num": 1, "phase": "handing", "gid": 2, "keys": 1, "bytes": len(K0) + 1}
-    assert (of_source[1]["phase"], of_source[1]["gid"]) == ("parked", 0)
-    [pulling] = destination.machine.status()["pending"]
-    assert pulling == {"shard": 0, "num": 2, "phase": "pulling", "gid": 1, "keys": 0, "bytes": 0, "total_bytes": 0}
+    of_source = {line.shard: line for line in source.machine.status().pending}
+    assert of_source[0] == PendingShard(0, 1, "handing", gid=2, keys=1, bytes=len(K0) + 1)
+    assert (of_source[1].phase, of_source[1].gid) == ("parked", 0)
+    [pulling] = destination.machine.status().pending
+    assert pulling == PendingShard(0, 2, "pulling", gid=1, keys=0, bytes=0, total_bytes=0)
     destination.apply(installing(source.ask(0, 1, bytes_max=10_000, freeze=True), 0, 2))
-    assert destination.machine.status()["pending"] == [{"shard": 0, "num": 1, "phase": "owed", "gid": 1}]
+    assert destination.machine.status().pending == [PendingShard(0, 1, "owed", gid=1)]
     settle(groups, history)
-    assert destination.machine.status()["pending"] == []
-    assert [line["phase"] for line in source.machine.status()["pending"]] == ["parked"]
+    assert destination.machine.status().pending == []
+    assert [line.phase for line in source.machine.status().pending] == ["parked"]
 
 
 def test_status_lists_a_limited_number_of_moving_shards():
@@ -607,8 +588,8 @@ def test_status_lists_a_limited_number_of_moving_shards():
     group.configure(history.assign(*[1] * shards))
     group.configure(history.assign(*[0] * shards))
     status = group.machine.status()
-    assert [line["shard"] for line in status["pending"]] == list(range(PENDING_TOLD_MAX))
-    assert status["pending_untold"] == 44
+    assert [line.shard for line in status.pending] == list(range(PENDING_TOLD_MAX))
+    assert status.pending_untold == 44
 
 
 def test_each_transition_causes_one_event():
@@ -652,7 +633,7 @@ def test_status_counts_parked_shards():
     history.assign(0, 0)
     groups[1].configure(history.newest)
     status = groups[1].machine.status()
-    assert (status["shards"], status["migrations"], groups[1].machine.configuration.num) == (2, 0, history.newest.num)
+    assert (status.shards, status.migrations, groups[1].machine.configuration.num) == (2, 0, history.newest.num)
 
 
 def test_discarded_keys_are_freed_in_steps():
@@ -662,7 +643,7 @@ def test_discarded_keys_are_freed_in_steps():
     load_rows(machine, [Row(1, 1, "key", f"{{{K1}}}{number}", "2 2 1\nv") for number in range(KEYS_FREED_AT_ONCE + 10)])
     held = machine.shard_table.serving[1].contents
     machine.clear()
-    assert machine.status()["keys"] == 0
+    assert machine.status().keys == 0
     before = len(held.keys)
     machine.free_memory()
     assert len(held.keys) == before - KEYS_FREED_AT_ONCE
@@ -858,4 +839,4 @@ def test_a_shard_of_a_recovered_group_is_copied_again():
     assert destination.phases() == {(0, 3): "serving"}
     keys = [K0, *[f"{{{K0}}}{key}" for key in "bcd"]]
     assert [destination.get(key).value for key in keys] == ["new", None, "new", None]
-    assert destination.machine.status()["expiring"] == 0
+    assert destination.machine.status().expiring == 0

@@ -188,7 +188,7 @@ def test_the_table_survives_a_restart() -> None:
     group.restart()
     assert group.machine.users == Users(1, (BOB, ROOT))
     assert group.machine.digest() == digest
-    assert group.machine.status()["users"] == 1
+    assert group.machine.status().users == 1
 
 
 # ── in the controllers ─────────────────────────────────────────────────────────────────────────────
@@ -204,7 +204,7 @@ def test_each_change_of_the_table_raises_its_version() -> None:
     assert cluster.machine.users.version == 2, "nothing changed"
     cluster.administer(RemoveUser("bob"))
     assert cluster.machine.users == Users(3, (ROOT,))
-    assert cluster.machine.status()["users"] == 3
+    assert cluster.machine.status().users == 3
     assert cluster.machine.query(QueryConfiguration(-1)).configuration.num == 0, "users do not change the configuration"
 
 

@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 from twisted_kv import GroupFull, testing
 from twisted_kv.common.constants import MIB
+from twisted_kv.operations.cluster_status.member_status import server_status, to_wire
 from twisted_kv.simulation.cluster.cluster import ClusterOptions
 from twisted_kv.state_machine.key_shards import shard_of
 
@@ -24,7 +25,7 @@ class LimitedCluster(testing.SimulatedCluster):
         self.pass_time(REPORT_SECONDS)
 
     def status(self, name):
-        return self._open_cluster.running(name).member.status()
+        return to_wire(server_status(self._open_cluster.running(name).member))
 
     def shards_of(self, gid):
         return [shard for shard, owner in enumerate(self._open_cluster.newest_configuration().shards) if owner == gid]

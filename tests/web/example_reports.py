@@ -2,8 +2,9 @@
 
 from typing import Any
 
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.operations.cluster_status.poll import StatusSample
-from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport
 
 
 def member(gid: int, node: int, leader: int = 1, **fields: Any) -> dict[str, Any]:

@@ -5,12 +5,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
+import msgspec
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import CoreStatus, PeerStatus, Role, SoftState
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.state_machine.shards.status import ShardStats
 from twisted_kv.transport.protocol import KV_READ, KV_WRITE, PEER_STEP
 from twisted_kv.web.peer_probes import Probes
@@ -45,11 +47,9 @@ class Machine:
     def __init__(self, **facts: Any) -> None:
         self.facts = {"configuration": 3, "keys": 7, "bytes": 70, "shards": 2, "migrations": 1, "sessions": 9, **facts}
         self.facts |= {"expiring": 31, "leases": 32, "history_bytes": 33, "locks": 36}
+        self.facts |= {"transactions": 34, "lease_changes": 35, "two_phase_commits": 38, "aborts": 39}
         self.facts.setdefault("oldest_lock", {"shard": 2, "seconds": 37, "home": 1, "home_gid": 9, "waits_for": "home"})
         self.facts.setdefault("arriving", [{"shard": 5, "from": 9, "bytes": 30, "total_bytes": 300}])
-
-    def status(self) -> dict[str, Any]:
-        return self.facts
 
 
 class Member:
@@ -63,8 +63,8 @@ class Member:
         self.stats = Stats()
         self.facts = facts
 
-    def status(self) -> dict[str, Any]:
-        return {"role": "leader", "voter": True, "fetched_bytes": 0, **self.facts, **self.machine.status()}
+    def status(self) -> ReplicaStatus:
+        return msgspec.convert({"role": "leader", **self.facts, **self.machine.facts}, ReplicaStatus)
 
 
 class Port:
@@ -110,8 +110,7 @@ LOADS = [ShardStats(2, 3, 30, 11, 12), ShardStats(5, 4, 40, 1, 0), ShardStats(5,
 
 def group_view(data: Path, replica: Replica | None = None, machine: Machine | None = None, **facts: Any) -> MemberView:
     member = Member(replica, machine or Machine(), **facts)
-    operations = {"transactions": 34, "lease_changes": 35, "two_phase_commits": 38, "aborts": 39}
-    return MemberView("group", 100, 1, member, data, PEERS, CONTROLLERS, lambda: LOADS, lambda: operations)
+    return MemberView("group", 100, 1, member, data, PEERS, CONTROLLERS, lambda: LOADS)
 
 
 def controller_view(data: Path, replica: Replica | None = None) -> MemberView:

@@ -10,6 +10,7 @@ from math import ceil
 from typing import Any, Final
 
 from twisted_kv.common.entry import Entry
+from twisted_kv.common.status_fields import to_plain
 from twisted_kv.consensus.types import Role
 from twisted_kv.operations.cluster_status.group_count import group_count_lines
 from twisted_kv.operations.cluster_status.hosts import host_cells
@@ -18,7 +19,7 @@ from twisted_kv.operations.cluster_status.number_ranges import counted, format_r
 from twisted_kv.operations.cluster_status.problems import warning_lines
 from twisted_kv.operations.cluster_status.quotas import quota_figures, quota_line
 from twisted_kv.operations.cluster_status.redundancy import survived_lines
-from twisted_kv.operations.cluster_status.report import ClusterReport, MemberStatus, to_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport, MemberStatus
 from twisted_kv.operations.cluster_status.scheduled_backups import backup_lines
 from twisted_kv.operations.cluster_status.versions import version_lines
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration

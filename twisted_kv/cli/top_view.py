@@ -68,7 +68,7 @@ def draw_frame(frame: Mapping[str, Any], below: Sequence[str], at: str) -> Any:
 def lines_below(frame: Mapping[str, Any], findings: Sequence[str]) -> Iterator[str]:
     """Yield the findings, and then the tables of hot keys, busy users and the latest slow calls, unless empty."""
     if unmeasured := ", ".join(map(str, frame.get("unmeasured", ()))):
-        yield f"no hot keys or slow calls from group {unmeasured}: the leader is too old or did not respond"
+        yield f"no hot keys or slow calls from group {unmeasured}: the leader did not respond"
     yield from findings
     keys, users, slow = (frame.get(name, [])[:ACTIVITY_ROWS] for name in ("hot_keys", "users", "slow"))
     tables = {

@@ -37,8 +37,10 @@ from twisted_kv.replica.membership.removal import REMOVED, MemberRemoved, Remova
 from twisted_kv.replica.request_meter import RequestMeter
 from twisted_kv.replica.running_member import RunningMember
 from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.replica.tasks.reconciler import Tasks
 from twisted_kv.state_machine.commands import Outcome, Read
+from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.members import Members
 from twisted_kv.transport.protocol import (
     FIND_LEADER,
@@ -211,20 +213,18 @@ class Member:
         """Replace the addresses that this server was started with (membership/member_changes)."""
         self.record.listed = dict(peers)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ReplicaStatus:
         """Return the status that ``twisted-kv status`` shows; it needs no quorum."""
         parts = self.parts
-        facts: dict[str, Any] = {"node": parts.node, "gid": parts.gid, "kind": parts.kind, "voter": False}
-        facts |= {"role": "forming", "term": 0, "leader": 0, "applied": 0}
         if self._running is not None:
-            facts |= self._running.status()
-        elif isinstance(self._phase, ReportCheck):
-            facts |= self._phase.status()
-        if learners := self._requests.learners():
-            facts["learners"] = learners
-        if throttled := parts.stats.recently_throttled(parts.clock.seconds()):
-            facts["throttled"] = throttled
-        return facts | dict(parts.machine.status())
+            phase = self._running.status()
+        else:
+            is_unchecked = isinstance(self._phase, ReportCheck) and self._phase.is_waiting
+            phase = ReplicaStatus(role="forming", leader=0, voter=False, unchecked=is_unchecked)
+        learners, throttled = self._requests.learners(), parts.stats.recently_throttled(parts.clock.seconds())
+        own = ReplicaStatus(node=parts.node, gid=parts.gid, kind=parts.kind, learners=learners, throttled=throttled)
+        counters = [cast(GroupMachine, parts.machine).operations] if parts.kind == "group" else []
+        return ReplicaStatus.combined(own, phase, parts.machine.status(), *counters)
 
     # ── phases ─────────────────────────────────────────────────────────────────────────────────────
 

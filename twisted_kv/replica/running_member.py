@@ -36,6 +36,7 @@ from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_changes import MemberChanges
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.replica.membership.pair import Pair
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.replica.tasks.expiry_clock import ExpiryClock
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.replica.tasks.reconciler import ClaimState, Reconciler, Tasks
@@ -177,40 +178,36 @@ class RunningMember:
             return None if self._parts.clock.seconds() - self._led_since < CLAIM_SECONDS else replica
         return None if claim is ClaimState.MISSING else replica
 
-    def status(self) -> dict[str, Any]:
-        """Return the fields of ``twisted-kv status`` that only a running member has."""
-        core, reported = self.replica.status(), self._epochs.reported.index
-        role = "stopped" if self._stopped else core.role.value
-        facts: dict[str, Any] = {"role": role, "term": core.term, "leader": core.leader, "applied": core.applied}
-        facts |= {"commit": core.commit, "voter": core.role is not Role.LEARNER, "behind": core.behind}
+    def status(self) -> ReplicaStatus:
+        """Return the status fields that only a running member has."""
+        replica, members, node = self.replica, self._record.members, self._parts.node
+        core = replica.status()
+        own = ReplicaStatus(
+            role="stopped" if self._stopped else core.role.value,
+            term=core.term,
+            leader=core.leader,
+            applied=core.applied,
+            commit=core.commit,
+            behind=core.behind,
+            late=core.commit < self._parts.commits.needed(core.known_commit),
+            voter=core.role is not Role.LEARNER,
+            spare=members.find(node) in members.spares,
+            voters=len(members.voters),
+            replicas=members.replicas,
+            disk_full=replica.disk_full,
+            disk_stalled=replica.disk_stalled and not replica.disk_full,
+        )
         if core.leader == NOBODY:
-            facts |= {"last": core.last, **({"missing": reported - core.last} if reported > core.last else {})}
-        if self.replica.disk_full:
-            facts["disk_full"] = True
-        elif self.replica.disk_stalled:
-            facts["disk_stalled"] = True
-        if core.commit < self._parts.commits.needed(core.known_commit):
-            facts["late"] = True
-        members = self._record.members
-        if self.replica.is_leader:
-            progress, others = self._changes.progress(), sorted(members.incarnations.keys() - {self._parts.node})
-            if lagging := [node for node in others if not progress.of(node).has_caught_up]:
-                facts["lagging"] = lagging
-        if members.replicas:
-            facts["replicas"] = members.replicas
-        # A commit in this epoch is not enough: a Paxos server accepts entries before it has the earlier ones.
-        has_backup = any(peer.voter and peer.matched > self._record.start.index for peer in core.peers)
-        is_alone = len(members.voters) == 1 or (members.promoted and not has_backup)
-        if members.replicas == PAIR and self.replica.is_leader and is_alone:
-            facts["alone"] = True
-        if members.find(self._parts.node) in members.spares:
-            facts["spare"] = True
-        return {
-            **facts,
-            "voters": len(members.voters),
-            **self.checkpoints.status(),
-            **self._tasks.status(self._role_since),
-        }
+            own.last, own.missing = core.last, max(0, self._epochs.reported.index - core.last)
+        if replica.is_leader:
+            progress, others = self._changes.progress(), sorted(members.incarnations.keys() - {node})
+            own.lagging = [other for other in others if not progress.of(other).has_caught_up]
+            # A commit in this epoch is not enough: a Paxos server accepts entries before it has the earlier ones.
+            has_backup = any(peer.voter and peer.matched > self._record.start.index for peer in core.peers)
+            own.alone = members.replicas == PAIR and (
+                len(members.voters) == 1 or (bool(members.promoted) and not has_backup)
+            )
+        return ReplicaStatus.combined(own, self.checkpoints.status(), self._tasks.status(self._role_since))
 
     def _may_act(self) -> bool:
         return self._tasks.claim is not ClaimState.MISSING

@@ -10,7 +10,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.interfaces import INetwork
-from twisted_kv.operations.cluster_status.member_status import controller_status
+from twisted_kv.operations.cluster_status.member_status import controller_status, to_wire
 from twisted_kv.operations.cluster_status.unjoined_groups import UnjoinedGroups
 from twisted_kv.operations.hosts.arranger import Arranger
 from twisted_kv.operations.hosts.backup_process import take_backup
@@ -63,7 +63,7 @@ def controller_server(
         if setup.web is not None:
             setup.web.set_members(lag, (settings, member), placement=arranger.overview)
         setup.connect(clients, settings.peers.get(settings.node, ""))
-        own = {"status": arranger.add_to(unjoined.add_to(lag.add_to(partial(controller_status, member))))}
+        own = {"status": lambda: to_wire(controller_status(member, lag.status(), unjoined.status(), arranger.status()))}
         return ServerParts(
             (member,),
             (arranger, clerks, lag, events),

@@ -10,7 +10,13 @@ from twisted.python.failure import Failure
 
 from twisted_kv.common.memory.process_memory import ProcessMemory
 from twisted_kv.listeners.script_api import ScriptFunction
-from twisted_kv.operations.cluster_status.member_status import group_activity, group_loads, group_machine, group_status
+from twisted_kv.operations.cluster_status.member_status import (
+    group_activity,
+    group_loads,
+    group_machine,
+    server_status,
+    to_wire,
+)
 from twisted_kv.operations.cluster_status.unjoined_groups import UnjoinedAnnouncer
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.server.common_setup import CommonSetup, make_service
@@ -71,7 +77,7 @@ def group_server(
         local = LocalCalls(network, reactor, lambda: (member.peers.get(settings.node),), member.handlers)
         setup.connect(replace(clients, network=local, member=member), settings.peers.get(settings.node, ""))
         own: dict[str, ScriptFunction] = {
-            "status": lag.add_to(partial(group_status, member)),
+            "status": lambda: to_wire(server_status(member, lag.status())),
             "loads": partial(group_loads, member, time.time),
             "activity": partial(group_activity, member, time.time),
             "time": time.time,

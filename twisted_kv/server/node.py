@@ -31,7 +31,8 @@ from twisted_kv.operations.cluster_status.member_status import (
     controller_status,
     group_activity,
     group_loads,
-    group_status,
+    server_status,
+    to_wire,
 )
 from twisted_kv.operations.cluster_status.unjoined_groups import UnjoinedGroups
 from twisted_kv.replica.membership.fencing import Moment, refusal_of
@@ -119,11 +120,11 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         setup.connect(replace(clients, network=local, member=group), None)
         announcement = Announcement(admin, settings.advertise or endpoint, reactor, failed)
 
-        controller_fields = unjoined.add_to(lag.add_to(partial(controller_status, controller)))
-        group_fields = lag.add_to(partial(group_status, group))
-
         def status() -> dict[str, Any]:
-            return {"controller": controller_fields(), "group": group_fields()}
+            return {
+                "controller": to_wire(controller_status(controller, lag.status(), unjoined.status())),
+                "group": to_wire(server_status(group, lag.status())),
+            }
 
         def plain(caller: str) -> dict[str, ScriptFunction]:
             own: dict[str, ScriptFunction] = {

@@ -15,6 +15,7 @@ from twisted_kv.interfaces import Handler
 from twisted_kv.listeners.access.client_cache import IClosable
 from twisted_kv.listeners.script_api import ScriptFunction
 from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.server.process.directories import Directories
 from twisted_kv.state_machine.users import ANONYMOUS, OutdatedUsers, Users
 from twisted_kv.transport.dispatcher import Authenticate
@@ -34,7 +35,7 @@ class IMember(Protocol):
     @property
     def replica(self) -> Replica | None: ...
     def start(self) -> Deferred[None]: ...
-    def status(self) -> Mapping[str, Any]: ...
+    def status(self) -> ReplicaStatus: ...
     def stop(self) -> Deferred[None]: ...
     def use_peers(self, peers: Mapping[int, str]) -> None: ...
 
@@ -213,18 +214,18 @@ def close_in_order(*steps: Callable[[], Deferred[None]]) -> Deferred[None]:
     return ensureDeferred(close())
 
 
-def describe_member(status: Mapping[str, Any]) -> str:
+def describe_member(status: ReplicaStatus) -> str:
     """Return the status of a member in a few words.
 
-    >>> describe_member({"kind": "group", "gid": 100, "node": 2, "role": "follower", "term": 3, "leader": 1})
+    >>> describe_member(ReplicaStatus(kind="group", gid=100, node=2, role="follower", term=3, leader=1))
     'group 100 node 2: follower of 1 in term 3'
     """
-    name = f"{status['kind']}{' ' + str(status['gid']) if status['gid'] else ''} node {status['node']}"
-    role, leader = status["role"], status["leader"]
+    name = f"{status.kind}{' ' + str(status.gid) if status.gid else ''} node {status.node}"
+    role, leader = status.role, status.leader
     if role == "forming":
         return f"{name}: forming, waits for its peers"
-    followed = "" if leader == status["node"] else f" of {leader}" if leader else ", knows no leader"
-    return f"{name}: {role}{followed} in term {status['term']}"
+    followed = "" if leader == status.node else f" of {leader}" if leader else ", knows no leader"
+    return f"{name}: {role}{followed} in term {status.term}"
 
 
 def _leadership_transfer(member: IMember) -> Callable[[], Deferred[None]]:

@@ -97,7 +97,6 @@ class WebSetup:
                 member.peers,
                 _controllers_of_group(settings, member),
                 _loads(member),
-                partial(_operations, member),
                 QueueCounts(member),
             )
             for settings, member in members
@@ -209,10 +208,6 @@ def make_web_server(endpoint: str, reactor: Any, security: IServerTls | None) ->
             raise
         raise StartRefused("--web needs prometheus-client: pip install 'twisted-kv[metrics]'") from error
     return WebServer(endpoint, reactor, security)
-
-
-def _operations(member: Member) -> Mapping[str, int]:
-    return member.machine.operations if isinstance(member.machine, GroupMachine) else {}
 
 
 def _loads(member: Member) -> Callable[[], Sequence[ShardStats]]:

@@ -1,17 +1,17 @@
 """All metrics of a server, and their current values. docs/generate.py lists them in the manual."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final
 
 from twisted_kv.web.member_metrics import GROUP_METRICS, MEMBER, MEMBER_METRICS, member_samples
-from twisted_kv.web.metric_types import Metric, Metrics, Sample
+from twisted_kv.web.metric_types import Metrics, Sample
 from twisted_kv.web.peer_probes import Probes
 from twisted_kv.web.server_metrics import HOST_METRICS, SERVER_METRICS, server_samples
 from twisted_kv.web.server_view import ServerView
 
 
-def _with_member_labels(metrics: Iterable[Metric[Any]]) -> Metrics[Any]:
+def _with_member_labels(metrics: Metrics[Any]) -> Metrics[Any]:
     return tuple([replace(metric, labels=MEMBER + metric.labels) for metric in metrics])
 
 

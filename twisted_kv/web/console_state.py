@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from twisted_kv.common.status_fields import to_plain
 from twisted_kv.operations.cluster_status.group_count import group_count_lines
 from twisted_kv.operations.cluster_status.hosts import dead_hosts, host_cells, host_of
 from twisted_kv.operations.cluster_status.memory import fill_of, fullest_member
@@ -18,19 +19,17 @@ from twisted_kv.operations.cluster_status.quotas import quota_figures, quota_war
 from twisted_kv.operations.cluster_status.redundancy import survival_text, survived_texts
 from twisted_kv.operations.cluster_status.report import (
     ClusterReport,
-    GroupName,
     HostReport,
-    LearnerStatus,
     MemberStatus,
     group_title,
     leader_of,
     representative_member,
-    to_plain,
 )
 from twisted_kv.operations.cluster_status.scheduled_backups import backup_lines
 from twisted_kv.operations.cluster_status.top import group_line
 from twisted_kv.operations.hosts.messages import Overview
 from twisted_kv.operations.hosts.overview import judge
+from twisted_kv.replica.status import GroupName, LearnerStatus
 from twisted_kv.state_machine.members import PAIR
 
 _GROUP_TROUBLES: Final = (

@@ -5,14 +5,14 @@ with the leader and votes: a rolling restart stops the next member as soon as th
 if it reports to the controllers, and all its servers are ready.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from twisted_kv.common.constants import BEHIND_ENTRIES_MAX
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.operations.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.web.peer_probes import Probes
 from twisted_kv.web.server_view import MemberView, ServerView
 
@@ -38,9 +38,7 @@ class Check(NamedTuple):
         return ": ".join(filter(None, self))
 
 
-def run_checks(
-    server: ServerView | None, probes: Probes | None, statuses: Sequence[Mapping[str, Any]] = ()
-) -> list[Check]:
+def run_checks(server: ServerView | None, probes: Probes | None, statuses: Sequence[ReplicaStatus] = ()) -> list[Check]:
     """Run all of a server's health checks. Until its directories are open, return a single failed check.
 
     Args:
@@ -52,7 +50,7 @@ def run_checks(
         servers = [Check(name, "ready", problem or None) for name, problem in host.servers().items()]
         return [Check(f"host {host.name}", "controllers", host.problem() or None), *servers]
     members = zip(server.members, statuses or [view.member.status() for view in server.members], strict=True)
-    return [check for view, status in members for check in _checks(view, from_plain(MemberStatus, status), probes)]
+    return [check for view, status in members for check in _checks(view, status, probes)]
 
 
 def all_passed(checks: Sequence[Check]) -> bool:
@@ -60,7 +58,7 @@ def all_passed(checks: Sequence[Check]) -> bool:
     return all(check.problem is None for check in checks)
 
 
-def _checks(view: MemberView, status: MemberStatus, probes: Probes) -> Iterator[Check]:
+def _checks(view: MemberView, status: ReplicaStatus, probes: Probes) -> Iterator[Check]:
     of = f"{view.kind} {view.gid} node {view.node}" if view.gid else f"{view.kind} node {view.node}"
     replica = view.member.replica
     yield Check(of, "directory", "the replica has stopped" if status.role == "stopped" else None)
@@ -93,7 +91,7 @@ def _disk(replica: Replica) -> str | None:
     return "a write to disk does not finish" if replica.disk_stalled else None
 
 
-def _configuration(status: MemberStatus) -> str | None:
+def _configuration(status: ReplicaStatus) -> str | None:
     if status.other_group_joined:
         return "other servers have joined with its gid"
     return None if status.configuration else "no configuration is known yet: no group has joined"

@@ -5,14 +5,14 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from twisted_kv.client.coordination.stored_jobs import JOB_STATES
 from twisted_kv.consensus.types import NOBODY, CoreStatus, Role
 from twisted_kv.operations.cluster_status.redundancy import count_ready_spares
-from twisted_kv.operations.cluster_status.report import MemberStatus, from_plain
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.stats import Stats
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.state_machine.commands import ErrorOutcome, Expired, WrongGroup
 from twisted_kv.state_machine.keys.job_names import JobCounts
 from twisted_kv.state_machine.shards.status import ShardStats
@@ -60,7 +60,7 @@ class _Member(NamedTuple):
     """A member at the time of a scrape."""
 
     view: MemberView
-    status: MemberStatus
+    status: ReplicaStatus
     stats: Stats
     network: PBNetwork
     probes: Probes
@@ -69,7 +69,7 @@ class _Member(NamedTuple):
 def member_samples(view: MemberView, network: PBNetwork, probes: Probes) -> Iterator[Sample]:
     """Yield the samples of a member. It has no leader and no log until its group has formed."""
     labels = (view.kind, str(view.gid), str(view.node))
-    member = _Member(view, from_plain(MemberStatus, view.member.status()), view.member.stats, network, probes)
+    member = _Member(view, view.member.status(), view.member.stats, network, probes)
     yield from read_samples(_OF_MEMBER, member, *labels)
     if (replica := view.member.replica) is not None:
         yield from read_samples(_OF_REPLICA, replica, *labels)
@@ -410,18 +410,18 @@ _OF_GROUP: Final[Metrics[_Member]] = (
     Counter(
         "twisted_kv_transactions_total",
         "Transactions applied.",
-        lambda member: member.view.operations().get("transactions"),
+        lambda member: member.status.transactions,
     ),
     Counter(
         "twisted_kv_two_phase_commits_total",
         "Cross-group or very large transactions coordinated by this group.",
-        lambda member: member.view.operations().get("two_phase_commits"),
+        lambda member: member.status.two_phase_commits,
         act_when="a large share of writes: give keys that change together the same hash tag",
     ),
     Counter(
         "twisted_kv_aborts_total",
         "Cross-group transactions aborted because a group did not lock its keys in time. Clients retry them.",
-        lambda member: member.view.operations().get("aborts"),
+        lambda member: member.status.aborts,
         act_when="it grows while all groups have leaders: too many transactions use the same keys",
     ),
     Gauge(
@@ -445,7 +445,7 @@ _OF_GROUP: Final[Metrics[_Member]] = (
     Counter(
         "twisted_kv_lease_changes_total",
         "Leases granted, renewed and revoked.",
-        lambda member: member.view.operations().get("lease_changes"),
+        lambda member: member.status.lease_changes,
         act_when="a large share of writes: use longer TTLs",
     ),
     Counter(
@@ -509,7 +509,7 @@ _OF_GROUP: Final[Metrics[_Member]] = (
         act_when="1",
     ),
 )
-_OF_MEMORY: Final[Metrics[MemberStatus]] = (
+_OF_MEMORY: Final[Metrics[ReplicaStatus]] = (
     Gauge(
         "twisted_kv_memory_limit_bytes",
         "Memory that the server may use.",
@@ -592,5 +592,5 @@ _OF_QUEUES: Final[Metrics[QueueCounts]] = (
     ),
 )
 
-MEMBER_METRICS: Final = (*_OF_MEMBER, *_OF_REPLICA, *_OF_LEADER)
-GROUP_METRICS: Final = (*_OF_GROUP, *_OF_MEMORY, *_OF_QUOTA, *_OF_SHARD, *_OF_QUEUE, *_OF_QUEUES)
+MEMBER_METRICS: Final[Metrics[Any]] = (*_OF_MEMBER, *_OF_REPLICA, *_OF_LEADER)
+GROUP_METRICS: Final[Metrics[Any]] = (*_OF_GROUP, *_OF_MEMORY, *_OF_QUOTA, *_OF_SHARD, *_OF_QUEUE, *_OF_QUEUES)

@@ -1,11 +1,11 @@
 """The metrics and health checks of one process, for its own web server or for that of its host."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Any
 
 from twisted.internet.interfaces import IReactorTime
 
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.web.all_metrics import samples_of
 from twisted_kv.web.health import Check, run_checks
 from twisted_kv.web.metric_types import Sample
@@ -39,7 +39,7 @@ class ServerMonitor:
         """Return the values of all metrics."""
         return samples_of(self.view, self._probes)
 
-    def checks(self, statuses: Sequence[Mapping[str, Any]] = ()) -> list[Check]:
+    def checks(self, statuses: Sequence[ReplicaStatus] = ()) -> list[Check]:
         """Run all health checks; ``statuses`` are as for ``run_checks``."""
         return run_checks(self.view, self._probes, statuses)
 

@@ -8,7 +8,7 @@ from typing import Any
 def request_rates(before: Mapping[str, Any], now: Mapping[str, Any], seconds: float) -> dict[str, Any] | None:
     """Return latencies and error rates between two samples, each of which maps endpoints to ``loads`` responses.
 
-    Servers that are too old or have restarted are left out; the result is None if no server remains.
+    Servers that have just started are left out; the result is None if no server remains.
 
     Returns:
         ``median_ms`` of all calls, ``read_p99_ms`` and ``write_p99_ms``, each None without calls; and ``errors``, the

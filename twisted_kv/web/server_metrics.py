@@ -4,7 +4,7 @@ import platform
 import sqlite3
 import time
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 import twisted
 from twisted_kv._version import __version__
@@ -238,5 +238,5 @@ _OF_BACKUPS: Final[Metrics[BackupStatus]] = (
     ),
 )
 
-SERVER_METRICS: Final = (*_OF_BUILD, *_OF_SERVER, *_OF_REFUSALS, *_OF_CERTIFICATE, *_OF_REDIS, *_OF_ETCD)
-HOST_METRICS: Final = (*_OF_HOST, *_OF_EACH_HOST, *_OF_PLACEMENT, *_OF_GROUP_COUNT, *_OF_BACKUPS)
+SERVER_METRICS: Final[Metrics[Any]] = (*_OF_BUILD, *_OF_SERVER, *_OF_REFUSALS, *_OF_CERTIFICATE, *_OF_REDIS, *_OF_ETCD)
+HOST_METRICS: Final[Metrics[Any]] = (*_OF_HOST, *_OF_EACH_HOST, *_OF_PLACEMENT, *_OF_GROUP_COUNT, *_OF_BACKUPS)

@@ -75,7 +75,6 @@ class MemberView:
         controllers: client endpoints of the controllers; empty for a controller.
         data: its directory.
         loads: returns size and operations of the shards that it holds; a controller has none.
-        operations: returns the number of operations since the start, by kind; a controller has none.
         queues: counts the jobs of its queues.
     """
 
@@ -87,7 +86,6 @@ class MemberView:
     endpoints: Mapping[int, str] = field(default_factory=dict)
     controllers: Sequence[str] = ()
     loads: Callable[[], Sequence[ShardStats]] = tuple
-    operations: Callable[[], Mapping[str, int]] = dict
     queues: QueueCounts | None = None
 
     @property

@@ -17,6 +17,7 @@ from twisted_kv.common.memory.process_memory import (
 )
 from twisted_kv.errors import StartRefused
 from twisted_kv.operations.hosts.memory_shares import claim_of, divide, pooled_claim
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.settings.server_settings import BadSettings, settings_from
 
 GIB = 1024 * MIB
@@ -138,9 +139,9 @@ def test_the_limit_for_data_can_hold_them(size):
 
 
 def test_the_share_of_a_full_group_does_not_grow():
-    status = {"memory_limit": GIB, "memory_need": capacity_of(GIB) * 17 // 16}
+    status = ReplicaStatus(memory_limit=GIB, memory_need=capacity_of(GIB) * 17 // 16)
     assert claim_of(status) == GIB
-    assert claim_of(status | {"memory_demanded": 2 * GIB}) == limit_for(2 * GIB)
+    assert claim_of(status.updated(memory_demanded=2 * GIB)) == limit_for(2 * GIB)
 
 
 @given(st.integers(1, 16), st.lists(st.integers(0, 20 * GIB), min_size=1, max_size=8))
@@ -173,7 +174,7 @@ def test_a_member_keeps_a_limit_for_the_memory_that_it_has_not_released():
 def test_one_member_can_fill_the_pooled_memory_but_not_exceed_the_host(members):
     total, need, shares = 8 * GIB, 0, {}
     for _ in range(50):
-        claim = claim_of({"memory_limit": shares.get(0, 0), "memory_need": need})
+        claim = claim_of(ReplicaStatus(memory_limit=shares.get(0, 0), memory_need=need))
         shares = divide(total, dict.fromkeys(range(members), 0) | {0: claim}, shares, is_pooled=True)
         assert sum(shares.values()) <= total
         need = capacity_of(shares[0])
@@ -187,7 +188,9 @@ def test_groups_that_fill_their_host_leave_the_others_room_to_grow(members, fill
     total, shares = 8 * GIB, {}
     needs = dict.fromkeys(range(members), 10 * MIB)
     for step in range(100):
-        claims = {name: claim_of({"memory_limit": shares.get(name, 0), "memory_need": needs[name]}) for name in needs}
+        claims = {
+            name: claim_of(ReplicaStatus(memory_limit=shares.get(name, 0), memory_need=needs[name])) for name in needs
+        }
         shares = divide(total, claims, shares, is_pooled=True)
         assert sum(shares.values()) <= total
         assert all(capacity_of(shares[name]) >= needs[name] - MIB for name in needs), (

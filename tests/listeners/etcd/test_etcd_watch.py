@@ -243,7 +243,7 @@ def test_changes_are_kept_for_five_minutes(server: EtcdTestServer, monkeypatch: 
     assert server.post("/v3/kv/range", {"key": b64("a"), "revision": 2})[0] == 200
     server.clock.pump([0.5] * 2 * 15)
     assert server.post("/v3/kv/range", {"key": b64("a"), "revision": 2})[0] == 400
-    assert server.group.machine.status()["history_bytes"] < 3000
+    assert server.group.machine.status().history_bytes < 3000
 
 
 def test_a_client_that_goes_ends_its_watch(server: EtcdTestServer) -> None:

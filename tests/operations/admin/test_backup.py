@@ -182,7 +182,7 @@ def test_a_shard_that_moves_between_two_snapshots_is_backed_up_once(
         await clerk.append(key, "+after")
         machines = {gid: [cluster._open_cluster.machine(name) for name in cluster.groups[gid]] for gid in (100, 101)}
         while not all(shard in machine.serving for machine in machines[101]) or any(
-            machine.status()["migrations"] for of_group in machines.values() for machine in of_group
+            machine.status().migrations for of_group in machines.values() for machine in of_group
         ):
             await cluster.sleep(0.05)
         moved.append(True)

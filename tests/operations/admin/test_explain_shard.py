@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from twisted.internet.defer import ensureDeferred
 
 from tests.support.controller_machine import JOIN_1, JOIN_2, SHARDS, Controller
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.errors import KeyTooLong, NoSuchShard
 from twisted_kv.operations.admin.explain_shard import (
     OWNERS_MAX,
@@ -17,7 +18,7 @@ from twisted_kv.operations.admin.explain_shard import (
     hash_tag,
     parse_target,
 )
-from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.controller_commands import Leave, Move
 

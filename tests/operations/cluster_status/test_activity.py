@@ -7,15 +7,16 @@ import pytest
 from twisted.internet.defer import ensureDeferred, fail, succeed
 
 from tests.web.example_reports import healthy, member
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.errors import BadRequest
 from twisted_kv.operations.cluster_status.activity import collect_activity
 from twisted_kv.operations.cluster_status.member_status import group_activity
-from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
 
 
-def test_rates_are_summed_and_older_servers_are_left_out() -> None:
+def test_rates_are_summed_and_a_silent_leader_is_named() -> None:
     rates = {"reads_per_second": 1.0, "writes_per_second": 2.0}
     slow = {"at": 1.0, "waited_for": "lock", "waited_for_gid": 200}
     keys = [{"key": key, "shard": 0, **rates} for key in ("warm", "hot")]
@@ -24,7 +25,7 @@ def test_rates_are_summed_and_older_servers_are_left_out() -> None:
         "tcp:g200:1": succeed({"users": [{"user": "user:ann", **rates}], "hot_keys": keys[1:], "slow": []}),
         "tcp:g400:1": fail(BadRequest("no such name")),
     }
-    groups = {gid: [member(gid, 1, version="0.3.0" if gid == 300 else "0.4.0")] for gid in (100, 200, 300, 400)}
+    groups = {gid: [member(gid, 1)] for gid in (100, 200, 400)}
     network: Any = SimpleNamespace(ask=lambda endpoint, name, timeout: answers[endpoint])
     report = from_plain(ClusterReport, healthy() | {"groups": groups})
     found: Any = ensureDeferred(collect_activity(network, report)).result
@@ -34,7 +35,7 @@ def test_rates_are_summed_and_older_servers_are_left_out() -> None:
         ("warm", 100, 2),
     ]
     assert [(call["gid"], call["cause"]) for call in found["slow"]] == [(100, "a locked key in group 200")]
-    assert found["unmeasured"] == [300, 400]
+    assert found["unmeasured"] == [400]
 
 
 @pytest.mark.slow

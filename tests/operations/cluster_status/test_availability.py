@@ -2,8 +2,9 @@ from typing import Any
 
 import pytest
 
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.operations.cluster_status.availability import find_full_disks, find_outages, outage_text
-from twisted_kv.operations.cluster_status.report import AffectedServer, MemberStatus, Outage, from_plain
+from twisted_kv.operations.cluster_status.report import AffectedServer, MemberStatus, Outage
 
 
 def members(*nodes: int, **fields: Any) -> list[MemberStatus]:

@@ -3,9 +3,10 @@ from typing import Any
 import pytest
 
 from tests.support.controller_machine import JOIN_1, JOIN_2, JOIN_3, SHARDS, Controller
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.errors import GroupExists, KVError, NoSuchGroup, NoSuchShard
 from twisted_kv.operations.cluster_status.change_plan import plan_change, plan_lines
-from twisted_kv.operations.cluster_status.report import MemberStatus, from_plain
+from twisted_kv.operations.cluster_status.report import MemberStatus
 from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.controller_commands import Change, Join, Leave, Move
 

@@ -5,13 +5,14 @@ from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
+from twisted_kv.common.status_fields import from_plain, to_plain
 from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.interfaces import NotSent
 from twisted_kv.operations.cluster_status.availability import outage_text
 from twisted_kv.operations.cluster_status.collector import RATE_SECONDS, StatusCollector, cluster_status
 from twisted_kv.operations.cluster_status.problems import Severity, warning_lines, worst_severity
 from twisted_kv.operations.cluster_status.query import RETRY_SECONDS
-from twisted_kv.operations.cluster_status.report import ClusterReport, Outage, from_plain, to_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport, Outage
 
 PEERS = {1: "c1", 2: "c2", 3: "c3"}
 

@@ -1,13 +1,8 @@
 from typing import Any
 
+from twisted_kv.common.status_fields import from_plain, to_plain
 from twisted_kv.operations.cluster_status.migration_progress import all_with_rates, arriving_shards, with_rates
-from twisted_kv.operations.cluster_status.report import (
-    ClusterReport,
-    ConfigurationStatus,
-    MemberStatus,
-    from_plain,
-    to_plain,
-)
+from twisted_kv.operations.cluster_status.report import ClusterReport, ConfigurationStatus, MemberStatus
 
 
 def member(*copies: tuple[int, int, int]) -> MemberStatus:

@@ -3,8 +3,10 @@ from typing import Any
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import Clock, deferLater
 
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.operations.cluster_status.poll import StatusSample, poll_status, poll_twice
-from twisted_kv.operations.cluster_status.report import ArrivingShard, ClusterReport, from_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport
+from twisted_kv.state_machine.status import ArrivingShard
 
 COPY = {"shard": 7, "from": 1, "total_bytes": 900}
 

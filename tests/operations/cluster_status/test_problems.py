@@ -1,8 +1,9 @@
 from typing import Any
 
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.operations.cluster_status.problems import ProblemKind, Severity, problems, warning_lines
 from twisted_kv.operations.cluster_status.removed_groups import FREE, UNKNOWN
-from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport
 
 LEADER = {"node": 1, "role": "leader", "endpoint": "tcp:k:1"}
 LOCK = {"shard": 3, "seconds": 12.2, "home": 5, "home_gid": 8, "waits_for": "home"}

@@ -2,6 +2,7 @@ from typing import Any
 
 import pytest
 
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.operations.cluster_status.removed_groups import (
     FREE,
     NEEDED,
@@ -10,7 +11,7 @@ from twisted_kv.operations.cluster_status.removed_groups import (
     find_needs,
     removed_group_state,
 )
-from twisted_kv.operations.cluster_status.report import MemberStatus, from_plain
+from twisted_kv.operations.cluster_status.report import MemberStatus
 
 
 def member(configuration: int = 5, **fields: Any) -> MemberStatus:

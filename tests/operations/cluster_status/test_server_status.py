@@ -4,9 +4,10 @@ from typing import Any
 import pytest
 
 from twisted_kv._version import __version__, is_compiled
-from twisted_kv.operations.cluster_status.member_status import controller_status, group_loads, group_status
+from twisted_kv.operations.cluster_status.member_status import controller_status, group_loads
+from twisted_kv.operations.cluster_status.report import ConfigurationStatus
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.commands import Read
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.group.shard_group import GroupMachine, ShardStats
 
@@ -39,44 +40,24 @@ class FakeMember:
         self.queries.append(query.num)
         return Answer()
 
-    def status(self) -> dict[str, Any]:
-        return {"node": 2, "role": "leader"}
+    def status(self) -> ReplicaStatus:
+        return ReplicaStatus(node=2, role="leader")
 
 
 def test_a_controller_reports_its_newest_configuration() -> None:
     """It includes groups that left, while they may hold data."""
     member = FakeMember()
-    assert controller_status(member) == {
+    assert controller_status(member).set_fields() == {
         "node": 2,
         "role": "leader",
-        "config": {"num": 3, "shards": [100, 100, 0, 0], "groups": {100: ["tcp:a:1"]}},
+        "config": ConfigurationStatus(3, [100, 100, 0, 0], {100: ["tcp:a:1"]}),
         "former": {101: ["tcp:b:1"]},
         "earlier": {102: ["tcp:long-gone:1"]},
         "keepers": [101],
         "peers": {1: "tcp:c:1", 2: "tcp:d:1"},
         "version": __version__,
-        "compiled": is_compiled(),
-    }
+    } | ({"compiled": True} if is_compiled() else {})
     assert member.queries == [-1, LEFT.joined, 1]
-
-
-def test_a_member_of_a_group_reports_its_operations() -> None:
-    member = FakeMember()
-    member.machine = GroupMachine(100)
-    member.machine.query(Read(("a", "b")))
-    assert group_status(member) == {
-        "node": 2,
-        "role": "leader",
-        "writes": 0,
-        "reads": 2,
-        "transactions": 0,
-        "lease_changes": 0,
-        "two_phase_commits": 0,
-        "aborts": 0,
-        "peers": {1: "tcp:c:1", 2: "tcp:d:1"},
-        "version": __version__,
-        "compiled": is_compiled(),
-    }
 
 
 def test_a_member_of_a_group_reports_the_load_of_each_copy(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,12 +9,12 @@ from twisted_kv.operations.cluster_status.report import (
     ConfigurationStatus,
     MemberStatus,
     Outage,
-    PendingShard,
     StalledMove,
 )
 from twisted_kv.operations.cluster_status.stalled_moves import find_stalled_moves, stalled_move_text
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration
 from twisted_kv.state_machine.controller_commands import Leave, Move
+from twisted_kv.state_machine.status import PendingShard
 
 
 def member(*copies):

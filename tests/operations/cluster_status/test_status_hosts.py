@@ -6,10 +6,11 @@ import pytest
 
 from tests.operations.cluster_status.test_collector import FakeServers
 from twisted_kv.cli.render import lines_below_table, write_status
+from twisted_kv.common.status_fields import to_plain
 from twisted_kv.operations.cluster_status.change_plan import change_warnings
 from twisted_kv.operations.cluster_status.hosts import GroupHosts, count_survived
 from twisted_kv.operations.cluster_status.poll import StatusSample
-from twisted_kv.operations.cluster_status.report import ClusterReport, to_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport
 from twisted_kv.operations.cluster_status.server_plan import server_warnings
 from twisted_kv.state_machine.controller_commands import Join
 from twisted_kv.state_machine.members import ServerChange, formed_members

@@ -2,13 +2,8 @@ from typing import Any
 
 import pytest
 
-from twisted_kv.operations.cluster_status.report import (
-    NO_MEMBER,
-    MemberStatus,
-    from_plain,
-    representative_member,
-    to_plain,
-)
+from twisted_kv.common.status_fields import from_plain, to_plain
+from twisted_kv.operations.cluster_status.report import NO_MEMBER, MemberStatus, representative_member
 
 
 def test_the_leader_or_most_advanced_member_represents_its_group() -> None:

@@ -2,8 +2,9 @@ from typing import Any
 
 import pytest
 
+from twisted_kv.common.status_fields import from_plain, to_plain
 from twisted_kv.operations.cluster_status.poll import StatusSample
-from twisted_kv.operations.cluster_status.report import ClusterReport, from_plain, to_plain
+from twisted_kv.operations.cluster_status.report import ClusterReport
 from twisted_kv.operations.cluster_status.top import SORTS, frame
 
 CONFIG = {"num": 5, "shards": [100, 101], "groups": {100: ["a", "b"], 101: ["x"]}}

@@ -58,10 +58,10 @@ def env() -> Env:
 def test_a_group_that_was_never_joined_is_in_the_status(env: Env) -> None:
     """Whether it has formed or not; with the endpoints that its members use."""
     announcers = [env.announcer(node=node) for node in (2, 1)]
-    assert env.unjoined.status() == {}
+    assert env.unjoined.status().waiting == {}
     env.clock.advance(ANNOUNCE_SECONDS)
-    assert env.unjoined.status() == {101: ["tcp:g1:1", "tcp:g2:1"]}
-    assert env.unjoined.add_to(lambda: {"node": 1})() == {"node": 1, "waiting": env.unjoined.status()}
+    assert env.unjoined.status().waiting == {101: ["tcp:g1:1", "tcp:g2:1"]}
+
     for announcer in announcers:
         announcer.close()
     assert env.clock.getDelayedCalls() == []
@@ -72,22 +72,22 @@ def test_a_server_that_waits_to_be_added_is_no_unjoined_group(env: Env) -> None:
     peers, env.peers = env.peers, {}
     announcer = env.announcer()
     env.clock.pump([ANNOUNCE_SECONDS] * 3)
-    assert env.network.sent == [] and env.unjoined.status() == {}
+    assert env.network.sent == [] and env.unjoined.status().waiting == {}
     env.peers |= peers
     env.clock.advance(ANNOUNCE_SECONDS)
-    assert env.unjoined.status() == {101: ["tcp:g1:1"]}
+    assert env.unjoined.status().waiting == {101: ["tcp:g1:1"]}
     announcer.close()
 
 
 def test_a_group_is_forgotten_when_its_announcements_end(env: Env) -> None:
     announcer = env.announcer()
     env.clock.pump([ANNOUNCE_SECONDS] * 20)
-    assert env.unjoined.status() != {}
+    assert env.unjoined.status().waiting != {}
     announcer.close()
     env.clock.advance(EXPIRY_SECONDS)
-    assert env.unjoined.status() != {}
+    assert env.unjoined.status().waiting != {}
     env.clock.advance(0.1)
-    assert env.unjoined.status() == {}
+    assert env.unjoined.status().waiting == {}
 
 
 def test_a_joined_group_does_not_announce_itself(env: Env) -> None:
@@ -107,9 +107,9 @@ def test_the_number_of_servers_is_limited(env: Env) -> None:
     for node in range(SERVERS_MAX):
         env.announce(1, node, f"e{node}")
     env.announce(1, 7, "again")
-    assert len(env.unjoined.status()[1]) == SERVERS_MAX
+    assert len(env.unjoined.status().waiting[1]) == SERVERS_MAX
     env.announce(2, 1)
-    status = env.unjoined.status()
+    status = env.unjoined.status().waiting
     assert len(status[1]) == SERVERS_MAX - 1 and status[2] == ["e"]
     assert "again" in status[1] and "e1" in status[1] and "e0" not in status[1]
 
@@ -119,4 +119,4 @@ def test_malformed_announcements_are_refused(env: Env, body: bytes) -> None:
     failures: list[Failure] = []
     env.unjoined.handlers[WHO_WAITS](body).addErrback(failures.append)
     assert failures[0].check(BadRequest)
-    assert env.unjoined.status() == {}
+    assert env.unjoined.status().waiting == {}

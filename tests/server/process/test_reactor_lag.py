@@ -27,7 +27,7 @@ def run_normally(clock: Clock, seconds: float) -> None:
 
 def lags(lag: ReactorLag) -> tuple[float, float]:
     status = lag.status()
-    return status["stall_ms"], status["stall_longest_ms"]
+    return status.stall_ms, status.stall_longest_ms
 
 
 def test_no_lag_without_a_block(clock: Clock) -> None:

@@ -17,11 +17,11 @@ from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.options import ConnectionOptions, PathParameter
 from twisted_kv.common.scheduling.waiting import wait_for_all
+from twisted_kv.common.status_fields import to_plain
 from twisted_kv.errors import KVError, Overloaded, Unavailable
 from twisted_kv.operations.admin import debug_bundle
 from twisted_kv.operations.cluster_status import collector
 from twisted_kv.operations.cluster_status import query as asking
-from twisted_kv.operations.cluster_status.report import to_plain
 from twisted_kv.operations.hosts.host_admin import HostAdmin
 
 SUPPORT = cli.add_section("Support")

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.errors import NoSuchShard, by_name
 from twisted_kv.operations.cluster_status.migration_progress import format_progress
 from twisted_kv.operations.cluster_status.number_ranges import format_ranges
@@ -17,15 +18,14 @@ from twisted_kv.operations.cluster_status.problems import LOCK_SECONDS_MAX, old_
 from twisted_kv.operations.cluster_status.report import (
     MOVING,
     NO_MEMBER,
-    ArrivingShard,
     ClusterReport,
     MemberStatus,
-    OldestLock,
-    from_plain,
     representative_member,
 )
+from twisted_kv.replica.status import OldestLock
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, shard_of
 from twisted_kv.state_machine.operations import check_key
+from twisted_kv.state_machine.status import ArrivingShard
 
 OWNERS_MAX: Final = 5
 

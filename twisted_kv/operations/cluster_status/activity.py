@@ -11,8 +11,6 @@ from twisted_kv.state_machine.users import USER_PREFIX, Users
 LISTED_MAX: Final = 20
 SLOW_REQUESTS_MAX: Final = 100
 RATES: Final = ("reads_per_second", "writes_per_second")
-_OLDER_VERSIONS: Final = ("0.1.", "0.2.", "0.3.")
-"""These servers are not asked, because they would count each query as a client error."""
 _CAUSES: Final = {
     "commit": "disk and replication",
     "read": "the leader's read",
@@ -32,13 +30,10 @@ async def collect_activity(network: IPlainNetwork, report: ClusterReport) -> Act
 
     Returns:
         ``users`` and ``hot_keys``, busiest first; ``slow``, newest first; and ``unmeasured``, the groups whose leaders
-        are too old or did not respond. A throttled user's row also has ``throttled_to``, its rate limit.
+        did not respond. A throttled user's row also has ``throttled_to``, its rate limit.
     """
     members = [(gid, member) for gid, group in report.groups.items() for member in group]
-    asked = {
-        each.endpoint: None for _, each in members if each.version and not each.version.startswith(_OLDER_VERSIONS)
-    }
-    answers = await query_all(network, [*asked], "activity")
+    answers = await query_all(network, [*dict.fromkeys(each.endpoint for _, each in members)], "activity")
     answers = {at: answer for at, answer in answers.items() if isinstance(answer, dict)}
     owners = dict(enumerate(report.config.shards))
     # A cross-group transaction is sampled by its coordinator, so several groups can report the same key.

@@ -13,7 +13,6 @@ from twisted_kv.operations.cluster_status.redundancy import count_places, count_
 from twisted_kv.operations.cluster_status.report import (
     NO_MEMBER,
     AffectedServer,
-    GroupName,
     Groups,
     Members,
     MemberStatus,
@@ -24,6 +23,7 @@ from twisted_kv.operations.cluster_status.report import (
     leader_of,
     with_controllers,
 )
+from twisted_kv.replica.status import GroupName
 from twisted_kv.state_machine.members import PAIR
 
 
@@ -129,7 +129,7 @@ def _find_outage(name: GroupName, servers: int, members: Members) -> Outage | No
 
 def _find_rivals(members: Members) -> list[str]:
     """Return the endpoints of all leaders if one does not list another as a peer, or else an empty list."""
-    leaders = [member for member in members if member.role == "leader" and "peers" in member.raw]
+    leaders = [member for member in members if member.role == "leader"]
     are_apart = any(one.node not in other.peers for one in leaders for other in leaders if one is not other)
     return [leader.endpoint for leader in leaders if are_apart]
 

@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 from twisted.internet.task import deferLater
 
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.errors import Reason, reasons_in
 from twisted_kv.operations.cluster_status.availability import (
     find_full_disks,
@@ -39,18 +40,16 @@ from twisted_kv.operations.cluster_status.report import (
     AffectedServer,
     ClusterReport,
     ConfigurationStatus,
-    GroupName,
     Groups,
-    LearnerStatus,
     Members,
     MemberStatus,
     MisplacedServer,
-    from_plain,
     knows_leader,
     leader_of,
     with_controllers,
 )
 from twisted_kv.operations.cluster_status.stalled_moves import find_stalled_moves
+from twisted_kv.replica.status import GroupName, LearnerStatus
 from twisted_kv.state_machine.configuration import NO_GROUP, is_other_cluster
 
 RATE_SECONDS: Final = 1.0

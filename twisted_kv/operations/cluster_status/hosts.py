@@ -14,7 +14,6 @@ from twisted_kv.operations.cluster_status.redundancy import count_places, workin
 from twisted_kv.operations.cluster_status.report import (
     AffectedServer,
     ClusterReport,
-    GroupName,
     HostedServer,
     HostReport,
     Members,
@@ -22,6 +21,7 @@ from twisted_kv.operations.cluster_status.report import (
     group_title,
     leader_of,
 )
+from twisted_kv.replica.status import GroupName
 from twisted_kv.state_machine.members import PAIR
 
 _ADDRESS: Final = r"(\[[^]]+\]|(?:\\.|[^:\\=])+)(?::|$)"

@@ -2,7 +2,8 @@
 
 from msgspec.structs import replace
 
-from twisted_kv.operations.cluster_status.report import NO_MEMBER, ArrivingShard, ClusterReport, Members, MemberStatus
+from twisted_kv.operations.cluster_status.report import NO_MEMBER, ClusterReport, Members, MemberStatus
+from twisted_kv.state_machine.status import ArrivingShard
 
 
 def with_rates(first: MemberStatus, second: MemberStatus, seconds: float) -> MemberStatus:

@@ -19,18 +19,16 @@ from twisted_kv.operations.cluster_status.report import (
     NO_MEMBER,
     AffectedServer,
     ClusterReport,
-    GroupName,
-    LearnerStatus,
     Members,
     MemberStatus,
     MisplacedServer,
-    OldestLock,
     group_title,
     lag_of,
     leader_of,
 )
 from twisted_kv.operations.cluster_status.stalled_moves import stalled_move_text
 from twisted_kv.operations.cluster_status.throttled_users import throttled_users
+from twisted_kv.replica.status import GroupName, LearnerStatus, OldestLock
 from twisted_kv.state_machine.configuration import NO_GROUP
 from twisted_kv.state_machine.controller.config_changes import lost_configurations_text
 

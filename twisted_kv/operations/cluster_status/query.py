@@ -5,9 +5,10 @@ from typing import Any, Final, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
 
+from twisted_kv.common.status_fields import from_plain
 from twisted_kv.errors import CommandRefused, NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized
-from twisted_kv.operations.cluster_status.report import Members, MemberStatus, from_plain
+from twisted_kv.operations.cluster_status.report import Members, MemberStatus
 from twisted_kv.state_machine.configuration import is_other_cluster
 from twisted_kv.transport.protocol import ADM_EVENTS, EVENTS, EVENTS_REQUEST, EventsRequest
 

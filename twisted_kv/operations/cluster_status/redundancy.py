@@ -3,13 +3,14 @@
 from collections.abc import Container, Mapping
 
 from twisted_kv.operations.cluster_status.report import (
+    NO_MEMBER,
     ClusterReport,
-    GroupName,
     Members,
     MemberStatus,
     Redundancy,
     leader_of,
 )
+from twisted_kv.replica.status import GroupName, ReplicaStatus
 from twisted_kv.state_machine.members import CONTROLLERS, PAIR
 
 
@@ -41,7 +42,7 @@ def count_places(leader: MemberStatus) -> int:
     return leader.voters + sum(learner.returns for learner in leader.learners)
 
 
-def count_ready_spares(leader: MemberStatus) -> int:
+def count_ready_spares(leader: ReplicaStatus) -> int:
     """Return the number of spares that could take over now."""
     return sum(learner.is_ready_spare for learner in leader.learners)
 
@@ -61,7 +62,7 @@ def find_survived(groups: Mapping[GroupName, Members], unserved: Container[Group
     placement, found = leader_of(groups.get("controller", ())).placement, []
     for name, members in groups.items():
         leader = leader_of(members)
-        if name in unserved or "voters" not in leader.raw:
+        if name in unserved or leader is NO_MEMBER:
             continue
         is_pair = leader.replicas == PAIR and "controller" not in unserved
         now = 0 if leader.alone else max(0, survived_at_once(leader.voters, len(working_voters(members)), is_pair))

@@ -1,20 +1,19 @@
-"""The status of a member and the report of a cluster as structs, and their conversion from and to plain values.
+"""The status of a member and the report of a cluster as structs.
 
-Servers send their status as a dictionary (member_status). A new field needs a line in ``MemberStatus``, with a default
-for older servers. A new finding needs a line in ``ClusterReport``, its value in ``collector``, and a message in
-``problems``.
+Servers send their status as a dictionary (member_status). A new field needs a default, because older servers do not
+send it. A new finding needs a line in ``ClusterReport``, its value in ``collector``, and a message in ``problems``.
 """
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, Literal, Self
+# msgspec copies empty defaults, and ruff does not see that these classes are Structs.
+# ruff: noqa: RUF012
 
-import msgspec
+from collections.abc import Mapping, Sequence
+from typing import Final
+
 from msgspec import Struct
 
-from twisted_kv.transport.protocol import QuotaFigures
-
-GroupName = int | Literal["controller"]
-"""A gid, or "controller" for the group of the controllers."""
+from twisted_kv.common.status_fields import ServerFields
+from twisted_kv.replica.status import GroupName, LearnerStatus, ReplicaStatus
 
 MOVING: Final = ("pulling", "handing")
 """Phases of shard copies that delay the next configuration."""
@@ -25,85 +24,12 @@ WAITING: Final = ("pulling", "owed")
 # ── what a server sends ────────────────────────────────────────────────────────────────────────────
 
 
-class ServerFields(Struct, kw_only=True):
-    """Part of the status of a server, which may be older or newer than this program.
-
-    Attributes:
-        raw: the fields as they were sent. Output is made from these, so that it contains unknown fields and does not
-            contain the defaults of missing ones.
-    """
-
-    raw: dict[str, Any] = {}
-
-    def updated(self, **changes: Any) -> Self:
-        """Return a copy with these fields changed, also in the output."""
-        return msgspec.structs.replace(self, **changes, raw=self.raw | to_plain(changes))
-
-
 class ConfigurationStatus(ServerFields):
     """The newest configuration that a controller has applied; ``num`` is None if no controller has answered."""
 
     num: int | None = None
     shards: list[int] = []  # the gid of each shard
     groups: dict[int, list[str]] = {}  # gid → endpoints
-
-
-class ArrivingShard(ServerFields, rename={"source": "from"}):
-    """A shard of which a group has received a part. ``migration_progress`` adds the rate and the remaining time."""
-
-    shard: int = 0
-    source: int = 0
-    bytes: int = 0
-    total_bytes: int = 0
-    bytes_per_second: int | None = None
-    seconds_left: float | None = None
-
-
-class PendingShard(ServerFields):
-    """A shard copy in any state other than serving (state_machine/shards/status).
-
-    ``gid`` is the other group involved in the move.
-
-    docs/internals/moving-shards.md describes the phases. The additional phase "owed" means that the shard has arrived,
-    and the other group must still delete its copy of the configuration ``num``. ``total_bytes`` is the last known size
-    of a shard that arrives.
-    """
-
-    shard: int = 0
-    num: int = 0
-    phase: str = ""
-    gid: int = 0
-    keys: int | None = None
-    bytes: int | None = None
-    total_bytes: int | None = None
-
-
-class OldestLock(ServerFields):
-    """The transaction lock that a leader has known for longest (replica/tasks/coordinator)."""
-
-    shard: int = 0
-    seconds: float = 0.0
-    home: int = 0  # the transaction's coordinator shard
-    home_gid: int = 0
-    waits_for: str = ""  # "decision", or "home" if that group does not answer
-
-
-class LearnerStatus(ServerFields):
-    """A server that does not vote, as its leader sees it."""
-
-    group: GroupName = 0  # added by the collector
-    node: int = 0
-    endpoint: str = ""
-    answers: bool = False
-    behind: int | None = None  # in entries; None while it copies the data or does not respond
-    late: bool = False  # it is missing entries that were committed several seconds ago
-    spare: bool = False
-    returns: bool = False  # it is promoted automatically once it has caught up
-
-    @property
-    def is_ready_spare(self) -> bool:
-        """Whether it is a spare that has caught up."""
-        return self.spare and self.behind is not None and not self.late
 
 
 class PlacementProblem(Struct):
@@ -151,8 +77,8 @@ class PlacementStatus(Struct):
     groups: GroupsStatus | None = None
 
 
-class MemberStatus(ServerFields):
-    """The status of a controller or of a member of a group."""
+class MemberStatus(ReplicaStatus):
+    """The status of a controller or of a member of a group, with the fields that its server adds."""
 
     # Added by the collector
     endpoint: str = ""
@@ -165,89 +91,14 @@ class MemberStatus(ServerFields):
     stall_longest_ms: float = 0.0  # the longest since startup
     peers: dict[int, str] = {}  # node → endpoint at which it connects to that member
 
-    # The member and its log (replica/member, replica/running_member, replica/log/checkpoints)
-    node: int = 0
-    gid: int | None = None
-    kind: str = ""
-    role: str = ""  # "copy" for a learner
-    term: int = 0
-    leader: int | None = None  # 0: it knows no leader
-    applied: int = 0  # the index of the last applied log entry
-    commit: int | None = None  # the index of the last committed entry
-    behind: int | None = None  # committed entries that it has not applied; None while it fetches the data
-    late: bool = False  # it is missing entries that were committed several seconds ago
-    lagging: list[int] = []  # only from a leader: the voters that do not answer it, or have not caught up
-    last: int = 0  # the last index of its log; sent only without a leader
-    missing: int = 0  # entries that the group has reported as committed, and its log lacks
-    voter: bool = True
-    spare: bool = False
-    voters: int = 0
-    replicas: int = 0
-    learners: list[LearnerStatus] = []  # only from a leader; with the spares
-    alone: bool = False  # it leads a group of two without the other server
-    disk_full: bool = False
-    disk_stalled: bool = False  # a write to its disk does not finish
-    unchecked: bool = False  # it has started, and waits for the controllers
-    checkpoints: int = 0  # since its start; the next two describe the last one
-    checkpoint_rows: int = 0
-    checkpoint_ms: float = 0.0
-    fetched_bytes: int = 0  # received so far of the snapshot being fetched
-
-    # Both state machines
-    cluster: str = ""  # its id
-    level: int = 0  # the feature level of its group
-    users: int = 0  # the version of its table of users
-    sessions: int = 0  # this and the next three fields are counts of the stored items
-    keys: int = 0
-    bytes: int = 0
-    shards: int = 0
-    migrations: int = 0  # shards that move in or out, or wait to be deleted in another group
-
     # Only controllers (member_status, unjoined_groups)
-    configurations: int = 0  # the number of the newest one
-    config: ConfigurationStatus | None = None
-    former: dict[int, list[str]] = {}
-    earlier: dict[int, list[str]] = {}
-    keepers: list[int] = []
-    abandoned: list[int] = []
-    waiting: dict[int, list[str]] = {}
-    open_moves: list[int] = []  # shards whose move can still be cancelled
+    config: ConfigurationStatus | None = None  # the newest one that it has applied
+    former: dict[int, list[str]] = {}  # gid → endpoints of groups that have left and may still hold data
+    earlier: dict[int, list[str]] = {}  # the same if no shard refers to them; others may still copy from them
+    keepers: list[int] = []  # the groups that have the data of shards without an owner
+    abandoned: list[int] = []  # the groups in ``former`` and ``earlier`` that were abandoned
+    waiting: dict[int, list[str]] = {}  # gid → endpoints of servers whose group has not joined
     placement: PlacementStatus | None = None  # only from the leader in a cluster of hosts
-
-    # Only groups (state_machine/shards/status, replica/tasks/group_tasks)
-    configuration: int | None = None  # the number of the newest one that it has applied
-    copies: int = 0  # the number of shards whose data it stores, whether or not it serves them
-    arriving: list[ArrivingShard] = []
-    pending: list[PendingShard] = []  # at most 256
-    pending_untold: int = 0  # the number of pending shards omitted from that list
-    expiring: int = 0  # the number of keys that expire
-    leases: int = 0
-    locks: int = 0  # the locks of cross-shard transactions
-    open_transactions: int = 0  # the unfinished cross-shard transactions that its group coordinates
-    oldest_lock: OldestLock | None = None  # only from a leader
-    history_bytes: int = 0  # the size of the changes retained for watches
-    memory_limit: int = 0  # this and the next three are in bytes (replica/tasks/memory_watch)
-    memory_capacity: int = 0  # the estimated size of the data that it can hold
-    memory_need: int = 0  # the estimated size of its data
-    memory_demanded: int = 0  # the size of the leader's data, if it stays out of its group for lack of memory
-    full: bool = False  # the group refuses further data
-    full_by_disk: bool = False  # the cause is disk space, not memory
-    disk_spare: int | None = None  # bytes of disk space for new data; negative within the margin (memory/disk_space)
-    throttled: dict[str, int] = {}  # the rate limit of each user who has recently had to wait, by name
-    quotas: list[QuotaFigures] = []  # only from a leader
-    waiting_for_memory: list[int] = []  # shards that this leader does not receive, because they do not fit
-    waiting_for_disk: list[int] = []  # the same, if only disk space is missing
-    writes: int | None = None  # this and the next five fields are counted since the server started
-    reads: int = 0
-    transactions: int = 0
-    two_phase_commits: int = 0  # the two-phase commits that its group has started
-    aborts: int = 0  # how many of them were aborted
-    lease_changes: int = 0
-    other_group_joined: bool = False  # other servers have joined with its gid
-    recovering: bool = False  # its group was recovered, and does not know the newest configuration yet
-    cut_off: bool = False  # it leads, and reaches no controller
-    contradicted: bool = False  # the controllers have a different configuration with the same number as its own
-    gone: list[int] = []  # shards that it should receive, and their old owners no longer have
 
     def has_configuration(self, num: int | None) -> bool:
         """Return whether it has applied this configuration and its status lists all its shard copies."""
@@ -450,58 +301,3 @@ def group_title(group: GroupName) -> str:
     ('group 7', 'the controllers')
     """
     return "the controllers" if group == "controller" else f"group {group}"
-
-
-# ── conversion ─────────────────────────────────────────────────────────────────────────────────────
-
-
-def from_plain[S: Struct](kind: type[S], fields: Mapping[str, Any]) -> S:
-    """Convert plain values to one of this module's structs.
-
-    A field whose type a newer server has changed is treated like an unknown one: it is only passed on to the output.
-    """
-    try:
-        struct = msgspec.convert(fields, kind)
-    except msgspec.ValidationError:
-        struct = msgspec.convert({name: value for name, value in fields.items() if _fits(kind, name, value)}, kind)
-    _keep_raw(struct, fields)
-    return struct
-
-
-def to_plain(value: Any) -> Any:
-    """Convert this module's structs to plain values for JSON.
-
-    >>> to_plain([AffectedServer(7, 2), from_plain(MemberStatus, {"node": 1, "new": 2})])
-    [{'group': 7, 'node': 2}, {'node': 1, 'new': 2}]
-    """
-    if isinstance(value, ServerFields):
-        return value.raw
-    if isinstance(value, Struct):
-        found = [(field, getattr(value, field.name)) for field in msgspec.structs.fields(value)]
-        return {field.name: to_plain(each) for field, each in found if each or field.required}
-    if isinstance(value, dict):
-        return {name: to_plain(each) for name, each in value.items()}
-    return [to_plain(each) for each in value] if isinstance(value, list) else value
-
-
-def _fits(kind: type[Struct], name: str, value: Any) -> bool:
-    try:
-        msgspec.convert({name: value}, kind)
-    except msgspec.ValidationError:
-        return False
-    return True
-
-
-def _keep_raw(value: Any, raw: Any) -> None:
-    """Set ``raw`` in every ServerFields within ``value``, from the plain values that it was converted from."""
-    if isinstance(value, Struct) and isinstance(raw, dict):
-        if isinstance(value, ServerFields):
-            value.raw = raw
-        for name in (raw.keys() & value.__struct_fields__) - {"raw"}:
-            _keep_raw(getattr(value, name), raw[name])
-    elif isinstance(value, dict):
-        for name, each in value.items():
-            _keep_raw(each, raw[name])
-    elif isinstance(value, list) and value:
-        for each, raw_each in zip(value, raw, strict=True):
-            _keep_raw(each, raw_each)

@@ -6,7 +6,8 @@ from typing import Any
 from twisted_kv.errors import BadRequest
 from twisted_kv.operations.cluster_status.hosts import GroupHosts, host_warnings
 from twisted_kv.operations.cluster_status.redundancy import survived_at_once, survived_with_spares
-from twisted_kv.operations.cluster_status.report import ClusterReport, GroupName
+from twisted_kv.operations.cluster_status.report import ClusterReport
+from twisted_kv.replica.status import GroupName
 from twisted_kv.state_machine.members import PAIR, GroupMember, Members, MembersReport, ServerChange
 
 

@@ -7,17 +7,11 @@ from collections.abc import Sequence
 from operator import itemgetter
 from typing import Any, Final
 
+from twisted_kv.common.status_fields import to_plain
 from twisted_kv.operations.cluster_status.migration_progress import arriving_shards
 from twisted_kv.operations.cluster_status.poll import StatusSample
-from twisted_kv.operations.cluster_status.report import (
-    NO_MEMBER,
-    GroupName,
-    Members,
-    MemberStatus,
-    lag_of,
-    representative_member,
-    to_plain,
-)
+from twisted_kv.operations.cluster_status.report import NO_MEMBER, Members, MemberStatus, lag_of, representative_member
+from twisted_kv.replica.status import GroupName
 
 SORTS: Final = ("group", "lag", "keys", "bytes", "shards", "operations", "stall", "pending")
 _FIELDS: Final = {"operations": "operations_per_second", "stall": "stall_ms"}
@@ -79,15 +73,16 @@ def group_line(name: GroupName, members: Members, seen: StatusSample) -> Line:
 
 
 def _member_line(member: MemberStatus, group: Members, seen: StatusSample) -> Line:
-    """Return a member's figures, with None for any that it has not sent."""
+    """Return a member's figures, with None for those that a controller does not have."""
+    is_group = member.kind != "controller"
     return {
-        **{name: member.raw.get(name) for name in ("node", "endpoint", "role", "term", "voter")},
+        **{name: getattr(member, name) for name in ("node", "endpoint", "role", "term", "voter")},
         **({"spare": True} if member.spare else {}),
         "lag": lag_of(member, group),
-        **{name: None if member.kind == "controller" else member.raw.get(name) for name in ("keys", "bytes", "shards")},
+        **{name: getattr(member, name) if is_group else None for name in ("keys", "bytes", "shards")},
         "operations_per_second": _rate(member, seen),
-        "stall_ms": member.raw.get("stall_ms"),
-        "pending": len(member.pending) + member.pending_untold if "pending" in member.raw else None,
+        "stall_ms": member.stall_ms,
+        "pending": len(member.pending) + member.pending_untold if is_group else None,
         "configuration": member.configuration,
     }
 

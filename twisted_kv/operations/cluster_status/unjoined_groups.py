@@ -13,6 +13,7 @@ from twisted_kv.common.codec import Malformed
 from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.errors import BadRequest
 from twisted_kv.interfaces import Handler, INetwork
+from twisted_kv.operations.cluster_status.report import MemberStatus
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.transport.protocol import WAITS, WHO_WAITS, Waits
 
@@ -82,17 +83,13 @@ class UnjoinedGroups:
         """The request handlers, by verb."""
         return {WHO_WAITS: self._handle_announcement}
 
-    def add_to(self, status: Callable[[], Mapping[str, Any]]) -> Callable[[], dict[str, Any]]:
-        """Return a function that adds ``waiting``, gid → endpoints, to a status."""
-        return lambda: {**status(), "waiting": self.status()}
-
-    def status(self) -> dict[int, list[str]]:
-        """Return gid → endpoints of the servers that announced themselves recently, by node."""
+    def status(self) -> MemberStatus:
+        """Return the endpoints of the servers that announced themselves recently, in the order of their nodes."""
         self._delete_expired()
         endpoints: dict[int, list[str]] = {}
         for (gid, _), (endpoint, _) in sorted(self._announced.items()):
             endpoints.setdefault(gid, []).append(endpoint)
-        return endpoints
+        return MemberStatus(waiting=endpoints)
 
     def _handle_announcement(self, body: bytes) -> Deferred[bytes]:
         try:

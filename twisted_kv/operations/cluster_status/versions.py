@@ -5,10 +5,7 @@ from twisted_kv.operations.cluster_status.report import ClusterReport
 
 
 def version_lines(report: ClusterReport) -> list[str]:
-    """Return the line about the hosts' versions. Without hosts, it appears only if the servers' versions differ.
-
-    An older controller leader does not know the hosts' versions, so their servers' versions are shown instead.
-    """
+    """Return the line about the hosts' versions. Without hosts, it appears only if the servers' versions differ."""
     of_hosts = report.placement.versions if report.placement else {}
     servers = [(host_of(each.endpoint), each.version) for members in report.all_groups.values() for each in members]
     places: dict[str, list[str]] = {}

@@ -8,7 +8,6 @@ refused if the host table, the configuration or the group's membership has chang
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-import msgspec
 from msgspec.structs import replace
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.logger import Logger
@@ -16,6 +15,7 @@ from twisted.python.failure import Failure
 
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import Handler, LeaderCall
+from twisted_kv.operations.cluster_status.report import MemberStatus
 from twisted_kv.operations.hosts.backup_schedule import BackupSchedule, TakeBackup
 from twisted_kv.operations.hosts.messages import SILENT_SECONDS, Overview
 from twisted_kv.operations.hosts.observer import ClusterObserver
@@ -79,14 +79,10 @@ class Arranger:
         """Return this controller's view of the hosts, or None unless it leads a cluster of hosts."""
         return self._registry.overview() if self._is_in_charge() else None
 
-    def add_to(self, status: Callable[[], dict[str, Any]]) -> Callable[[], dict[str, Any]]:
-        """Wrap a status function so that its result includes ``placement`` while there is an overview."""
-
-        def with_placement() -> dict[str, Any]:
-            overview = self.overview()
-            return status() | ({} if overview is None else {"placement": msgspec.to_builtins(judge(overview))})
-
-        return with_placement
+    def status(self) -> MemberStatus:
+        """Return the findings about the hosts, while there is an overview."""
+        overview = self.overview()
+        return MemberStatus(placement=None if overview is None else judge(overview))
 
     def close(self) -> Deferred[None]:
         """Stop. A step that was sent may still take effect."""

@@ -10,7 +10,7 @@ host leaves them room for new data.
 """
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from twisted_kv.common.constants import MIB
 from twisted_kv.common.memory.process_memory import (
@@ -22,6 +22,7 @@ from twisted_kv.common.memory.process_memory import (
     capacity_of,
     limit_for,
 )
+from twisted_kv.replica.status import ReplicaStatus
 
 PROCESS_BYTES: Final = 72 * MIB
 """The memory reserved for the host process, and again for a controller."""
@@ -38,12 +39,12 @@ def memory_for_groups(limit_bytes: int, has_controller: bool, has_listeners: boo
     return limit_bytes - PROCESS_BYTES * (1 + has_controller) - has_listeners * limit_bytes // LISTENERS_DIVISOR
 
 
-def claim_of(status: Mapping[str, Any]) -> int:
+def claim_of(status: ReplicaStatus) -> int:
     """Return the memory limit that a member needs for its data, given its status.
 
     A full group slightly exceeds its capacity. That does not raise its claim, or its share would grow without bound.
     """
-    limit, need = status.get("memory_limit", 0), max(status.get("memory_need", 0), status.get("memory_demanded", 0))
+    limit, need = status.memory_limit, max(status.memory_need, status.memory_demanded)
     return int(min(limit, limit_for(need)) if can_hold(capacity_of(limit), need) else limit_for(need))
 
 

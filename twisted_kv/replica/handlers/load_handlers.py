@@ -37,7 +37,7 @@ class LoadHandlers(Handlers):
     def _report(self, _: CutRequest) -> Deferred[Any]:
         machine = self._machine
         shards = tuple([(each.shard, each.keys, each.bytes, each.writes + each.reads) for each in machine.loads()])
-        is_moving = machine.status()["migrations"] > 0
+        is_moving = machine.status().migrations > 0
         needs = tuple([memory_need(copy.unchecked) for copy in machine.copies])
         capacity = self._memory.storable_bytes(sum(needs))
         num, quotas = machine.configuration.num, self._ledger.figures()

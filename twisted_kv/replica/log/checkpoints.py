@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from functools import partial
 from itertools import chain
-from typing import Any, Final
+from typing import Final
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.task import deferLater
@@ -33,6 +33,7 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.retention import LogRetention
 from twisted_kv.replica.log.snapshot_installation import NEEDED, VOTERS_CHANGED, SnapshotInstaller
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.state_machine.rows import BATCH_BYTES, BATCH_ROWS, Batch, ChangedRows, Changes
 
 _log: Final = Logger("twisted_kv.replica.checkpoints.Checkpoints")
@@ -117,18 +118,14 @@ class Checkpoints:
         """Bytes received of a snapshot that is being installed."""
         return self._installer.fetched_bytes
 
-    def status(self) -> Mapping[str, Any]:
-        """Return the checkpoint fields for ``twisted-kv status``.
-
-        They are the number of checkpoints since the start, the size and duration of the last one, and the bytes
-        received of a snapshot that is being installed.
-        """
-        return {
-            "checkpoints": self._written,
-            "checkpoint_rows": self._written_rows,
-            "checkpoint_ms": round(1000 * self._written_seconds, 1),
-            "fetched_bytes": self.fetched_bytes,
-        }
+    def status(self) -> ReplicaStatus:
+        """Return the status fields about checkpoints, and about a snapshot that is being installed."""
+        return ReplicaStatus(
+            checkpoints=self._written,
+            checkpoint_rows=self._written_rows,
+            checkpoint_ms=round(1000 * self._written_seconds, 1),
+            fetched_bytes=self.fetched_bytes,
+        )
 
     def on_applied(self, entries: tuple[Entry, ...]) -> None:
         """Count the size of applied entries, and start a checkpoint when it is due."""

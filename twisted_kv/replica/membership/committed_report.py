@@ -11,7 +11,7 @@ would hide the fact that entries are missing.
 """
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -90,9 +90,10 @@ class ReportCheck:
         """Return the answer to a handshake."""
         return self._handshakes.own()
 
-    def status(self) -> dict[str, Any]:
-        """Return the fields of ``twisted-kv status``."""
-        return {"unchecked": True} if self._attempts else {}
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the controllers have failed to answer."""
+        return bool(self._attempts)
 
     def stop(self) -> None:
         """Stop asking."""

@@ -75,7 +75,7 @@ class MemberRecord:
     @property
     def cluster(self) -> str:
         """The id of the cluster; "" until it is known."""
-        return self._saved_cluster or str(self._parts.machine.status().get("cluster", ""))
+        return self._saved_cluster or self._parts.machine.status().cluster
 
     @property
     def has_left(self) -> bool:

@@ -22,6 +22,7 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.handshakes import CALL_SECONDS, Handshakes, group_name
 from twisted_kv.replica.membership.member_progress import MemberProgress
 from twisted_kv.replica.membership.member_record import MemberRecord
+from twisted_kv.replica.status import LearnerStatus
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, ErrorOutcome, SetMembers
 from twisted_kv.state_machine.members import GroupMember, Members, ServerProgress, encode_report, report_of
 from twisted_kv.transport.protocol import (
@@ -72,16 +73,22 @@ class MemberRequests(Handlers):
         change = self._checked(CHANGE_MEMBERS, lambda request: ensureDeferred(self._change(request)))
         return {ADM_MEMBERS: self._handler(ADM_MEMBERS, change)}
 
-    def learners(self) -> list[dict[str, Any]]:
-        """Return the servers that are being added, and the spares, as plain values; [] if not leading."""
+    def learners(self) -> list[LearnerStatus]:
+        """Return the servers that are being added, and the spares; [] if not leading."""
         replica = self._running()
         if replica is None or not replica.is_leader:
             return []
         found = [(learner, self._seen(replica).of(learner.node)) for learner in replica.members.learners]
         return [
-            {"node": node.node, "endpoint": node.endpoint, "answers": seen.answers, "behind": seen.behind}
-            | ({"spare": True} if node.is_spare else {"returns": True} if node.returns else {})
-            | ({"late": True} if seen.is_late else {})
+            LearnerStatus(
+                node=node.node,
+                endpoint=node.endpoint,
+                answers=seen.answers,
+                behind=seen.behind,
+                late=seen.is_late,
+                spare=node.is_spare,
+                returns=node.returns and not node.is_spare,
+            )
             for node, seen in found
         ]
 
@@ -164,7 +171,7 @@ class MemberRequests(Handlers):
         hello = await self._handshakes.ask(members.endpoints[node])
         if hello is None:
             return msgspec.structs.replace(progress, answers=False)
-        total = int(self._parts.machine.status().get("bytes", 0)) if hello.fetched_bytes else 0
+        total = self._parts.machine.status().bytes if hello.fetched_bytes else 0
         return msgspec.structs.replace(progress, fetched_bytes=hello.fetched_bytes, total_bytes=total)
 
     # ── changes ────────────────────────────────────────────────────────────────────────────────────

@@ -13,6 +13,7 @@ from twisted.logger import Logger
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.replica.membership.fencing import ABANDONED, EXCLUDED
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.replica.tasks.reconciler import ClaimState, NotReady
 from twisted_kv.state_machine.claims import LOST
 from twisted_kv.state_machine.configuration import NO_GROUP, GroupEntry
@@ -63,13 +64,13 @@ class ClaimCheck:
         identity = self._recovered_identity or self._machine.recoveries.identity
         return ClaimState.ASSUMED if identity == self._machine.claimed_identity else ClaimState.MISSING
 
-    def status(self) -> dict[str, bool]:
+    def status(self) -> ReplicaStatus:
         """Return the fields of ``twisted-kv status`` that explain why the group serves nothing."""
         applied, needs_claim = self._machine.applied, self._machine.needs_claim
         is_joined = self._gid in applied.configuration.groups
         if is_joined and (not applied.mine or (needs_claim and self.state is ClaimState.MISSING)):
-            return {"other_group_joined": True}
-        return {"recovering": True} if needs_claim and self.state is not ClaimState.MISSING else {}
+            return ReplicaStatus(other_group_joined=True)
+        return ReplicaStatus(recovering=needs_claim and self.state is not ClaimState.MISSING)
 
     async def is_mine(self, answer: ConfigurationAnswer) -> bool:
         """Return whether a configuration's entry for this gid refers to this group.

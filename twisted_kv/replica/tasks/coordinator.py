@@ -33,6 +33,7 @@ from twisted_kv.replica.handlers.lock_ages import LockAges, SeenLock
 from twisted_kv.replica.handlers.long_work import LongWork
 from twisted_kv.replica.handlers.reservations import Reservations
 from twisted_kv.replica.log.work_queue import run_in_slices
+from twisted_kv.replica.status import OldestLock
 from twisted_kv.replica.tasks.contention import Contention
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.replica.tasks.voting import WAITS_FOR_LOCK, Voting
@@ -167,21 +168,16 @@ class Coordinator:
                     self._contention.watch_deadline(voting)
         return len(own) == len(query.ids)
 
-    def oldest_lock(self) -> dict[str, Any] | None:
-        """Describe the lock that this leader has known longest, or return None if there are no locks.
-
-        Returns:
-            its ``shard``, its age in ``seconds``, its transaction's coordinator shard (``home``) and that shard's group
-                (``home_gid``). ``waits_for`` is "home" if that group is unresponsive, and otherwise "decision".
-        """
+    def oldest_lock(self) -> OldestLock | None:
+        """Describe the lock that this leader has known longest, or return None if there are no locks."""
         for lock, seen in self._ages.seen.items():
-            return {
-                "shard": lock.shard,
-                "seconds": round(self._clock.seconds() - seen.since, 1),
-                "home": lock.id[0],
-                "home_gid": abs(self._sender.gid_of(lock.id[0])),
-                "waits_for": "home" if seen.is_coordinator_silent else "decision",
-            }
+            return OldestLock(
+                shard=lock.shard,
+                seconds=round(self._clock.seconds() - seen.since, 1),
+                home=lock.id[0],
+                home_gid=abs(self._sender.gid_of(lock.id[0])),
+                waits_for="home" if seen.is_coordinator_silent else "decision",
+            )
         return None
 
     def _check(self) -> None:

@@ -5,7 +5,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-import msgspec
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -19,6 +18,7 @@ from twisted_kv.replica.handlers.group_reports import NO_CONFIGURATION
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import AskControllers, MemberParts
 from twisted_kv.replica.quota_ledger import QuotaLedger
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.coordinator import Coordinator
@@ -168,15 +168,14 @@ class GroupTasks(Tasks):
     def claim(self) -> ClaimState:
         return self._claim.state
 
-    def status(self, role_since: float) -> dict[str, Any]:
-        found: dict[str, Any] = self._claim.status()
+    def status(self, role_since: float) -> ReplicaStatus:
+        status = ReplicaStatus.combined(self._claim.status(), self._memory_watch.status())
         if self._replica.is_leader:
-            silent_seconds = self._clock.seconds() - max(role_since, self._controllers_answered_at)
-            found["cut_off"] = silent_seconds > CUT_OFF_SECONDS
-            found |= {"gone": self._pulls.recovered.gone, "contradicted": self._is_contradicted}
-            found["oldest_lock"] = self._coordinator.oldest_lock()
-            found["quotas"] = msgspec.to_builtins([*self._ledger.figures()])
-        return {name: value for name, value in found.items() if value} | self._memory_watch.status()
+            status.cut_off = self._clock.seconds() - max(role_since, self._controllers_answered_at) > CUT_OFF_SECONDS
+            status.gone, status.contradicted = self._pulls.recovered.gone, self._is_contradicted
+            status.oldest_lock = self._coordinator.oldest_lock()
+            status.quotas = [*self._ledger.figures()]
+        return status
 
     async def _with_claim(self, function: Callable[[Any], Awaitable[None]], task: Any) -> None:
         """Execute a task. In a recovered group, first confirm that the group is registered as its gid's owner."""

@@ -11,7 +11,7 @@ A group is also full while no majority has disk space to spare (common/memory/di
 
 from collections.abc import Callable
 from math import ceil
-from typing import Any, Final
+from typing import Final
 
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -25,6 +25,7 @@ from twisted_kv.replica.group_memory import UNLIMITED, Capacity
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetFull
 from twisted_kv.state_machine.feature_level import MEMORY_LEVEL, SAFE_DEFAULTS_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -119,27 +120,22 @@ class MemoryWatch:
             self._memory.refused_bytes = 0
         self._expected, self._waiting, self._capacity_when_near = {}, {}, None
 
-    def status(self) -> dict[str, Any]:
-        """Return the memory fields for ``twisted-kv status``."""
+    def status(self) -> ReplicaStatus:
+        """Return the status fields about memory and disk space."""
         if not self._memory.is_limited:
-            return {}
-        own, need = self._memory.own, self._machine.memory_need()
-        found: dict[str, Any] = {
-            "memory_limit": own.limit_bytes,
-            "memory_capacity": own.data_bytes,
-            "memory_need": need,
-        }
-        if self._disk.spare_bytes is not None:
-            found["disk_spare"] = self._disk.spare_bytes
-        if self._machine.full is not None:
-            found["full"] = True
-            if self._machine.full.limit_bytes == DISK_LIMIT_BYTES:
-                found["full_by_disk"] = True
-        if self._memory.refused_bytes:
-            found["memory_demanded"] = self._memory.refused_bytes
-        for (shard, _), lacks_disk in sorted(self._waiting.items()):
-            found.setdefault("waiting_for_disk" if lacks_disk else "waiting_for_memory", []).append(shard)
-        return found
+            return ReplicaStatus()
+        own, full, waiting = self._memory.own, self._machine.full, sorted(self._waiting.items())
+        return ReplicaStatus(
+            memory_limit=own.limit_bytes,
+            memory_capacity=own.data_bytes,
+            memory_need=self._machine.memory_need(),
+            memory_demanded=self._memory.refused_bytes,
+            disk_spare=self._disk.spare_bytes,
+            full=full is not None,
+            full_by_disk=full is not None and full.limit_bytes == DISK_LIMIT_BYTES,
+            waiting_for_memory=[shard for (shard, _), lacks_disk in waiting if not lacks_disk],
+            waiting_for_disk=[shard for (shard, _), lacks_disk in waiting if lacks_disk],
+        )
 
     def report(self) -> tuple[int, tuple[tuple[int, int], ...]]:
         """Return the group's capacity and its shards' sizes, to send in a QueryConfiguration.

@@ -19,6 +19,7 @@ from twisted_kv.consensus.types import Entry, NotLeader
 from twisted_kv.errors import KVError
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.log.ready_loop import Replica
+from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.state_machine.leader_tasks import AskDrop, HandOver, Pull
 
 _log: Final = Logger("twisted_kv.replica.reconciler.Reconciler")
@@ -184,9 +185,6 @@ class Tasks:
         """What the tasks have learned about whether this group owns its gid."""
         return ClaimState.CONFIRMED
 
-    def status(self, role_since: float) -> dict[str, Any]:
-        """Return the tasks' fields for ``twisted-kv status``.
-
-        ``role_since`` is when the replica got its current role.
-        """
-        return {}
+    def status(self, role_since: float) -> ReplicaStatus:
+        """Return the tasks' status fields. ``role_since`` is when the replica got its current role."""
+        return ReplicaStatus()

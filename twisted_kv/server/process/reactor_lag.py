@@ -5,12 +5,14 @@ any other loop, it is how late that timer fires, so blocks shorter than its inte
 """
 
 from collections import deque
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Final
 
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
+
+from twisted_kv.operations.cluster_status.report import MemberStatus
 
 PROBE_SECONDS: Final = 0.02
 COLLECT_SECONDS: Final = 0.2
@@ -53,13 +55,9 @@ class ReactorLag:
         self._drop_before(self._clock.seconds() - RECENT_SECONDS)
         return self._recent[0][1] if self._recent else 0.0
 
-    def status(self) -> Mapping[str, float]:
-        """Return ``stall_ms``, the longest lag of the last minute, and ``stall_longest_ms``, since the start."""
-        return {"stall_ms": round(self.recent * 1000, 1), "stall_longest_ms": round(self.longest * 1000, 1)}
-
-    def add_to(self, status: Callable[[], Mapping[str, Any]]) -> Callable[[], dict[str, Any]]:
-        """Return a function that adds these fields to a status."""
-        return lambda: {**status(), **self.status()}
+    def status(self) -> MemberStatus:
+        """Return the longest lag of the last minute, and the longest since the start."""
+        return MemberStatus(stall_ms=round(self.recent * 1000, 1), stall_longest_ms=round(self.longest * 1000, 1))
 
     def _schedule(self) -> None:
         self._due = self._clock.seconds() + self._probe_seconds

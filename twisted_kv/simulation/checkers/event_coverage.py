@@ -228,7 +228,7 @@ class _GroupCoverage:
                     self._coverage.reach("spare took a place")
                 return
             case AdoptUsers() if reply == Done(True):
-                if _removes_permissions(self._users, value.users) and machine.status()["migrations"]:
+                if _removes_permissions(self._users, value.users) and machine.status().migrations:
                     self._coverage.reach("permission lost during a migration")
                 self._users = value.users
                 return
@@ -250,7 +250,7 @@ class _GroupCoverage:
                     if (value.shard, value.num) in self._dropped:
                         self._coverage.reach("drop repeated")
                     self._dropped.add((value.shard, value.num))
-        self._coverage.set_migrations(self._gid, machine.status()["migrations"])
+        self._coverage.set_migrations(self._gid, machine.status().migrations)
 
     def _on_write(self, write: Write, outcomes: Any, shards: int) -> None:
         coverage = self._coverage

@@ -108,7 +108,7 @@ class ClusterState:
         leading = self.replica(leader)
         assert leading is not None
         have_all = [peer for peer in leading.status().peers if peer.voter and peer.active and peer.matched]
-        return members.slots == members.voters and len(have_all) == status["voters"] - 1 > 0
+        return members.slots == members.voters and len(have_all) == status.voters - 1 > 0
 
     def node_of(self, name: str) -> int:
         """Return the number of a member in its group."""
@@ -203,14 +203,14 @@ class ClusterState:
             if configuration.groups.get(gid, self.endpoints(gid)) != self.endpoints(gid):
                 return f"group {gid} is listed at {configuration.groups[gid]}"
             status = self.machine(names[0]).status()
-            if status["configuration"] < configuration.num:
-                return f"group {gid} is at configuration {status['configuration']} of {configuration.num}"
-            if status["migrations"]:
-                return f"group {gid} has {status['migrations']} unfinished migrations"
-            if status["locks"] or status["open_transactions"]:
-                return f"group {gid} has {status['locks']} locks and {status['open_transactions']} open transactions"
-            if self.checker.permissions.is_outdated(status["users"]):
-                return f"group {gid} still uses version {status['users']} of the users"
+            if status.configuration < configuration.num:
+                return f"group {gid} is at configuration {status.configuration} of {configuration.num}"
+            if status.migrations:
+                return f"group {gid} has {status.migrations} unfinished migrations"
+            if status.locks or status.open_transactions:
+                return f"group {gid} has {status.locks} locks and {status.open_transactions} open transactions"
+            if self.checker.permissions.is_outdated(status.users):
+                return f"group {gid} still uses version {status.users} of the users"
         return ""
 
     def _will_vote(self, name: str) -> bool:
@@ -223,11 +223,11 @@ class ClusterState:
     def configurations_left(self, members: Mapping[int, Sequence[str]]) -> int:
         """Return how many configurations the slowest group has yet to apply, judged by its first running member."""
         newest = self.newest_configuration().num
-        return newest - min([each.status()["configuration"] for each in self._first_machines(members)], default=newest)
+        return newest - min([each.status().configuration for each in self._first_machines(members)], default=newest)
 
     def history_bytes(self, members: Mapping[int, Sequence[str]]) -> int:
         """Return the size of the histories of all shards of these groups. A history moves with its shard."""
-        return sum([each.status()["history_bytes"] for each in self._first_machines(members)])
+        return sum([each.status().history_bytes for each in self._first_machines(members)])
 
     def _first_machines(self, members: Mapping[int, Sequence[str]]) -> list[Any]:
         alive = {*self.alive}

@@ -286,7 +286,7 @@ class SimulatedMachine:
         cluster = self._cluster
         if server.node in cluster.record_of(server.gid).incarnations:
             leader = cluster.leader(server.gid)
-            if server.gid == CONTROLLERS or (leader is not None and leader[1].machine.status()["copies"]):
+            if server.gid == CONTROLLERS or (leader is not None and leader[1].machine.status().copies):
                 cluster.checker.add_violation(PLACEMENT, f"{self.name} deletes {server.name}, which is still needed")
 
     def _start_child(self, id: ServerID) -> None:

@@ -182,14 +182,14 @@ class QuotasRun(ClusterRun):
             if (quota := quota_of(key, quotas)) and not key.startswith(("queue/", "lock/")) and "\uffff" not in key:
                 evictable[quota.name] += 1
         for name in [str(name) for name in leaders if self._cluster.machine(str(name)).serving]:
-            figures = self._cluster.running(name).member.status().get("quotas", [])
-            if (known := {each["name"]: each["used"] for each in figures}) != {q.name: used[q.name] for q in quotas}:
+            figures = self._cluster.running(name).member.status().quotas
+            if (known := {each.name: each.used for each in figures}) != {q.name: used[q.name] for q in quotas}:
                 yield Violation(QUOTA_ACCOUNTING, f"{name} reports {known}, and the keys use {dict(used)}")
             for each in figures:
-                is_over = used[each["name"]] >= each["memory"]
-                if each["exhausted"] != is_over and not (each["evict"] and is_over):
+                is_over = used[each.name] >= each.memory
+                if each.exhausted != is_over and not (each.evict and is_over):
                     yield Violation(QUOTAS_ENFORCED, f"{name} reports {each}")
-                if each["evict"] and used[each["name"]] > each["memory"] and evictable[each["name"]]:
+                if each.evict and used[each.name] > each.memory and evictable[each.name]:
                     yield Violation(QUOTAS_ENFORCED, f"{name} reports {each}, and {evictable} keys could be evicted")
 
     def _restore_backup(self) -> None:

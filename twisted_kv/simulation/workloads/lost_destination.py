@@ -169,7 +169,7 @@ class LostDestination:
         def is_free() -> bool:
             leaders = [cluster.leader(each) for each in cluster.groups if each != CONTROLLERS]
             machines = [cluster.machine(name) for name in leaders if name]
-            is_moving = any(gid in each.configuration.groups or each.status()["migrations"] for each in machines)
+            is_moving = any(gid in each.configuration.groups or each.status().migrations for each in machines)
             return len(machines) == len(leaders) and not is_moving
 
         self._admin.leave([gid], timeout=PHASE_SECONDS_MAX).addErrback(lambda failure: failure.trap(KVError))

@@ -65,6 +65,7 @@ from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, SpaceKey, Value
 from twisted_kv.state_machine.sessions import Sessions
 from twisted_kv.state_machine.slices import Work, returning
+from twisted_kv.state_machine.status import MachineStatus
 from twisted_kv.state_machine.users import TABLE_BYTES_MAX, Users, missing_right_text
 
 # Spaces of the rows, all in MACHINE_SHARD. Values are text, so that SQL can read them; only sessions are encoded.
@@ -231,19 +232,15 @@ class ControllerMachine:
             digest = zlib.crc32(f"{space} {name} {value}\n".encode(), digest)
         return digest ^ self._sessions.digest()
 
-    def status(self) -> Mapping[str, Any]:
-        open_moves = [shard for shard in range(len(self._newest.shards)) if self.is_move_open(shard)]
-        return {
-            "cluster": self._cluster,
-            "configurations": self._newest.num,
-            "users": self._users.version,
-            "level": self.level,
-            "sessions": len(self._sessions),
-            "keys": 0,
-            "bytes": 0,
-            "shards": 0,
-            "migrations": 0,
-        } | ({"open_moves": open_moves} if open_moves else {})
+    def status(self) -> MachineStatus:
+        return MachineStatus(
+            cluster=self._cluster,
+            level=self.level,
+            users=self._users.version,
+            sessions=len(self._sessions),
+            configurations=self._newest.num,
+            open_moves=[shard for shard in range(len(self._newest.shards)) if self.is_move_open(shard)],
+        )
 
     @property
     def users(self) -> Users:

@@ -61,6 +61,7 @@ from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied
 from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work
+from twisted_kv.state_machine.status import MachineStatus
 from twisted_kv.state_machine.transactions import (
     TRANSACT_CROSS_SHARD,
     TRANSACTION_VERBS,
@@ -113,10 +114,16 @@ class ClientRequests:
         self.cross_shard = CrossShardTransactions(shard_table, group_state, self._wrong_group)
 
     @property
-    def operations(self) -> dict[str, int]:
-        """The operation counters, by name."""
-        counts = {name: getattr(self, name) for name in ("writes", "reads", "transactions", "lease_changes")}
-        return counts | {"two_phase_commits": self.cross_shard.begun, "aborts": self.cross_shard.aborted}
+    def operations(self) -> MachineStatus:
+        """The operation counters."""
+        return MachineStatus(
+            writes=self.writes,
+            reads=self.reads,
+            transactions=self.transactions,
+            lease_changes=self.lease_changes,
+            two_phase_commits=self.cross_shard.begun,
+            aborts=self.cross_shard.aborted,
+        )
 
     def write(self, command: Write) -> Work[tuple[Outcome, ...]]:
         """Execute the operations in order, and return their outcomes.

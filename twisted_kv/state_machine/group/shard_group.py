@@ -76,6 +76,7 @@ from twisted_kv.state_machine.shards.status import (
     shard_statuses,
 )
 from twisted_kv.state_machine.slices import STEP_WORK, Work, finish, returning
+from twisted_kv.state_machine.status import MachineStatus
 from twisted_kv.state_machine.users import Users
 
 NO_REVISION: Final = -1
@@ -231,15 +232,13 @@ class GroupMachine:
             total = zlib.crc32(facts.encode(), total)
         return total
 
-    def status(self) -> Mapping[str, Any]:
-        """Describe the group in plain values (state_machine/shards/status)."""
+    def status(self) -> MachineStatus:
+        """Describe the group's state."""
         owed = {name: owed.source.gid for name, owed in self.group_state.pending_drops.items()}
-        return group_status(self.shard_table, owed) | {
-            "configuration": self.configuration.num,
-            "users": self.users.version,
-            "cluster": self.cluster,
-            "level": self.level,
-        }
+        status = group_status(self.shard_table, owed)
+        status.configuration, status.users = self.configuration.num, self.users.version
+        status.cluster, status.level = self.cluster, self.level
+        return status
 
     # ── for the replica and its server ─────────────────────────────────────────────────────────────
 
@@ -325,8 +324,8 @@ class GroupMachine:
         return sum([index_need(copy.unchecked) for copy in self.shard_table])
 
     @property
-    def operations(self) -> Mapping[str, int]:
-        """The operation counters since this object was created, by name. They are not replicated."""
+    def operations(self) -> MachineStatus:
+        """The operation counters since this object was created. They are not replicated."""
         return self._client_requests.operations
 
     def sort_some(self, shards: Iterable[int]) -> bool:

@@ -13,7 +13,7 @@ command uses them. ``LocalShard.contents`` asserts both conditions.
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -214,14 +214,6 @@ class ShardTable:
                 copy.unchecked.keys.group_order = self._order
         return self._order
 
-    def pending(self) -> list[dict[str, Any]]:
-        """Describe each copy whose state is not Serving.
-
-        Each dict has ``shard``, ``num``, ``phase``, ``keys``, ``bytes``, and the ``gid`` of the other group, or 0.
-        Copies that are PULLING also have ``total_bytes``.
-        """
-        return [copy.describe() for copy in self if not isinstance(copy.state, Serving)]
-
     def load_keys(self, batch: Batch) -> None:
         """Restore a batch of stored keys or expiry times into the shard copy that they belong to."""
         self._get_or_add(batch.shard, batch.num).contents.keys.load(batch.space, batch.values)
@@ -337,18 +329,6 @@ class LocalShard:
     def row_value(self) -> str:
         """The copy's configuration number, state and revision as JSON, which is stored in the space "copy"."""
         return msgspec.json.encode(CopyRow(self.num, self.state, self.unchecked.keys.revision)).decode()
-
-    def describe(self) -> dict[str, Any]:
-        """Describe a copy whose state is not Serving, for ``pending``."""
-        state, contents = self.state, self.unchecked
-        gid, total = 0, {}
-        if isinstance(state, Pulling):
-            gid, total = state.source.gid, {"total_bytes": state.total_bytes}
-        elif isinstance(state, Handing | Leaving):
-            gid = state.destination.gid
-        phase = type(state).__struct_config__.tag
-        facts = {"shard": self.shard, "num": self.num, "phase": phase, "gid": gid}
-        return facts | {"keys": len(contents.keys), "bytes": contents.bytes} | total
 
     def set_state(self, num: int, state: State) -> None:
         """Set the configuration number and the state, and mark them to be written by the next checkpoint."""

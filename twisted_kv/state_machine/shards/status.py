@@ -7,6 +7,7 @@ import msgspec
 
 from twisted_kv.state_machine.shards.migration import Handing, Leaving, Parked, Pulling, Serving, State
 from twisted_kv.state_machine.shards.shard_table import LocalShard, ShardTable
+from twisted_kv.state_machine.status import ArrivingShard, MachineStatus, PendingShard
 
 PENDING_TOLD_MAX: Final = 256
 """The maximum number of moving or waiting copies that a status lists."""
@@ -70,57 +71,46 @@ def shard_stats(copies: Iterable[LocalShard]) -> list[ShardStats]:
     ]
 
 
-def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) -> dict[str, Any]:
-    """Describe all shard copies of a group together.
-
-    Returns:
-        - ``keys``, ``bytes``, ``sessions``: of all copies;
-        - ``expiring``: number of keys with a time to live or a lease; ``leases``: of all copies; a lease with keys in
-          several shards counts in each;
-        - ``locks``: the locks of cross-group transactions; ``open_transactions``: such transactions that are
-          coordinated here;
-        - ``history_bytes``: size of the changes that are kept for watches;
-        - ``shards``: number of copies that are served or parked; ``copies``: number of all copies;
-        - ``migrations``: number of moving copies and pending drops. If all numbers are 0, the group has no data left;
-        - ``arriving``: for each shard of which rows were received, ``shard``, ``from`` (gid), ``bytes`` received and
-          ``total_bytes``, which may grow;
-        - ``pending``: at most PENDING_TOLD_MAX entries: copies that are not simply served, then pending drops
-          with phase "owed", where ``num`` and ``gid`` refer to the source group;
-        - ``pending_untold``: number of omitted entries.
+def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) -> MachineStatus:
+    """Describe all shard copies of a group together. If all numbers are 0, the group has no data left.
 
     Args:
         drops: pending drops: copy (shard, num) in the source group → gid of that group.
     """
     copies = list(shard_table)
-    pending = shard_table.pending()
-    pending += [
-        {"shard": shard, "num": num, "phase": "owed", "gid": gid} for (shard, num), gid in sorted(drops.items())
-    ]
-    return {
-        "keys": sum(len(copy.unchecked.keys) for copy in copies),
-        "bytes": sum(copy.unchecked.bytes for copy in copies),
-        "shards": sum(isinstance(copy.state, Serving | Handing | Parked) for copy in copies),
-        "copies": len(copies),
-        "migrations": sum(isinstance(copy.state, Pulling | Handing | Leaving) for copy in copies) + len(drops),
-        "arriving": [
-            {
-                "shard": copy.shard,
-                "from": copy.state.source.gid,
-                "bytes": copy.unchecked.bytes,
-                "total_bytes": copy.state.total_bytes,
-            }
+    pending = [_pending(copy) for copy in copies if not isinstance(copy.state, Serving)]
+    pending += [PendingShard(shard, num, "owed", gid) for (shard, num), gid in sorted(drops.items())]
+    return MachineStatus(
+        keys=sum(len(copy.unchecked.keys) for copy in copies),
+        bytes=sum(copy.unchecked.bytes for copy in copies),
+        shards=sum(isinstance(copy.state, Serving | Handing | Parked) for copy in copies),
+        copies=len(copies),
+        migrations=sum(isinstance(copy.state, Pulling | Handing | Leaving) for copy in copies) + len(drops),
+        arriving=[
+            ArrivingShard(copy.shard, copy.state.source.gid, copy.unchecked.bytes, copy.state.total_bytes)
             for copy in copies
             if isinstance(copy.state, Pulling) and copy.state.chunk
         ],
-        "pending": pending[:PENDING_TOLD_MAX],
-        "pending_untold": max(0, len(pending) - PENDING_TOLD_MAX),
-        "sessions": sum(len(copy.unchecked.sessions) for copy in copies),
-        "expiring": sum(len(copy.unchecked.keys.expiries) for copy in copies),
-        "leases": sum(len(copy.unchecked.keys.leases) for copy in copies),
-        "locks": sum(len(copy.unchecked.keys.locks) for copy in copies),
-        "open_transactions": sum(len(copy.unchecked.keys.coordinated) for copy in copies),
-        "history_bytes": sum(copy.unchecked.keys.history.bytes for copy in copies),
-    }
+        pending=pending[:PENDING_TOLD_MAX],
+        pending_untold=max(0, len(pending) - PENDING_TOLD_MAX),
+        sessions=sum(len(copy.unchecked.sessions) for copy in copies),
+        expiring=sum(len(copy.unchecked.keys.expiries) for copy in copies),
+        leases=sum(len(copy.unchecked.keys.leases) for copy in copies),
+        locks=sum(len(copy.unchecked.keys.locks) for copy in copies),
+        open_transactions=sum(len(copy.unchecked.keys.coordinated) for copy in copies),
+        history_bytes=sum(copy.unchecked.keys.history.bytes for copy in copies),
+    )
+
+
+def _pending(copy: LocalShard) -> PendingShard:
+    state, contents = copy.state, copy.unchecked
+    phase = str(type(state).__struct_config__.tag)
+    pending = PendingShard(copy.shard, copy.num, phase, keys=len(contents.keys), bytes=contents.bytes)
+    if isinstance(state, Pulling):
+        pending.gid, pending.total_bytes = state.source.gid, state.total_bytes
+    elif isinstance(state, Handing | Leaving):
+        pending.gid = state.destination.gid
+    return pending
 
 
 def shard_statuses(copies: Iterable[LocalShard]) -> list[dict[str, Any]]:

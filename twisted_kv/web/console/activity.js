@@ -29,7 +29,7 @@ async function refresh(own) {
 
 function noteFor(activity) {
   if (!activity) return "Your login has ended.";
-  const missing = activity.unmeasured.length ? ` No data from group ${activity.unmeasured.join(", ")}: the leader is too old or did not respond.` : "";
+  const missing = activity.unmeasured.length ? ` No data from group ${activity.unmeasured.join(", ")}: the leader did not respond.` : "";
   return (activity.hot_keys.length ? "Estimated from samples of the last 10 seconds." : "No key that you can read is hot.") + missing;
 }
 
