@@ -6,8 +6,6 @@ from twisted.internet.defer import gatherResults
 from tests.scenarios.bank_cluster import opened_bank
 from twisted_kv import Get, Is
 from twisted_kv.errors import Unavailable
-from twisted_kv.state_machine.commands import Read, ReadSteps
-from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.transport.protocol import KV_READ, KV_SCAN, SHARD_FINISH
 
 
@@ -155,21 +153,6 @@ def test_keys_that_keep_changing_are_read_by_two_phase_commit(bank, read):
     assert cluster.run(read(bank.clerk, [bank.ann, bank.bob])) == {bank.ann: "10", bank.bob: "10"}
     assert not writing.called and sum(bank.state_of(gid).begun for gid in cluster.groups) > 0
     cluster.run(writing)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("read", [by_get_many, by_steps, by_function])
-def test_servers_that_ignore_versions_use_two_phase_commit(monkeypatch, read):
-    plain, steps = ClientRequests.read, ClientRequests.read_steps
-    monkeypatch.setattr(ClientRequests, "read", lambda self, q: plain(self, Read(q.keys, q.caller, "", q.entries)))
-    monkeypatch.setattr(
-        ClientRequests,
-        "read_steps",
-        lambda self, q: steps(self, ReadSteps(q.key, q.transaction, q.caller, "", q.is_cross_shard)),
-    )
-    with opened_bank() as bank:
-        assert bank.cluster.run(read(bank.clerk, [bank.ann, bank.key_in(101, "missing")])) == {bank.ann: "10"}
-        assert bank.state_of(100).begun == 1
 
 
 @pytest.mark.parametrize("read", [by_get_many, by_steps])

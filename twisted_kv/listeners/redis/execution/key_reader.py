@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.key_scans import KeyScan, forbidden_range
+from twisted_kv.client.calls.snapshot_reads import Keys, read_until_stable
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.common.entry import Entry
@@ -69,14 +70,10 @@ class KeyReader:
         if len(keys) == 1 or len(router.leaders_of(range(router.known_shards))) <= 1:
             stored, is_snapshot = await self._values.read(keys)
             return values_of(stored, now) if stored is not None and is_snapshot else None
-        read, is_snapshot = await self._entries.read(keys)
-        if read is None:
+        part = Keys(lambda keys, versions, _: self._entries.read(keys, versions), keys)
+        if not await read_until_stable(self._clock, [part], self._clock.seconds() + CALL_TIMEOUT_SECONDS):
             return None
-        values = values_of([each.value if type(each) is Entry else None for each in read], now)
-        if values is None or is_snapshot:
-            return values
-        versions = [each.revision if type(each) is Entry else each or 0 for each in read]
-        return values if await self._have_versions(keys, versions) else None
+        return values_of([each.value if type(each) is Entry else None for each in part.found], now)
 
     async def read_keys(self, keys: Sequence[str], now: int) -> tuple[Found, bool]:
         while True:

@@ -11,6 +11,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 
+from twisted_kv.client.calls.snapshot_reads import Results
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
@@ -30,9 +31,6 @@ ATTEMPT_SECONDS: Final = 2.0
 """After this time, a read continues as ordinary calls of the Clerk, which have their own timeout."""
 _FAILED: Final = object()
 
-Results = tuple[list[Any] | None, bool]
-"""Each key's result (None if absent), or None if any key was not read; and whether all keys were in one group."""
-
 
 class _Read:
     """One call of ``read``, in an iteration that queries several groups. Its keys are the slice ``start:end``."""
@@ -50,7 +48,7 @@ class ShardReads:
 
     Args:
         reads_entries: whether to return each key's Entry instead of its value. An absent key then gives its version
-            (``KeyTable.version_of``), or None from an older server.
+            (``KeyTable.version_of``) instead of None.
         on_waited: called when a reactor iteration has passed during a read.
     """
 
