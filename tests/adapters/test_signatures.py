@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format
 from typing import Any
 
 import pytest
@@ -36,7 +37,7 @@ def calls_of(clerk: Any) -> dict[str, Any]:
     return {
         name: method
         for name, method in public.items()
-        if str(inspect.signature(method).return_annotation).startswith(kinds)
+        if str(inspect.signature(method, annotation_format=Format.STRING).return_annotation).startswith(kinds)
     }
 
 
@@ -63,7 +64,7 @@ def test_every_method_exists_with_the_same_signature(deferred_api: Any, api: Any
         calls = {name: method for name, method in calls.items() if name not in RETURN_AT_ONCE}
     for name, method in calls.items():
         copy = getattr(api, name)
-        signature = inspect.signature(method)
+        signature = inspect.signature(method, annotation_format=Format.STRING)
         returned = returned_by(api, signature.return_annotation, result)
         assert inspect.signature(copy) == signature.replace(return_annotation=returned), name
         assert not WORDS_OF_DEFERREDS.search(copy.__doc__), name

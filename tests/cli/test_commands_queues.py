@@ -35,13 +35,12 @@ def run(node: str, *arguments: str, feed: bytes = b"") -> tuple[int, bytes, str]
 
 
 @pytest.mark.long
-def test_a_queue_with_partitions_is_listed_once_with_its_older_workers() -> None:
+def test_a_queue_with_partitions_is_listed_once() -> None:
     with RealStore() as store, Clerk(store.endpoint, timeout=120) as clerk:
         for _ in range(4):
             clerk.queue("wide", partitions=4).put("x")
-        clerk.put("queue/{wide}/turn/00000000000000ab", "")
-        _, out, errors = run(store.endpoint, "list")
-        assert out.split()[6:-2] == b"wide 4 0 0 0".split() and "1 of its workers are older" in errors
+        _, out, _ = run(store.endpoint, "list")
+        assert out.split()[6:-2] == b"wide 4 0 0 0".split()
         assert run(store.endpoint, "work", "wide", "--wait", "0", "--", "cat")[:2] == (0, b"xxxx")
 
 

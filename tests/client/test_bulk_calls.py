@@ -24,8 +24,6 @@ from twisted_kv import (
 from twisted_kv.client.calls import bulk
 from twisted_kv.operations.admin.import_export import load
 from twisted_kv.simulation.world.links import Conditions
-from twisted_kv.state_machine import operations
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.testing import SimulatedCluster
 
 
@@ -208,19 +206,6 @@ def test_a_partial_result_is_not_definite_and_a_full_group_still_deletes() -> No
         assert not raised.value.definite and raised.value.gid == 100
         cluster.run(clerk.put_many(dict.fromkeys(filler[:20], VALUE)))
         assert cluster.run(clerk.delete_many(filler)) == len(filler)
-
-
-@pytest.mark.pure
-def test_groups_of_an_older_level_get_single_keys(cluster: SimulatedCluster, monkeypatch) -> None:
-    """The level that the Clerk knows can also be that of the former owner of a shard."""
-    monkeypatch.setitem(operations.LEVELS, operations.WRITE_BULK, FEATURE_LEVEL + 1)
-    for needed in (FEATURE_LEVEL, FEATURE_LEVEL + 1):
-        monkeypatch.setattr(bulk, "BULK_LEVEL", needed)
-        clerk, values = plain_clerk(cluster), {f"old/{number}": str(needed) for number in range(100)}
-        verbs = count_operations(clerk)
-        cluster.run(clerk.put_many(values))
-        assert verbs.count("p") == 100 and ("b" in verbs) == (needed == FEATURE_LEVEL)
-        assert cluster.run(clerk.get_many(values)) == values
 
 
 @pytest.mark.parametrize("call", ["get_many", "put_many", "delete_many"])

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import pairwise
-from math import inf
 from typing import Any
 
 import pytest
@@ -20,19 +19,9 @@ from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_WRITE
 
 
-@pytest.fixture(scope="module", params=["one request", "transactions"])
-def cluster(request: pytest.FixtureRequest) -> Iterator[SimulatedCluster]:
-    """With "transactions", all Clerks work as they do with a group of a lower feature level."""
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[SimulatedCluster]:
     with SimulatedCluster(seed=6, groups=2, controllers=1, shards=8) as cluster:
-        make_clerk = cluster.clerk
-
-        def make_older_clerk(name: str = "") -> Any:
-            clerk = make_clerk(name)
-            clerk.router.has_old_group_until = inf
-            return clerk
-
-        if request.param == "transactions":
-            cluster.clerk = make_older_clerk  # type: ignore[method-assign]
         yield cluster
 
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from itertools import count
-from math import inf
 from typing import Any
 
 import pytest
@@ -28,10 +27,9 @@ def cluster() -> Iterator[SimulatedCluster]:
         yield cluster
 
 
-def expired_job(cluster: SimulatedCluster, is_older: bool = False) -> tuple[Any, Any, Any]:
+def expired_job(cluster: SimulatedCluster) -> tuple[Any, Any, Any]:
     """Return a queue, and a worker with a job of it whose lease has expired."""
     name, worker = next(NAMES), cluster.clerk()
-    worker.router.has_old_group_until = inf if is_older else 0.0
     queue = cluster.clerk().queue(name)
     cluster.run(queue.put("old"))
     job = cluster.run(worker.queue(name, ttl=1).next())
@@ -45,11 +43,10 @@ def states(cluster: SimulatedCluster, queue: Any) -> list[tuple[str, str, int]]:
     return [(job.state, job.value, job.attempts) for job in cluster.run(queue.jobs())]
 
 
-@pytest.mark.parametrize("is_older", [False, True])
 @pytest.mark.parametrize("meanwhile", ["nothing", "requeued", "returned unused"])
 @pytest.mark.parametrize("result", RESULTS)
-def test_a_late_result_counts(cluster: SimulatedCluster, result: str, meanwhile: str, is_older: bool) -> None:
-    queue, worker, job = expired_job(cluster, is_older)
+def test_a_late_result_counts(cluster: SimulatedCluster, result: str, meanwhile: str) -> None:
+    queue, worker, job = expired_job(cluster)
     if meanwhile == "requeued":
         assert cluster.run(queue.cancel(cluster.run(queue.put("other"))))
         assert cluster.run(worker.count(job.key_of("waiting"))) == 1

@@ -11,8 +11,6 @@ from twisted.internet.task import Clock
 from tests.client.sent_requests import requests_of
 from twisted_kv import KVError, NotAuthorized, Put
 from twisted_kv.client.calls import prefix_deletion
-from twisted_kv.common.codec import Malformed
-from twisted_kv.replica.handlers import group_handlers
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
@@ -53,19 +51,6 @@ def test_many_keys_are_deleted_one_shard_at_a_time(cluster: SimulatedCluster, mo
     clerk = store(cluster, 40)
     with requests_of(clerk) as verbs:
         assert cluster.run(clerk.delete_prefix("a/")) == 40
-    assert verbs.count(KV_WRITE) == SHARDS
-
-
-@pytest.mark.pure
-def test_older_servers_delete_in_every_shard(cluster: SimulatedCluster, monkeypatch: Any) -> None:
-    class OlderScans:
-        def decode(self, body: bytes) -> Any:
-            raise Malformed("Invalid enum value 'occupied'")
-
-    clerk = store(cluster, 10)
-    monkeypatch.setattr(group_handlers, "SCANS", OlderScans())
-    with requests_of(clerk) as verbs:
-        assert cluster.run(clerk.delete_prefix("a/")) == 10
     assert verbs.count(KV_WRITE) == SHARDS
 
 

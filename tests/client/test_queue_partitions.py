@@ -8,16 +8,14 @@ from typing import Any
 
 import pytest
 from twisted.internet.defer import gatherResults
-from twisted.logger import capturedLogs
 
 from tests.client.sent_requests import requests_of
 from tests.client.test_job_queue import end
 from tests.client.test_rights import plain_clerk
 from twisted_kv import BadRequest, Closed, Enqueue, Get, Is, NotAuthorized, Put, Unavailable
 from twisted_kv.client.coordination.job_queue import JobQueue
-from twisted_kv.client.coordination.locks import Lock
 from twisted_kv.client.coordination.partition_search import CREDITS_MAX
-from twisted_kv.client.coordination.stored_queue import StoredQueue, count_queues
+from twisted_kv.client.coordination.stored_queue import count_queues
 from twisted_kv.operations.admin.app_permissions import app_prefixes
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.job_partitions import (
@@ -27,7 +25,6 @@ from twisted_kv.state_machine.keys.job_partitions import (
     partition_prefix,
     split_partition_name,
 )
-from twisted_kv.state_machine.keys.jobs import NoJob, TakeJob
 from twisted_kv.testing import SimulatedCluster
 
 slow = pytest.mark.slow
@@ -61,14 +58,6 @@ async def work(queue: JobQueue, done: list[str]) -> None:
     async for job in queue:
         async with job:
             done.append(job.value)
-
-
-def hold_as_older_worker(cluster: SimulatedCluster) -> Lock:
-    """Take the idle lock as a worker of version 0.4 does."""
-    clerk = cluster.clerk()
-    lock = Lock(clerk, clerk._watch_requests, "queue/{q}/turn/", 10, None)
-    cluster.run(lock.acquire())
-    return lock
 
 
 @pytest.mark.parametrize("size", [4, 16, 64])
@@ -362,24 +351,6 @@ def test_a_stuck_transaction_does_not_stop_a_partition(cluster: SimulatedCluster
 
 
 @slow
-def test_an_older_worker_blocks_no_newer_one_and_is_reported(cluster: SimulatedCluster) -> None:
-    lock, done = hold_as_older_worker(cluster), list[str]()
-    worker = cluster.start(work(cluster.clerk().queue("q"), done))
-    cluster.pass_time(1)
-    clerk = cluster.clerk()
-    with capturedLogs() as events:
-        cluster.run(clerk.queue("q", partitions=8).put("job", id=id_in(5, 8)))
-        assert cluster.run(StoredQueue(clerk, "q").count_older_workers()) == 1, "the newer worker does not count"
-        cluster.pass_time(11)
-    cluster.run(clerk.queue("q").put("later", id=id_in(6, 8)))
-    cluster.pass_time(0.5)
-    assert done == ["job", "later"]
-    assert {event["count"] for event in events if event.get("event") == "queue_has_older_workers"} == {1}
-    cluster.run(lock.release())
-    end([worker])
-
-
-@slow
 def test_an_idle_worker_follows_a_higher_count_and_ends_with_its_clerk(cluster: SimulatedCluster) -> None:
     clerk, done = cluster.clerk(), list[str]()
     worker = cluster.start(work(clerk.queue("q"), done))
@@ -479,24 +450,6 @@ def test_a_poll_that_cannot_add_partitions_ends_within_one_timeout(
     with pytest.raises(Unavailable):
         cluster.run(clerk.queue("q", partitions=8).next(wait=0))
     assert cluster.now - began < 1.05
-
-
-@slow
-def test_an_older_worker_that_only_polls_is_reported_for_a_minute(cluster: SimulatedCluster) -> None:
-    clerk = cluster.clerk()
-
-    def poll_and_count() -> int:
-        assert isinstance(cluster.run(clerk.router.change_job("queue/{q}/", TakeJob(1, 1000))), NoJob)
-        return cluster.run(StoredQueue(clerk, "q").count_older_workers())  # type: ignore[no-any-return]
-
-    assert poll_and_count() == 0 and cluster.run(clerk.count("queue/")) == 0
-    queue = clerk.queue("q", partitions=8)
-    cluster.run(queue.put("job", id=id_in(0, 8)))
-    assert cluster.run(drain(queue)) == ["job"] and cluster.run(StoredQueue(clerk, "q").count_older_workers()) == 0
-    assert poll_and_count() == poll_and_count() == 1
-    assert cluster.run(clerk.entry("queue/{q}/turn.older")).version == 1 and cluster.run(queue.count()) == 0
-    cluster.pass_time(62)
-    assert cluster.run(StoredQueue(clerk, "q").count_older_workers()) == 0
 
 
 @slow

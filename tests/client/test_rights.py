@@ -99,22 +99,6 @@ def test_the_permission_check_is_cheap_and_logs_no_denial_for_allowed_keys(clust
     assert denials and cluster.run(clerk.delete_many(values)) == len(values)
 
 
-def test_the_permission_check_probes_a_common_prefix_once_on_old_servers(cluster, monkeypatch) -> None:
-    cluster.run(cluster.controller_clerk().set_user("common", writes=["common/a", "common/b"]))
-    cluster.pass_time(5)
-    clerk, probes = plain_clerk(cluster), []
-    clerk.router.caller, clerk.router.may_lack_permissions = "user:common", True
-    transact = clerk.router.transact
-    monkeypatch.setattr(clerk.router, "transact", lambda *steps: probes.append(steps) or transact(*steps))
-    monkeypatch.setattr(bulk, "Read", lambda *fields, permissions=False: Read(*fields))
-    values = {f"common/a{number}": "" for number in range(100)}
-    cluster.run(clerk.put_many(values))
-    assert len(probes) == 1
-    with pytest.raises(NotAuthorized, match="the key is 'common/c'"):
-        cluster.run(clerk.delete_many([*values, "common/c"]))
-    assert cluster.run(clerk.delete_many([*values, "common/b"])) == len(values)
-
-
 def test_the_permission_check_follows_moved_shards_and_ends_within_the_timeout() -> None:
     with SimulatedCluster(groups=2, members=1, controllers=1, shards=8) as cluster:
         clerk, values = plain_clerk(cluster), dict.fromkeys(map(str, range(100)), "")

@@ -18,71 +18,75 @@ UNITS = {
     "min": 60,
 }
 SOURCES = {
-    "Key size in UTF-8 (keys must not be empty)": ("constants.KEY_BYTES_MAX",),
-    "Value size by default, including after an append": ("constants.VALUE_BYTES_DEFAULT",),
-    "Value size with the highest `--value-bytes-max`": ("constants.VALUE_BYTES_CEILING",),
+    "Key size in UTF-8 (keys must not be empty)": ("common.constants.KEY_BYTES_MAX",),
+    "Value size by default, including after an append": ("common.constants.VALUE_BYTES_DEFAULT",),
+    "Value size with the highest `--value-bytes-max`": ("common.constants.VALUE_BYTES_CEILING",),
     "Value size in a [plain Perspective Broker script](../other-clients/perspective-broker.md#large-values)": (
         "transport.jelly.STRING_BYTES_MAX",
     ),
     "Conditions per transaction, or steps per branch (`then` or `otherwise`)": (
         "state_machine.transactions.STEPS_MAX",
     ),
-    "Size of a transaction (including about 15 bytes per step) or of its results": ("constants.VALUE_BYTES_CEILING",),
+    "Size of a transaction (including about 15 bytes per step) or of its results": (
+        "common.constants.VALUE_BYTES_CEILING",
+    ),
     "Duration of a transaction's turn on a [contended key](../programming/keys.md#contended-keys)": (
         "state_machine.commit_commands.TURN_SECONDS_MAX",
     ),
     "Keys per lease in one shard": ("state_machine.keys.leases.KEYS_PER_LEASE_MAX",),
-    "Default call timeout": ("constants.CALL_TIMEOUT_SECONDS",),
-    "History age by default (`--history-seconds`)": ("constants.HISTORY_SECONDS_DEFAULT",),
-    "History size across all shards, by default (`--history-bytes`)": ("constants.HISTORY_BYTES_DEFAULT",),
+    "Default call timeout": ("common.constants.CALL_TIMEOUT_SECONDS",),
+    "History age by default (`--history-seconds`)": ("common.constants.HISTORY_SECONDS_DEFAULT",),
+    "History size across all shards, by default (`--history-bytes`)": ("common.constants.HISTORY_BYTES_DEFAULT",),
     "History retention after a shard's last watch ends": ("replica.handlers.watch_handlers.HISTORY_KEPT_SECONDS",),
     "Session idle timeout (no writes)": ("state_machine.group.group_state.SESSION_PERIOD_MS",),
-    "Sessions per shard": ("constants.SESSIONS_PER_SHARD_MAX",),
+    "Sessions per shard": ("common.constants.SESSIONS_PER_SHARD_MAX",),
     "Users": ("state_machine.users.USERS_MAX",),
     "Quotas": ("state_machine.quotas.QUOTAS_MAX",),
     "Read or write prefixes per user (counted separately)": ("state_machine.users.PREFIXES_MAX",),
     "Characters per prefix": ("state_machine.users.PREFIX_CHARACTERS_MAX",),
-    "Burst of failed logins per user and address": ("access.login_throttle.LOGINS_AT_ONCE",),
-    "Failed logins per second after that burst": ("access.login_throttle.LOGINS_PER_SECOND",),
+    "Burst of failed logins per user and address": ("listeners.access.login_throttle.LOGINS_AT_ONCE",),
+    "Failed logins per second after that burst": ("listeners.access.login_throttle.LOGINS_PER_SECOND",),
     "Unauthenticated connections": ("transport.listener.CONNECTION_LIMITS.handshakes_max",),
     "Idle unauthenticated connections, with no TLS handshake or login in progress": (
         "transport.listener.CONNECTION_LIMITS.unauthenticated_max",
     ),
     "Idle time before authentication": ("transport.listener.CONNECTION_LIMITS.authentication_seconds",),
     "Time per handshake step": ("transport.listener.CONNECTION_LIMITS.handshake_seconds",),
-    "Total size of in-flight requests per server": ("etcd.http_server.BODIES_BYTES_MAX",),
-    "Watches per stream": ("etcd.watch.WATCHES_MAX",),
-    "Arguments per request, including the command name": ("redis.requests.LIMITS.words_max",),
-    "Size of a request or a whole `MULTI`": ("redis.requests.LIMITS.bytes_max",),
-    "Reply size": ("redis.replies.REPLY_BYTES_MAX",),
-    "Keys read by a command, `MULTI` or script": ("redis.execution.view.KEYS_MAX",),
+    "Total size of in-flight requests per server": ("listeners.etcd.http_server.BODIES_BYTES_MAX",),
+    "Watches per stream": ("listeners.etcd.watch.WATCHES_MAX",),
+    "Arguments per request, including the command name": ("listeners.redis.requests.LIMITS.words_max",),
+    "Size of a request or a whole `MULTI`": ("listeners.redis.requests.LIMITS.bytes_max",),
+    "Reply size": ("listeners.redis.replies.REPLY_BYTES_MAX",),
+    "Keys read by a command, `MULTI` or script": ("listeners.redis.execution.view.KEYS_MAX",),
     "Keys and collection pages changed by a command, `MULTI` or script (count, total size)": (
         "state_machine.transactions.STEPS_MAX",
-        "constants.VALUE_BYTES_CEILING",
+        "common.constants.VALUE_BYTES_CEILING",
     ),
-    "Bytes read and written by a command, `MULTI` or script": ("redis.execution.view.HANDLED_BYTES_MAX",),
-    "Collection members read or written by one command": ("redis.commands.containers.MEMBERS_MAX",),
-    "List elements searched by one command": ("redis.commands.list_commands.SEARCHED_MAX",),
-    "Key size for a collection": ("redis.execution.view.COLLECTION_KEY_BYTES_MAX",),
-    "Keys that clients are blocked on, per server": ("redis.execution.waiters.KEYS_MAX",),
-    "Script size": ("redis.commands.script_commands.SCRIPT_BYTES_MAX",),
-    "Script memory": ("redis.lua.processes.SCRIPT_MEMORY_BYTES_MAX",),
-    "Script run time, excluding the Redis commands that it calls": ("redis.lua.processes.SCRIPT_SECONDS_MAX",),
-    "Script run time, including those commands": ("redis.lua.processes.TOTAL_SECONDS_MAX",),
-    "Commands per script": ("redis.lua.processes.CALLS_MAX",),
+    "Bytes read and written by a command, `MULTI` or script": ("listeners.redis.execution.view.HANDLED_BYTES_MAX",),
+    "Collection members read or written by one command": ("listeners.redis.commands.containers.MEMBERS_MAX",),
+    "List elements searched by one command": ("listeners.redis.commands.list_commands.SEARCHED_MAX",),
+    "Key size for a collection": ("listeners.redis.execution.view.COLLECTION_KEY_BYTES_MAX",),
+    "Keys that clients are blocked on, per server": ("listeners.redis.execution.waiters.KEYS_MAX",),
+    "Script size": ("listeners.redis.commands.script_commands.SCRIPT_BYTES_MAX",),
+    "Script memory": ("listeners.redis.lua.processes.SCRIPT_MEMORY_BYTES_MAX",),
+    "Script run time, excluding the Redis commands that it calls": (
+        "listeners.redis.lua.processes.SCRIPT_SECONDS_MAX",
+    ),
+    "Script run time, including those commands": ("listeners.redis.lua.processes.TOTAL_SECONDS_MAX",),
+    "Commands per script": ("listeners.redis.lua.processes.CALLS_MAX",),
 }
 """First cell of a row → constants with its figures, in this order."""
 IN_SENTENCES = [
-    ("limits", "has {} shards by default", "constants.SHARDS_DEFAULT", 1),
-    ("limits", "and at most {}. Choose", "constants.SHARDS_MAX", 1),
-    ("limits", "at most {} replica slots", "constants.PLACES_MAX", 1),
-    ("limits", "replication factor is at most {}", "hosts.messages.REPLICAS_MAX", 1),
+    ("limits", "has {} shards by default", "common.constants.SHARDS_DEFAULT", 1),
+    ("limits", "and at most {}. Choose", "common.constants.SHARDS_MAX", 1),
+    ("limits", "at most {} replica slots", "common.constants.PLACES_MAX", 1),
+    ("limits", "replication factor is at most {}", "operations.hosts.messages.REPLICAS_MAX", 1),
     ("limits", "must be below {}", "consensus.paxos.ballots.NODES_MAX", 1),
     ("limits", "at least {} connections", "transport.listener.CONNECTION_LIMITS.connections_max", 1),
-    ("limits", "no more than {}, unless", "constants.CONNECTIONS_DEFAULT_MAX", 1),
+    ("limits", "no more than {}, unless", "common.constants.CONNECTIONS_DEFAULT_MAX", 1),
     ("limits", "a connection {} s after", "transport.tcp_options.VANISHED_SECONDS", 1),
-    ("limits", "or after {} s on `--etcd`", "etcd.http_server.IDLE_SECONDS", 1),
-    ("etcd", "larger than {} MiB", "admin.import_formats.LINE_BYTES_MAX", constants.MIB),
+    ("limits", "or after {} s on `--etcd`", "listeners.etcd.http_server.IDLE_SECONDS", 1),
+    ("etcd", "larger than {} MiB", "operations.admin.import_formats.LINE_BYTES_MAX", constants.MIB),
     ("security", "the last {} changes", "state_machine.audit.RECORDS_MAX", 1),
     ("console", "after {} minutes of inactivity", "web.console_auth.SESSION_SECONDS", 60),
 ]
@@ -159,6 +163,8 @@ def test_figures_in_sentences(page: str, words: str, source: str, unit: int) -> 
 
 def test_every_limit_for_users_is_on_the_page() -> None:
     expected = {
-        f"constants.{name}" for name in vars(constants) if name.startswith(("KEY_", "VALUE_", "SHARDS_", "CALL_"))
+        f"common.constants.{name}"
+        for name in vars(constants)
+        if name.startswith(("KEY_", "VALUE_", "SHARDS_", "CALL_"))
     }
     assert expected <= NAMED

@@ -15,7 +15,6 @@ from dramatiq.middleware import AsyncIO, TimeLimit
 
 from tests.dramatiq.workers import LIMIT_SECONDS, SteppedWorker, join, wait_until
 from twisted_kv.asyncio import Clerk as AsyncioClerk
-from twisted_kv.blocking import Clerk
 from twisted_kv.client.calls import transactions
 from twisted_kv.common.constants import VALUE_BYTES_DEFAULT
 from twisted_kv.dramatiq import Broker
@@ -81,16 +80,6 @@ def test_an_eta_that_the_program_has_set_is_stored(broker: Broker) -> None:
     broker.flush("default")
     broker.enqueue(message.copy(options={"eta": 17}))
     assert json.loads(broker.clerk.queue("default").jobs()[0].value)["options"] == {"eta": 17}
-
-
-def test_a_clerk_may_override_queue_with_the_signature_of_an_earlier_version(store: RealStore, broker: Broker) -> None:
-    class TenantClerk(Clerk):
-        def queue(self, name: str, *, ttl: Any = 10.0, attempts_max: Any = None) -> Any:
-            return super().queue(name, ttl=ttl, attempts_max=attempts_max)
-
-    with TenantClerk(store.endpoint) as clerk:
-        dramatiq.actor(lambda: None, actor_name="task", broker=Broker(clerk)).send()
-    assert broker.clerk.queue("default").count() == 1
 
 
 @pytest.mark.parametrize("commits", [False, True])

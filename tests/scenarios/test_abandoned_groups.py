@@ -37,7 +37,7 @@ def restore(store, announces=True):
     router = store.clerk.router
     if announces:
         store.run(announce_revision(store.admin, RESTORED, 10))
-    store.run(raise_revisions(store.clerk, router.clock, router.network, RESTORED, 10, pytest.fail))
+    store.run(raise_revisions(store.clerk, router.clock, router.network, RESTORED, 10))
 
 
 def lose(store, gid=LOST):

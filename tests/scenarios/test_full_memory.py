@@ -141,7 +141,7 @@ def test_a_restore_can_begin_in_a_full_group(cluster):
     """It may delete what has filled the group."""
     cluster.fill()
     clerk = cluster.clerk()
-    assert cluster.run(put_marks(clerk, cluster.run(clerk.configuration()), [""], 10))
+    cluster.run(put_marks(clerk, cluster.run(clerk.configuration()), [""], 10))
 
 
 def test_the_reserve_has_an_end(cluster):

@@ -7,7 +7,7 @@ from twisted.internet.defer import CancelledError, Deferred, DeferredLock, fail,
 from twisted.internet.task import Clock, deferLater
 
 from twisted_kv.common.constants import WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
-from twisted_kv.errors import BadRequest, OutcomeUnknown, Overloaded, Reason
+from twisted_kv.errors import BadRequest, OutcomeUnknown
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.tcp_network import TcpHub
@@ -106,23 +106,6 @@ def test_a_request_with_a_lost_part_was_not_sent(error):
     root.waiting[0].errback(error)
     root.waiting[1].callback(None)
     assert type(got[0].value) is NotSent and len(root.called) == 2
-
-
-def test_an_urgent_request_waits_for_its_turn_at_an_older_server():
-    root = Root()
-    fired(upload_parts(root.window, 5, b"x" * 9 * PART, PART, is_urgent=True))
-    root.waiting[0].errback(Overloaded("no room"))
-    root.waiting[-1].errback(BadRequest(f"{Reason.UNKNOWN_NAME.value} {chunks.URGENT}"))
-    assert root.called[-2:] == [(chunks.URGENT, 5, 9 * PART), (chunks.SLOT, 5, 9 * PART)]
-
-
-def test_an_older_server_without_room_refuses_a_request():
-    root = Root()
-    _, got = fired(upload_parts(root.window, 5, b"x" * 9 * PART, PART))
-    root.waiting[0].errback(Overloaded("no room"))
-    assert root.called[-1] == (chunks.SLOT, 5, 9 * PART)
-    root.waiting[-1].errback(BadRequest(f"{Reason.UNKNOWN_NAME.value} {chunks.SLOT}"))
-    assert type(got[0].value) is NotSent and got[0].value.is_connected and "no room" in str(got[0].value)
 
 
 @pytest.mark.parametrize("received", [0, 1])

@@ -224,9 +224,12 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
         failed_ttl: Seconds | None = None,
         partitions: int | None = None,
     ) -> JobQueue[Any, Value]:
-        options: dict[str, Any] = {"ttl": ttl, "attempts_max": attempts_max, "failed_ttl": failed_ttl}
-        if partitions is not None:  # a subclass may override the method with the signature of version 0.4
-            options["partitions"] = partitions
+        options: dict[str, Any] = {
+            "ttl": ttl,
+            "attempts_max": attempts_max,
+            "failed_ttl": failed_ttl,
+            "partitions": partitions,
+        }
         self._validator.queue(name, **options)
         return JobQueue(lambda: self._open_client().wrapped.queue(name, **options))
 

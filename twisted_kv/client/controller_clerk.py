@@ -539,7 +539,7 @@ def abandon_group(clerk: ControllerClerk, member: GroupEntry, timeout: float) ->
 async def find_user(clerk: ControllerClerk, name: str, timeout: float) -> User | None:
     """Return the user with this name, or None if there is no such user.
 
-    The user's verifier contains only the salt and the cost. Older controllers return no verifier.
+    The user's verifier contains only the salt and the cost.
     """
     return (await clerk._users(timeout, name if NAME_PATTERN.fullmatch(name) else "")).by_name.get(name)
 

@@ -92,10 +92,9 @@ class Broker(dramatiq.Broker):
     def declare_queue(self, queue_name: str) -> None:
         if queue_name not in self.queues:
             self.emit_before("declare_queue", queue_name)
-            # A subclass of the Clerk may override the method with the signature of version 0.3.
-            newer: dict[str, Any] = {} if self._failed_ttl is None else {"failed_ttl": self._failed_ttl}
-            newer |= {} if self._partitions_per_queue == 1 else {"partitions": self._partitions_per_queue}
-            self.queues[queue_name] = self.clerk.queue(queue_name, ttl=self._ttl, **newer)
+            self.queues[queue_name] = self.clerk.queue(
+                queue_name, ttl=self._ttl, failed_ttl=self._failed_ttl, partitions=self._partitions_per_queue
+            )
             self.emit_after("declare_queue", queue_name)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30000) -> dramatiq.Consumer:

@@ -26,9 +26,9 @@ from twisted_kv.errors import BadRequest, GroupFull, KVError, LeaseLost, NotAuth
 from twisted_kv.operations.cluster_status.number_ranges import counted
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.transactions import LEVEL_0_STEPS_MAX
 
 JOBS_PREFIX: Final = "mapreduce/"
+BATCH_STEPS_MAX: Final = 128
 BATCH_BYTES_MAX: Final = 256 * KIB
 """The size limit of a batch of writes. A single larger value gets its own batch."""
 BATCHES_IN_FLIGHT_MAX: Final = 16
@@ -235,7 +235,7 @@ class Output:
         rows = self._results.execute("SELECT * FROM results ORDER BY shard, key LIMIT -1 OFFSET ?", (skipped,))
         for shard, key, value in rows:
             more = len(key) + len(value or "")
-            if steps and (shard != current or len(steps) == LEVEL_0_STEPS_MAX or size + more > BATCH_BYTES_MAX):
+            if steps and (shard != current or len(steps) == BATCH_STEPS_MAX or size + more > BATCH_BYTES_MAX):
                 yield ShardWrites(current, steps)
                 steps, size = [], 0
             steps.append(Delete(key) if value is None else Put(key, value))

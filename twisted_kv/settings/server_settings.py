@@ -421,8 +421,7 @@ _OPTIONS: Final = (
     Option(
         "advertise",
         read_client_endpoint,
-        "Endpoint that clients connect to (default: derived from --listen). Required for remote clients older than "
-        "0.4 if the server listens on all interfaces.",
+        "Endpoint that clients connect to (default: derived from --listen).",
         ("node",),
         None,
     ),

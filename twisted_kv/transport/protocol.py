@@ -248,7 +248,7 @@ def cluster_of(answer: Any) -> str:
 
 
 OPENED_LEVEL: Final = 5
-"""The highest feature level of the older versions, whose clients read it from ``Outcomes.level``."""
+"""A Clerk of version 0.5 closes its sessions only if it finds this in ``Outcomes.level``."""
 
 
 class Outcomes(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="oc"):
@@ -256,10 +256,10 @@ class Outcomes(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
 
     Attributes:
         node: the leader's node number.
-        level: OPENED_LEVEL in answers to KV_OPEN, or 0 from servers that cannot close sessions.
+        level: OPENED_LEVEL in answers to KV_OPEN.
         servers_num: a number that increases when the group learns of a new configuration or new controllers, or 0 if
             this answer omits it.
-        feature_level: the group's feature level, or 0 from servers that do not send it.
+        feature_level: the group's feature level, by which a Clerk of version 0.5 chooses its requests.
         was_throttled: whether the request has waited for its user's rate limit.
     """
 
@@ -282,12 +282,12 @@ class FindLeader(msgspec.Struct, frozen=True, array_like=True):
     """A request for the current leader, optionally as a long poll.
 
     Attributes:
-        seconds: how long a server that knows of no leader may delay its response. Version 0.3 has no such field.
+        seconds: how long a server that knows of no leader may delay its response.
         known: the node number of the leader that the client already knows. The server also delays its response while
-            that node remains its leader. Version 0.4 ignores this field.
+            that node remains its leader.
     """
 
-    seconds: float | None = None
+    seconds: float = 0.0
     known: int = 0
 
 
@@ -298,7 +298,7 @@ class ReachableLeader(msgspec.Struct, frozen=True, array_like=True, tag="rl"):
         node: the answering server's node number.
         leader: the node number of a leader that has just responded to that server, or 0 if there is none. It equals
             ``node`` if the answering server is the leader.
-        endpoint: the address at which the group's members reach the leader. Version 0.3 does not send it.
+        endpoint: the address at which the group's members reach the leader.
     """
 
     node: int

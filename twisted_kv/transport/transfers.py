@@ -14,7 +14,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from twisted_kv.common.constants import KIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
-from twisted_kv.errors import BadRequest, KVError, Overloaded
+from twisted_kv.errors import KVError, Overloaded
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport import chunks
 from twisted_kv.transport.chunks import CANCEL, FETCH, FORGET, PART, PING, SLOT, URGENT
@@ -155,8 +155,8 @@ async def upload_parts(
     try:
         try:
             await window.transfer(send_part, len(body), part_bytes)
-        except Overloaded as refusal:
-            await _wait_for_slot(window, upload, len(body), is_urgent).addErrback(_keep_refusal, refusal)
+        except Overloaded:
+            await window.call(URGENT if is_urgent else SLOT, upload, len(body))
             if is_late():
                 window.call(CANCEL, upload, pbanswer=False)
                 return False
@@ -168,28 +168,6 @@ async def upload_parts(
         is_refused = isinstance(error, KVError)
         raise NotSent(f"a part of the request did not arrive: {error}", is_connected=is_refused) from None
     return True
-
-
-def _wait_for_slot(window: Window, upload: int, size: int, is_urgent: bool) -> Deferred[Any]:
-    """Wait until the server has room for an upload.
-
-    An urgent upload skips the queue, except on an older server, which does not support URGENT.
-    """
-
-    def wait(failure: Failure) -> Deferred[Any]:
-        failure.trap(BadRequest)
-        return window.call(SLOT, upload, size)
-
-    return window.call(URGENT, upload, size).addErrback(wait) if is_urgent else window.call(SLOT, upload, size)
-
-
-def _keep_refusal(failure: Failure, refusal: Overloaded) -> None:
-    """Raise ``refusal``, the error that the upload first got, if waiting for a slot fails with a KVError.
-
-    An older server does not support SLOT, and its error for that request would hide the real cause.
-    """
-    failure.trap(KVError)
-    raise refusal
 
 
 async def fetch_parts(window: Window, number: int, size: int) -> bytes:

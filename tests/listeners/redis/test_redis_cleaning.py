@@ -11,7 +11,6 @@ from twisted_kv.listeners.redis.commands import sorted_set_commands
 from twisted_kv.listeners.redis.execution import commits, pages, sweeper
 from twisted_kv.operations.admin.import_export import dump, load
 from twisted_kv.replica.handlers import deletion_log
-from twisted_kv.state_machine.keys import transaction_checks
 from twisted_kv.state_machine.redis_values.paged_values import PagedValue
 from twisted_kv.state_machine.redis_values.stored_keys import PAGE_MARK
 
@@ -162,11 +161,6 @@ def test_a_flush_is_logged_for_each_database(server: SimulatedRedis, monkeypatch
     server.connect().ask_all(["MSET", *range(20)], "SELECT 3", "SET a 1", "FLUSHALL")
     server.cluster.pass_time(2)
     assert counts == {"redis:": 10, "{redis:3}": 1}
-
-
-def test_a_flush_works_with_older_leaders(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transaction_checks, "is_in_any_shard", lambda part: False)
-    assert server.connect().ask_all(["MSET", *range(200)], "FLUSHALL", "DBSIZE") == ["OK", "OK", 0]
 
 
 def test_a_flush_needs_the_right_to_write_the_whole_database(server: SimulatedRedis) -> None:

@@ -6,7 +6,6 @@ from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.listeners.redis.commands import group_commands
 from twisted_kv.listeners.redis.commands.streams import Stream
 from twisted_kv.listeners.redis.execution import commits
-from twisted_kv.state_machine.keys import transaction_checks
 from twisted_kv.state_machine.redis_values.paged_values import owner_of_page
 
 pytestmark = pytest.mark.usefixtures("small_nodes")
@@ -86,19 +85,6 @@ def test_a_destroyed_group_leaves_no_pages(server: SimulatedRedis, client: Conne
     fill(client)
     client.check(("XTRIM s MAXLEN 0", 30), ("XGROUP DESTROY s g", 1), ("XINFO GROUPS s", []))
     assert not any(map(owner_of_page, server.stored_keys()))
-
-
-@pytest.mark.parametrize("database", [0, 1])
-def test_groups_wait_until_all_servers_are_upgraded(
-    server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch, database: int
-) -> None:
-    client, check = server.connect(database), transaction_checks._check_some
-    with monkeypatch.context() as patch:
-        patch.setattr(transaction_checks, "_check_some", lambda *given: check(*given[:4], 1, given[5]))
-        client.check(("XADD s 1 f v", b"1-0"))
-        assert "upgraded" in client.ask("XGROUP CREATE s g 0")
-    replies = client.ask_all("MULTI", "XGROUP CREATE s g 0", "MSET a 1 b 1 c 1 d 1", "EXEC")
-    assert replies[-1] == ["OK", "OK"]
 
 
 @pytest.mark.parametrize("others", [[], ["MSET a 1 b 1 c 1 d 1"]])

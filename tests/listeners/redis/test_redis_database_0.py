@@ -8,9 +8,7 @@ from twisted.internet.defer import ensureDeferred, gatherResults
 from tests.listeners.redis.simulated_redis import SHARDS, Connection, SimulatedRedis
 from twisted_kv.listeners.redis import dispatch
 from twisted_kv.listeners.redis.execution.commits import Commit
-from twisted_kv.replica.handlers import group_writes
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.state_machine.keys import transaction_checks
 
 
 def keys_of_groups(server: SimulatedRedis) -> list[str]:
@@ -107,38 +105,6 @@ def test_clients_of_the_same_keys_share_transactions_and_send_few_in_vain(
     assert results.count(True) < 40 and results.count(False) < 3
 
 
-@pytest.mark.pure
-def test_during_an_upgrade_it_works_shard_by_shard(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
-    check = group_writes.check_request
-    monkeypatch.setattr(group_writes, "check_request", lambda *arguments: check(*arguments[:3], 0))
-    (a, b), client = keys_of_groups(server), server.connect()
-    client.send(f"SET {a} 1", f"SET {b} 2", f"MSET {a} 3 {b} 4", f"INCR {a}", f"MGET {a} {b}")
-    assert client.received(2) == ["OK", "OK", "OK", 4, [b"4", b"4"]]
-    assert client.ask(f"RENAME {a} {b}").startswith("-CROSSSLOT")
-    monkeypatch.undo()
-    server.cluster.pass_time(11)
-    assert client.ask(f"RENAME {a} {b}") == "OK"
-
-
-@pytest.mark.slow
-@pytest.mark.pure
-def test_an_unknown_outcome_during_an_upgrade_closes_the_connection(
-    server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The first attempt gets no answer, and the later ones are refused. TRYAGAIN would promise that none succeeds."""
-    (a, b), client, cluster = keys_of_groups(server), server.connect(), server.cluster
-    client.ask(f"MSET {a} 0 {b} 0")
-    members = [*cluster.groups[100], *cluster.groups[101]]
-    cluster.pause(*members)
-    client.send(f"MSET {a} 1 {b} 1")
-    cluster.pass_time(0.5)
-    check = group_writes.check_request
-    monkeypatch.setattr(group_writes, "check_request", lambda *arguments: check(*arguments[:3], 0))
-    cluster.kill(*members)
-    cluster.restart(*members)
-    assert client.replies() == [] and not client.transport.connected
-
-
 def test_a_poll_of_empty_keys_needs_no_transaction(server: SimulatedRedis) -> None:
     (a, b), client = keys_of_groups(server), server.connect()
     clerk, verbs = server.store_of("")._clerk, []
@@ -157,15 +123,3 @@ def test_pushes_do_not_starve_a_pop_of_keys_in_several_groups(server: SimulatedR
     popping = ensureDeferred(repeat(popper, [[f"BRPOP {a} {b} 0"]] * 20))
     assert 20 * dispatch.TOGETHER_MAX - pusher.replies()[-1] >= 12, "so many pops have succeeded meanwhile"
     server.cluster.run(popping)
-
-
-@pytest.mark.slow
-@pytest.mark.pure
-@pytest.mark.parametrize("database", [0, 1])
-def test_large_commands_are_divided_for_older_servers(
-    server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch, database: int
-) -> None:
-    monkeypatch.setattr(transaction_checks, "steps_max", lambda level: 1000)
-    client, keys = server.connect(database), range(1200)
-    assert client.ask_all(["MSET", *[word for key in keys for word in (key, 1)]], ["DEL", *keys]) == ["OK", 1200]
-    assert "when all are upgraded" in client.ask(["MSETNX", *range(2400)]) and client.ask("MSETNX a 1 b 1 c 1") == 1

@@ -4,12 +4,8 @@ from random import Random
 
 import pytest
 
-from tests.listeners.redis.simulated_redis import SHARDS, Connection, SimulatedRedis
-from tests.listeners.redis.test_redis_database_0 import keys_of_groups
-from twisted_kv.replica import running_member
-from twisted_kv.replica.tasks.level_raiser import LevelRaiser
+from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.state_machine.operations import EDIT
-from twisted_kv.testing import SimulatedCluster
 
 MEMBERS = [Random(number).randbytes(20) for number in range(3000)]
 
@@ -54,25 +50,3 @@ def test_an_edit_keeps_the_time_to_live_in_the_store(server: SimulatedRedis, cli
         client.ask(request)
     server.cluster.pass_time(5)
     assert server.stored_keys() == ["{redis:1}kept"]
-
-
-@pytest.mark.slow
-@pytest.mark.pure
-@pytest.mark.parametrize("request_", ["RPUSH {a} 1", "LMOVE {a} {b} LEFT LEFT"])
-def test_an_older_group_gets_whole_values(monkeypatch: pytest.MonkeyPatch, request_: str) -> None:
-    """Also if the listener expects a higher level, as when a shard has just moved there."""
-    monkeypatch.setattr(
-        running_member, "LevelRaiser", lambda replica, **named: LevelRaiser(replica, **named | {"understood": 1})
-    )
-    with SimulatedCluster(members=1, controllers=1, shards=SHARDS) as cluster:
-        server = SimulatedRedis(cluster)
-        (a, b), client = keys_of_groups(server), server.connect()
-        cluster.pass_time(1)
-        client.ask_all(f"RPUSH {a} 1 1 1 1 1 1", f"RPUSH {b} 1")
-        began = cluster.now
-        assert all(client.ask(request_.format(a=a, b=b)) for _ in range(4)) and cluster.now < began + 1
-        for shard in range(SHARDS):
-            server.store_of("")._clerk.router.leader_of(shard).feature_level = 2
-        client.ask(request_.format(a=a, b=b))
-        assert client.ask_all(f"LLEN {a}", f"LLEN {b}") in ([11, 1], [1, 6]) and 1 < cluster.now - began < 3
-        server.close()

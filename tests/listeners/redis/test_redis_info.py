@@ -6,8 +6,6 @@ from collections.abc import Iterator
 import pytest
 
 from tests.listeners.redis.simulated_redis import SHARDS, Connection, SimulatedRedis
-from twisted_kv.client.calls.range_reader import RangeReader
-from twisted_kv.errors import BadRequest
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.testing import SimulatedCluster
 
@@ -59,15 +57,6 @@ def test_a_user_counts_only_readable_keys(server: SimulatedRedis) -> None:
     fill(server.connect(2))
     client = server.log_in("some", ("{redis:1}p",), ())
     assert client.ask("DBSIZE") == 1 and keyspace(client) == [(1, 1, 0, 0)]
-
-
-def test_older_servers_are_counted_by_their_keys(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def refuse(*_: object) -> None:
-        raise BadRequest("malformed request")
-
-    fill(client := server.connect())
-    monkeypatch.setattr(RangeReader, "usage", refuse)
-    assert client.ask("DBSIZE") == 9 and keyspace(client) == [(0, 9, 0, 0)]
 
 
 def test_without_a_group_clients_connect_and_monitors_get_an_error(

@@ -2,7 +2,6 @@
 
 from typing import Any
 
-import msgspec
 import pytest
 from twisted.internet.defer import ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
@@ -14,7 +13,7 @@ from twisted_kv.operations.admin import passwords
 from twisted_kv.replica.handlers import controller_handlers
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
-from twisted_kv.state_machine.controller_commands import Join, Leave, RotateSecret
+from twisted_kv.state_machine.controller_commands import RotateSecret
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.users import User, Users, Verifier
@@ -111,17 +110,6 @@ def test_a_group_that_starts_in_a_grace_period_gets_the_old_password(monkeypatch
             at_level_0.undo()
             cluster.pass_time(10)
             assert [each.verifier for each in tables[-1].previous] == [OLD]
-
-
-def test_a_rotation_reports_controllers_that_do_not_know_the_command() -> None:
-    servers = Servers(0)
-    with pytest.raises(msgspec.ValidationError) as unknown:
-        msgspec.msgpack.decode(msgspec.msgpack.encode(CHANGE), type=Join | Leave)
-    servers._change = lambda change, timeout: fail(BadRequest(str(unknown.value)))
-    failures: list[Any] = []
-    ensureDeferred(passwords.rotate(servers, CHANGE, servers.clock, 3)).addErrback(failures.append)
-    [failure] = failures
-    assert failure.type is BadRequest and "the controllers run an older version" in failure.value.text
 
 
 @pytest.mark.slow

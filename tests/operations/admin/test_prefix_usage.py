@@ -151,12 +151,9 @@ def test_a_group_that_is_down_fails_the_command(cluster):
         measure(cluster)
 
 
-def test_an_older_server_or_an_invalid_prefix_is_explained(cluster, monkeypatch):
+def test_an_invalid_prefix_is_explained(cluster):
     with pytest.raises(CommandRefused, match="no key can have this prefix"):
         measure(cluster, prefix="\udcff")
-    monkeypatch.setattr(group_handlers, "SCANS", group_handlers.READS)  # it cannot decode the query
-    with pytest.raises(CommandRefused, match=r"newer than 0\.3\.0"):
-        measure(cluster)
 
 
 @pytest.mark.slow

@@ -248,7 +248,7 @@ def restore_into(cluster: SimulatedCluster, archive: Archive, now: datetime) -> 
             "merge",
             5.0,
             lambda *_: None,
-            lambda: raise_revisions(clerk, cluster.clock, network, revision, 5.0, pytest.fail),
+            lambda: raise_revisions(clerk, cluster.clock, network, revision, 5.0),
         )
 
     cluster.run(work())

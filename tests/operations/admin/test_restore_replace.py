@@ -140,18 +140,12 @@ def test_the_check_compares_the_order_of_jobs(mistake: Mistake) -> None:
     assert mistake.check().different == 1
 
 
-def test_a_backup_says_that_old_servers_do_not_tell_the_order_of_jobs(mistake: Mistake, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("twisted_kv.replica.handlers.backup_handlers.keys_that_offer_jobs", lambda _: [])
-    assert mistake.archive.manifest.has_order_of_jobs
-    assert not take_backup(mistake.cluster, tmp_path / "old").manifest.has_order_of_jobs
-
-
 def test_no_backup_is_taken_until_each_restore_has_ended(tmp_path: Path) -> None:
     with small_cluster() as cluster:
         clerk = cluster.clerk()
         configuration = cluster.run(clerk.configuration())
         for prefixes in (["shop/a"], ["web/"]):
-            assert cluster.run(put_marks(clerk, configuration, prefixes, 5))
+            cluster.run(put_marks(clerk, configuration, prefixes, 5))
         marks = cluster.run(marks_in(clerk))
         assert sorted(configuration.shards[shard_of(key, 4)] for key in marks) == [100, 100, 101, 101]
         [other] = cluster.run(delete_marks(clerk, cluster.run(find_marks(clerk, 5)), ["shop/"], 5))

@@ -54,7 +54,3 @@ def test_a_frozen_controller_holds_no_probe(cluster, ask):
     cluster.network.cut["c2"] = None
     assert isinstance(cluster.result(ask(FIND_LEADER, QUESTION), seconds=1.1), protocol.Unsettled)
     assert cluster.result(ask(FIND_LEADER, QUESTION), seconds=0.1) == ReachableLeader(1, 1)
-
-
-def test_it_is_no_relay_for_a_client_of_version_0_3(cluster, ask):
-    assert cluster.result(ask(FIND_LEADER, protocol.WHO_REQUEST.encode(protocol.Who()))) == ReachableLeader(0, 0)

@@ -213,12 +213,6 @@ def test_the_exit_status_says_whether_a_host_may_stop(monkeypatch, fields, expec
     assert result.return_value == expected and text in result.output
 
 
-@pytest.mark.parametrize("words", [("maintain", "kv0"), ("set", "--no-leaders", "kv0"), ("set", "--leader-zone", "a")])
-def test_an_older_controller_is_not_sent_what_it_would_ignore(monkeypatch, words):
-    with pytest.raises(BadRequest, match="needs feature level 3"):
-        run_with(monkeypatch, three_hosts(), "host", *words)
-
-
 def test_the_versions_are_those_of_the_hosts_or_else_of_their_servers(monkeypatch):
     result, report = run_with(monkeypatch, with_first(version="0.2.0"), "host", "list")
     assert " 0.2.0 " in result.output.splitlines()[1]
@@ -226,32 +220,6 @@ def test_the_versions_are_those_of_the_hosts_or_else_of_their_servers(monkeypatc
     servers = [MemberStatus(endpoint=f"tcp:kv{n}:7001", version=version) for n, version in enumerate("112")]
     assert version_lines(replace(NO_REPORT, controller=servers)) == ["versions: 1 on kv0, kv1; 2 on kv2"]
     assert version_lines(replace(NO_REPORT, controller=servers[:2])) == []
-
-
-@pytest.mark.parametrize("action", ["remove", "keep"])
-@pytest.mark.parametrize(
-    ("names", "accepted", "error"),
-    [
-        (("kv0", "kv1"), ["kv0", "kv1"], ""),
-        (("kv0", "typo"), [], "BadRequest: there is no host 'typo'; nothing was changed"),
-        (("kv0", "kv2"), ["kv0"], "It accepted kv0, and answers for kv2: it is the last host"),
-    ],
-)
-def test_an_old_leader_of_the_controllers_gets_one_host_at_a_time(action, names, accepted, error):
-    admin, changed, results = HostAdmin(None, None, Clock(), 1), [], []
-
-    async def request(action, host="kv0"):
-        if host not in ("kv0", "kv1"):
-            reason = "it is the last host" if host == "kv2" else f"there is no host {host!r}"
-            raise BadRequest(f"{reason}; nothing was changed")
-        changed.extend([host] * (action != "list"))
-        return three_hosts()
-
-    admin._request = request
-    ensureDeferred(getattr(admin, action)(*names)).addBoth(results.append)
-    assert changed == accepted
-    if error:
-        assert error_line(results[0].value).rstrip("; ").endswith(error)
 
 
 @pytest.mark.parametrize(

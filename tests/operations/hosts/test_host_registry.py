@@ -30,7 +30,7 @@ from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Done, RaiseLevel
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster
-from twisted_kv.state_machine.feature_level import DROPPED_HOSTS_LEVEL, GROUPS_LEVEL, LEADERS_LEVEL
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.hosts import (
     DROPPED_KEPT_SECONDS,
     HostAddress,
@@ -52,6 +52,7 @@ class Leader(HostRegistry):
 
     def __init__(self, *rows, take_backup=None):
         self.machine, clock = ControllerMachine(), Clock()
+        self.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(FEATURE_LEVEL, "")))
         self.machine.apply(0, CONTROLLER_COMMANDS.encode(CreateCluster("c", 4, 100)))
         self.machine.hosts.apply(HostsChange(HostsHeader(tokens=((hash_of("t"), 1e9),)), rows))
         context = HandlerContext(1, 0, lambda: None, LongPolls(clock), Stats(), lambda: "c")
@@ -135,7 +136,6 @@ def test_removed_and_replaced_hosts_stay_revoked_when_their_rows_are_deleted():
     assert leader.machine.hosts.revoked == ("removed", "group/1/2") and "dropped" not in str(
         [*leader.machine.hosts.rows()]
     )
-    leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(DROPPED_HOSTS_LEVEL, "")))
     leader.report("a", ADDRESS), leader.report("b", OTHER)
     restarted = HostTable()
     for row in leader.machine.hosts.rows():
@@ -144,12 +144,6 @@ def test_removed_and_replaced_hosts_stay_revoked_when_their_rows_are_deleted():
     leader.clock.advance(DROPPED_KEPT_SECONDS)
     leader.report("c", OTHER)
     assert leader.machine.hosts.revoked == ("b",), "the certificates of the others have expired"
-
-
-def test_before_its_feature_level_the_header_is_stored_as_by_older_versions():
-    leader = Leader(HostRow("a", "", ADDRESS, state="removed"))
-    leader.report("b", ADDRESS)
-    assert "dropped" not in str([*leader.machine.hosts.rows()])
 
 
 def test_a_removed_host_gets_no_server_by_reporting_one():
@@ -204,27 +198,14 @@ def test_a_host_that_moves_during_a_pause_of_the_leader_is_no_clone(moving):
     assert moving.report("a", OTHER).address == OTHER
 
 
-def at_leaders_level(*rows):
+def observing_leader(*rows):
     leader = Leader(*rows)
-    leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(LEADERS_LEVEL, "")))
     leader.observer.observe = lambda: succeed(None)
     return leader
 
 
-@pytest.mark.parametrize(
-    ("action", "fields"),
-    [("set", {"leader_zone": "z"}), ("set", {"no_leaders": "kv2"}), ("maintain", {"maintenance_seconds": 9})],
-)
-def test_nothing_about_leaders_is_stored_while_an_older_controller_could_drop_it(action, fields):
-    leader = Leader(HostRow("a", "", ADDRESS, "z"))
-    with pytest.raises(BadRequest, match="needs feature level 3"):
-        leader.ask(action, host="kv2", **fields)
-    leader.ask("set", replicas=5)
-    assert not any("leader" in text or "maintenance" in text for _, _, text in leader.machine.hosts.rows())
-
-
 def test_the_settings_for_leaders_are_checked_and_can_be_undone():
-    leader = at_leaders_level(HostRow("a", "", ADDRESS, "z"))
+    leader = observing_leader(HostRow("a", "", ADDRESS, "z"))
     with pytest.raises(BadRequest, match="no host is in the zone 'y': the zones are z"):
         leader.ask("set", leader_zone="y")
     leader.ask("set", leader_zone="z", no_leaders="kv2")
@@ -235,7 +216,7 @@ def test_the_settings_for_leaders_are_checked_and_can_be_undone():
 
 
 def test_a_new_leader_does_not_call_most_hosts_silent_before_they_could_report():
-    leader = at_leaders_level(HostRow("a", "", ADDRESS), HostRow("b", "", OTHER))
+    leader = observing_leader(HostRow("a", "", ADDRESS), HostRow("b", "", OTHER))
     leader.clock.advance(10)  # another controller leads meanwhile
     leader.observer.note_leadership()
     assert "waits for the hosts to report" in leader.ask("list").steps[0].text
@@ -246,7 +227,7 @@ def test_a_new_leader_does_not_call_most_hosts_silent_before_they_could_report()
 
 
 def test_a_maintenance_is_not_decided_while_a_step_is_taken():
-    leader = at_leaders_level(HostRow("a", "", ADDRESS))
+    leader = observing_leader(HostRow("a", "", ADDRESS))
     leader.deciding.acquire()
     leader.handlers[ADM_HOSTS](HOSTS_REQUESTS.encode(HostsRequest("maintain", "kv2", maintenance_seconds=9)))
     assert not leader.machine.hosts.hosts["a"].maintenance_ends_at
@@ -256,7 +237,7 @@ def test_a_maintenance_is_not_decided_while_a_step_is_taken():
 
 def test_a_maintenance_delays_the_replacement_of_one_host_for_a_bounded_time():
     others = [HostRow(id, hash_of("secret"), replace(ADDRESS, host=id)) for id in "cde"]
-    leader = at_leaders_level(HostRow("a", "", ADDRESS), HostRow("b", "", OTHER), *others)
+    leader = observing_leader(HostRow("a", "", ADDRESS), HostRow("b", "", OTHER), *others)
 
     def lost_after(seconds):
         leader.clock.advance(seconds)
@@ -296,17 +277,12 @@ def test_a_failing_server_is_not_replaced_if_no_server_is_to_be():
     assert not leader.observer.layout().failing
 
 
-def test_groups_are_set_only_when_all_controllers_can_store_them():
+def test_the_number_of_groups_is_checked_and_stored():
     leader = Leader(HostRow("a", hash_of("secret"), ADDRESS))
-    leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(GROUPS_LEVEL - 1, "0.4.0")))
-    for action in ("set", "list"):
-        with pytest.raises(BadRequest, match="--groups needs feature level 5"):
-            leader.ask(action, groups="auto")
     assert leader.ask("set", replicas=2).groups.setting is None
     assert not any("groups" in text or "slots" in text for _, _, text in leader.machine.hosts.rows())
     assert not leader._assignment(leader.machine.hosts.hosts["a"]).pools_memory
 
-    leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(GROUPS_LEVEL, "0.5.0")))
     for groups in (0, 5):
         with pytest.raises(BadRequest, match="must be 1 to 4, the number of shards"):
             leader.ask("set", groups=groups)
@@ -325,15 +301,5 @@ def test_a_cluster_with_groups_is_founded_only_when_its_controllers_can_store_th
     )
     leader.handlers[HOST_REPORT](report)
     assert not leader.machine.hosts.hosts
-    leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(GROUPS_LEVEL, "0.5.0")))
     leader.handlers[HOST_REPORT](report)
     assert leader.machine.hosts.header.settings == initial_settings
-
-
-def test_a_cluster_with_an_older_controller_is_adopted_without_groups():
-    leader = Leader()
-    leader.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(GROUPS_LEVEL - 1, "0.4.0")))
-    leader._member.peers = dict.fromkeys((1, 2, 3), "")
-    report = SupervisorReport("a", "secret", ADDRESS, "", 15, 0, (), initial_settings=PlacementSettings(5, groups=4))
-    leader.handlers[HOST_REPORT](HOST_REPORTS.encode(report))
-    assert [*leader.machine.hosts.hosts] == ["a"] and leader.machine.hosts.header.settings == PlacementSettings(5)

@@ -14,9 +14,6 @@ from twisted_kv.cli.command_groups import cli
 from twisted_kv.errors import BadRequest
 from twisted_kv.operations.hosts.backup_schedule import LIMIT_SECONDS_MIN, TRIAL_KEPT_SECONDS, BackupOutcome
 from twisted_kv.operations.hosts.overview import judge
-from twisted_kv.state_machine.commands import RaiseLevel
-from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS
-from twisted_kv.state_machine.feature_level import LEADERS_LEVEL
 from twisted_kv.state_machine.hosts import HostRow, HostsChange
 from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, HOSTS_REQUESTS, Busy, HostsRequest
 from twisted_kv.web.console_state import placement_part
@@ -29,7 +26,6 @@ class BackingUp(Leader):
         super().__init__(HostRow("a", "", ADDRESS), take_backup=self._take)
         self.trial = lambda: succeed(BackupOutcome(""))
         self.begun, self.cancelled, self._began_at = [], 0, self.clock.seconds()
-        self.machine.apply(0, CONTROLLER_COMMANDS.encode(RaiseLevel(LEADERS_LEVEL, "")))
         self.ask("set", backup_target="s3://bucket/kv/", backup_seconds=100)
         self.run(0)
 
@@ -158,11 +154,6 @@ def test_a_target_is_set_only_after_its_trial():
     trials[2].callback(BackupOutcome(""))
     set_target()
     assert (leader.overview().backups.target, len(trials)) == ("/a", 3)
-
-
-def test_the_setting_waits_until_all_controllers_know_it():
-    with pytest.raises(BadRequest, match="needs feature level 3"):
-        Leader(HostRow("a", "", ADDRESS)).ask("set", backup_target="/a")
 
 
 def test_a_target_with_a_secret_is_not_sent():

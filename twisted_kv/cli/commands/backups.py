@@ -342,13 +342,6 @@ def backup_command(options: ConnectionOptions, target: str) -> int:
         write_manifest(manifest, options.as_json)
         if taking.unfinished_restore:
             write_error(f"{_PARTLY_RESTORED}; {taking.unfinished_restore}")
-        if "unordered_jobs" in manifest.configuration:
-            write_error(f"{_UNORDERED_JOBS}; twisted-kv dump keeps it")
-        if taking.has_old_servers and manifest.format > 1:
-            write_error(
-                "the twisted-kv command of the servers' version cannot restore this backup, because keys in it expire: "
-                "to go back to that version, restore the backup into its servers with this command"
-            )
         return ExitStatus.DONE
 
     return run_with_clients(options, work)
@@ -537,7 +530,7 @@ class _Restore:
             for other in await delete_marks(clerk, self._marks, self._selection.prefixes, timeout):
                 write_error(f"warning: {other}")
         if manifest.cluster not in ("", clerk.cluster) and is_all:
-            await record_restore(admin, reactor, manifest.cluster, timeout, write_error)
+            await record_restore(admin, manifest.cluster, timeout, write_error)
         if users and users.written and not await wait_for_servers(admin, clients.network, reactor, timeout):
             write_error("warning: some servers may not know the restored users yet: check twisted-kv status")
         done.leased += manifest.leased if is_all else 0
@@ -580,10 +573,10 @@ class _Restore:
         is_repair = not self._selection.is_all and manifest.cluster == clerk.cluster
         if not is_repair and (revision := following_revision(manifest, now.latest())):
             await announce_revision(clients.admin, revision, timeout)
-            await raise_revisions(clerk, clients.reactor, clients.network, revision, timeout, write_error)
+            await raise_revisions(clerk, clients.reactor, clients.network, revision, timeout)
         try:
-            if await put_marks(clerk, configuration, self._selection.prefixes, timeout):
-                self._marks = await find_marks(clerk, timeout)
+            await put_marks(clerk, configuration, self._selection.prefixes, timeout)
+            self._marks = await find_marks(clerk, timeout)
         except (NotAuthorized, GroupFull) as error:
             text = f"this restore cannot keep regular backups from being taken before it has ended: {error.text}"
             if self.mode == "replace":

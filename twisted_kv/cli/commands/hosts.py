@@ -34,7 +34,6 @@ from twisted_kv.operations.cluster_status.problems import Severity, problems, wa
 from twisted_kv.operations.cluster_status.redundancy import survival_text
 from twisted_kv.operations.cluster_status.report import NO_REPORT
 from twisted_kv.operations.cluster_status.scheduled_backups import backup_lines
-from twisted_kv.operations.cluster_status.versions import version_lines
 from twisted_kv.operations.hosts.backup_schedule import TRIAL_SECONDS
 from twisted_kv.operations.hosts.host_admin import HostAdmin
 from twisted_kv.operations.hosts.host_directory import START_ADVICE, HostDirectory, InitRequest
@@ -167,8 +166,6 @@ def init_cluster(
         overview = await admin.wait(lambda overview: overview.is_at_rest, _Progress().show, limit)
         if not overview.is_at_rest:
             raise _timed_out(options, overview, "the cluster is founded, but not ready")
-        if settings.groups and not overview.settings.groups:
-            write_error("warning: --groups was ignored, because the host or a controller has an older version")
         token = await _make_token(admin, options, VALID_SECONDS_DEFAULT)
         if options.as_json:
             render.write_json({"cluster": overview.cluster, "token": token})
@@ -256,12 +253,11 @@ def _token_id_in(text: str) -> str:
 
 async def _list_tokens(options: ConnectionOptions, revoked: str | None, admin: HostAdmin) -> int:
     """Revoke the token with the ID ``revoked``, if given, and show the valid tokens."""
-    if (tokens := (await admin.overview()).tokens) is None:
-        raise CommandRefused("the leader of the controllers has an older version, which cannot do this: upgrade it")
+    tokens = (await admin.overview()).tokens
     if revoked and all(token.id != revoked for token in tokens):
         raise CommandRefused(f"no valid token has the id {revoked}; host token --list shows the valid ones")
     if revoked is not None:
-        tokens = (await admin.revoke_token(revoked)).tokens or ()
+        tokens = (await admin.revoke_token(revoked)).tokens
         write_error(f"The token {revoked} is revoked." if revoked else "All tokens are revoked.")
     if options.as_json:
         render.write_json({"tokens": msgspec.to_builtins(tokens)})
@@ -326,9 +322,7 @@ def list_hosts(options: ConnectionOptions, waits: bool, count: int | None, histo
                 render.write_line(f"{_local_time(event.at)} {event.text}")
             shown = [each for each in overview.hosts if each.state != "removed"]
             render.write_table(_COLUMNS, [*map(_cells, shown)])
-            # An older controller leader does not know the versions.
-            versions = [] if any(each.version for each in shown) else version_lines(report)
-            facts = [*versions, *group_count_lines(report), *backup_lines(report)]
+            facts = [*group_count_lines(report), *backup_lines(report)]
             for line in dict.fromkeys([*_lines_of(overview), *facts, *warning_lines(report)]):
                 render.write_line(line)
             if overview.is_at_rest and (idle := [each.name for each in shown if _is_in_reserve(each)]):

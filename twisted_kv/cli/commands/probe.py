@@ -98,7 +98,7 @@ def _serving_problem(kind: str, member: Mapping[str, Any]) -> str:
         return f"it knows no leader of its {kind}"
     if member.get("other_group_joined"):
         return "other servers have joined with its gid"
-    behind = member.get("behind", 0)  # older servers do not send it
+    behind = member.get("behind", 0)
     if behind is None:
         return f"its {kind} is fetching the data of another member"
     if not member.get("voter", True) and not member.get("spare"):

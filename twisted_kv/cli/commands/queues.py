@@ -20,7 +20,7 @@ from twisted_kv.client.batching.pending_calls import SECONDS_MAX
 from twisted_kv.client.calls.transactions import queue_prefix
 from twisted_kv.client.coordination.job_queue import Job
 from twisted_kv.client.coordination.stored_jobs import JOB_STATES, JobState, StoredJob
-from twisted_kv.client.coordination.stored_queue import StoredQueue, count_queues
+from twisted_kv.client.coordination.stored_queue import count_queues
 from twisted_kv.errors import LeaseLost
 
 
@@ -55,11 +55,6 @@ async def list_queues(options: ConnectionOptions, clients: CommandClients, name:
     for each, counts in found.items():
         if options.as_json:
             render.write_json({"name": each, **msgspec.structs.asdict(counts)})
-        if older := await StoredQueue(clients.clerk, each, options.timeout_seconds).count_older_workers():
-            write_error(
-                f"warning: the queue {each!r} has partitions, but at least {older} of its workers are older than "
-                "version 0.5 and get only the jobs of the first partition: upgrade them"
-            )
         numbers = [str(getattr(counts, state)) for state in JOB_STATES]
         age = f"{counts.oldest_seconds:.0f} s" if counts.oldest_seconds else "-"
         rows.append([render.one_line(each), *numbers, age])

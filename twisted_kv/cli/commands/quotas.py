@@ -153,7 +153,7 @@ async def _change(
         write_error(f"quota {cache.name} may evict {keys}; {now}")
     if any(each.memory for each in evictions) and not (is_confirmed or ask_for("evict", "to continue")):
         raise CommandRefused("nothing was changed; --yes skips this prompt")
-    await passwords.send_newer_change(send, "store quotas", clients.reactor, timeout)
+    await send()
     caches = {each.name for each in before.quotas if each.evict}
     for name in [each.name for each in after.quotas if each.name in caches and not each.evict]:
         write_error(

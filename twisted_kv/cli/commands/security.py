@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,12 +26,9 @@ from twisted_kv.errors import BadRequest, CommandRefused, Unavailable
 from twisted_kv.operations.admin import passwords
 from twisted_kv.operations.admin.app_permissions import app_prefixes, redis_prefixes
 from twisted_kv.operations.admin.credentials_files import make_file, read_replaced_file, replacing_file
-from twisted_kv.operations.cluster_status.query import query_statuses
-from twisted_kv.operations.cluster_status.report import MemberStatus
 from twisted_kv.operations.hosts.host_admin import HostAdmin
 from twisted_kv.state_machine.audit import find_broken_record, parse_record
 from twisted_kv.state_machine.controller_commands import RotateSecret
-from twisted_kv.state_machine.feature_level import RATES_LEVEL
 from twisted_kv.state_machine.users import GRACE_SECONDS_MAX, RATE_MAX, User, Users
 from twisted_kv.storage.path_checks import exists
 from twisted_kv.transport.endpoints import TLS_MISSING
@@ -316,8 +312,7 @@ def edit_user(
     async def work(clients: CommandClients) -> int:
         admin, timeout = clients.admin, options.timeout_seconds
         before = await find_user(admin, name, timeout)
-        edit = partial(admin.edit_user, name, **changes, rate=rate, timeout=timeout)
-        await passwords.send_newer_change(edit, "edit users", clients.reactor, timeout)
+        await admin.edit_user(name, **changes, rate=rate, timeout=timeout)
         if before is not None:
             for option, given, granted in (
                 ("--remove-reads", remove_reads, before.reads),
@@ -327,24 +322,9 @@ def edit_user(
                     _warn(f"{shlex.join([option, prefix])}: {name} had no such permission")
         if not await passwords.wait_for_servers(admin, clients.network, clients.reactor, timeout):
             _warn("some servers may not know this change yet: check twisted-kv status")
-        for gid in await _older_groups(options, clients) if rate else ():
-            _warn(f"group {gid} enforces the limit only when all its servers are upgraded")
         return ExitStatus.DONE
 
     return run_with_clients(options, work)
-
-
-async def _older_groups(options: ConnectionOptions, clients: CommandClients) -> list[int]:
-    """Return the gids of the groups whose leaders report a feature level without rate limits."""
-    endpoints = await passwords.server_endpoints(clients.admin, options.timeout_seconds)
-    members = [
-        each
-        for each in (await query_statuses(clients.network, endpoints, "group")).values()
-        if isinstance(each, MemberStatus)
-    ]
-    return sorted(
-        {each.gid for each in members if each.gid and each.role == "leader" and each.raw.get("level", 0) < RATES_LEVEL}
-    )
 
 
 @user.command("rotate")
@@ -407,7 +387,6 @@ async def _endpoints(options: ConnectionOptions, clients: CommandClients) -> lis
 async def _hosts(options: ConnectionOptions, clients: CommandClients) -> list[str]:
     """Return the endpoints of the active hosts, if the cluster has any."""
     admin = HostAdmin(clients.admin, clients.network, clients.reactor, options.timeout_seconds)
-    # Older controllers do not answer this request.
     with suppress(Unavailable):
         return [host.endpoint for host in (await admin.overview()).hosts if host.state == "active"]
     return []

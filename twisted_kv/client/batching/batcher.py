@@ -19,7 +19,6 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MIN, RequestTime
-from twisted_kv.client.batching.older_servers import is_too_new
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
 from twisted_kv.client.routing.failed_attempts import (
     MAYBE_EXECUTED,
@@ -41,7 +40,6 @@ from twisted_kv.state_machine.commands import Done, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import WAIT_REQUESTS, WaitKind, WaitRequest
 from twisted_kv.state_machine.group.extents import count_many_steps
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
-from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.transport.protocol import KV_WAIT, ErrorAnswer, Outcomes
 
@@ -55,8 +53,6 @@ BYTES_IN_FLIGHT_MAX: Final = 12 * MIB
 PURGE_SECONDS: Final = 1.0
 """While there is no route, settled calls are removed from the queue at this interval."""
 KEY_LOCKED: Final = "a transaction has locked a key"
-_REPLACEABLE_VERBS: Final = (CHANGE_JOB, WRITE_BULK)
-"""These calls do not wait for a server upgrade, because the client can fall back to older calls."""
 _BY_NUMBER: Final = attrgetter("number")
 
 assert BYTES_IN_FLIGHT_MAX + ENTRY_BYTES_MAX <= OUTBOX_BYTES_MAX, "one more batch of any size must fit into the outbox"
@@ -124,7 +120,6 @@ class Batcher(ABC):
         leader: the client for the group's leader, shared by all of the group's queues.
 
     Attributes:
-        level: the group's feature level, which is known once a session has been opened.
         request_time: the duration of this queue's last request.
     """
 
@@ -147,7 +142,6 @@ class Batcher(ABC):
         self._bytes_in_flight = 0
         self._awaits_route = False
         self.request_time = RequestTime(clock)
-        self.level = 0
 
     def submit(self, call: Call) -> None:
         """Queue a call, to be sent at the end of this reactor iteration. Lease changes go first, then retried calls."""
@@ -259,7 +253,6 @@ class Batcher(ABC):
     def _handle_answer(self, answer: Any, request: Request) -> None:
         kind = type(answer)
         if kind is Outcomes:
-            self.level = answer.level or self.level
             if answer.servers_num > self._servers_num:
                 if self._servers_num:
                     self._router.on_servers_changed()
@@ -442,7 +435,7 @@ class Batcher(ABC):
             for call in calls:
                 call.batch_calls_max = (len(calls) + 1) // 2
             self._retry(calls, failure_text(answer))
-        elif not calls[0].settled and calls[0].verb not in _REPLACEABLE_VERBS and is_too_new(calls[0].verb, answer):
+        elif not calls[0].settled and answer.error == "Unavailable":
             # A group that has just formed, or whose servers are being upgraded, will soon support the call.
             calls[0].in_flight, calls[0].last_failure = False, Reason.OLD_SERVERS.value
             self._router.retry_later(calls[0])

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from math import inf
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.client.batching.batcher import Batcher, IRouter
@@ -79,20 +79,13 @@ class GroupClient:
         """Stop sending, and return the queued calls."""
         return self.reads.stop() + self.writes.stop() + self.large_writes.stop()
 
-    @property
-    def _can_close(self) -> bool:
-        """Whether sessions can be closed. Older servers would stop on finding the unknown command in their logs."""
-        return max(self.writes.level, self.large_writes.level) >= 1
-
     def close_sessions(self, sessions: Sequence[Session], caller: str, cluster: str) -> None:
         """Tell the leader that these sessions are no longer needed. Does not wait for an answer."""
-        if sessions and self._can_close:
+        if sessions:
             self.leader.send(KV_CLOSE, _encode_close(sessions, caller, cluster))
 
     def end_sessions(self, sessions: Sequence[Session], caller: str, cluster: str) -> Deferred[Any]:
         """Like ``close_sessions``, but fire with the answer, so that an exiting process can wait until it is sent."""
-        if not self._can_close:
-            return succeed(None)
         return self.leader.attempt(KV_CLOSE, _encode_close(sessions, caller, cluster), END_SECONDS)
 
     def close(self) -> None:

@@ -5,7 +5,6 @@ from typing import Any, ClassVar
 
 from twisted_kv.client.batching.batcher import KEY_LOCKED, Batcher, Request, count_answers
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, Call
-from twisted_kv.errors import Reason, Unavailable
 from twisted_kv.state_machine.commands import READS, Done, ErrorOutcome, Outcome, Read, WrongGroup
 from twisted_kv.transport.protocol import KV_READ
 
@@ -49,12 +48,9 @@ class ReadBatcher(Batcher):
 
     def _on_value(self, call: Call, found: Any) -> None:
         """Settle a call with the result. That is an Entry's fields if any call in the batch needs them, or a value."""
-        is_entry = isinstance(found, list)
         if found is None:
             call.succeed(call.default)
         elif call.verb == READ:
-            call.succeed(found[1] if is_entry else found)
-        elif is_entry:
-            call.succeed(found)
+            call.succeed(found[1] if isinstance(found, list) else found)
         else:
-            call.fail(Unavailable(Reason.OLD_SERVERS.value))
+            call.succeed(found)

@@ -9,7 +9,7 @@ flight is therefore limited by a *window*, which grows while pieces finish quick
 rejected as Overloaded are retried as long as other keys succeed.
 
 Special cases fall back to single-key calls, so that the rules for them are implemented only once. Writes fall back for
-older servers, missing permissions and full groups. Reads also fall back for locked keys, moving shards and lost
+missing permissions and full groups. Reads also fall back for locked keys, moving shards and lost
 leaders.
 """
 
@@ -41,20 +41,15 @@ from twisted_kv.errors import (
     NotAuthorized,
     OutcomeUnknown,
     Overloaded,
-    Reason,
     Unavailable,
     by_name,
-    reason_of,
 )
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import READS, Done, Read
-from twisted_kv.state_machine.feature_level import BULK_LEVEL
-from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.operations import DELETE, PUT, check_key, validate_write
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Batch, Value
-from twisted_kv.state_machine.transactions import steps_max
 from twisted_kv.transport.protocol import KV_READ, Outcomes
 
 ROUND_KEYS = 16_000
@@ -264,13 +259,7 @@ class BulkWriter:
     async def _write_lane(self, lane: Lane, size: int, bytes_in_flight: int) -> None:
         for shard, piece in lane:
             began = self._router.clock.seconds()
-            # Each answer from a group reports its feature level.
-            if shard is not None and not self._is_fenced and not _level_of(self._router, shard):
-                first = next(iter(piece))
-                await self._write_singly({first: piece[first]})
-                piece = dict(islice(piece.items(), 1, None))
             is_short_way = shard is not None and len(piece) > 1
-            is_short_way = is_short_way and (self._is_fenced or _level_of(self._router, shard or 0) >= BULK_LEVEL)
             if not (is_short_way and self._outage is None and await self._write_together(piece)):
                 await self._write_singly(piece)
             self._resize_window(began, size, bytes_in_flight)
@@ -300,7 +289,7 @@ class BulkWriter:
         except Malformed:  # a string is not valid Unicode
             return False
         except KVError as error:
-            if isinstance(error, BadRequest | NotAuthorized | GroupFull) or reason_of(error) is Reason.OLD_SERVERS:
+            if isinstance(error, BadRequest | NotAuthorized | GroupFull):
                 return False
             self._fail(piece, error)
         else:
@@ -392,15 +381,12 @@ async def _check_permissions(router: Router, keys: Changes, timeout: float | Non
 
     Each group is asked which prefixes the user may write, because groups learn of permission changes at different
     times. A key may match none of the returned prefixes because it is forbidden, its shard has moved, or its group is
-    unresponsive or runs an older version. Such keys are checked with ``_probe``.
-
-    Older groups cannot return prefixes. For them, a single probe of the keys' common prefix is usually enough.
+    unresponsive. Such keys are checked with ``_probe``.
     """
     deadline = router.deadline_after(timeout)
     by_shard = _by_shard(keys, await router.count_shards(deadline))
     asks_until = router.clock.seconds() + min(poll_seconds(router.seconds_until(deadline)), PERMISSIONS_SECONDS)
     writable: dict[int, tuple[str, ...]] = {}
-    leaders, old_shards = router.leaders_of(by_shard), list[int]()
     errors: list[KVError] = []
 
     async def ask(leader: LeaderClient) -> None:
@@ -411,8 +397,6 @@ async def _check_permissions(router: Router, keys: Changes, timeout: float | Non
                 match answer.outcomes:
                     case (Done(shards), Done(prefixes)):
                         writable.update(dict.fromkeys(shards, tuple(prefixes)))
-                    case ():
-                        old_shards.extend(leaders[leader])
 
     async def probe(piece: Changes) -> None:
         nonlocal deadline
@@ -423,18 +407,12 @@ async def _check_permissions(router: Router, keys: Changes, timeout: float | Non
         except KVError as error:
             errors.append(error)
 
-    await wait_for_all([ensureDeferred(ask(leader)) for leader in leaders])
-    if old_shards and (prefix := common_prefix(min(keys), max(keys) + "\0")):
-        with suppress(NotAuthorized):
-            await _probe(router, [prefix], router.seconds_until(deadline))
-            writable.update(dict.fromkeys(old_shards, (prefix,)))
-        deadline = router.deadline_after(timeout)
+    await wait_for_all([ensureDeferred(ask(leader)) for leader in router.leaders_of(by_shard)])
     pieces: list[Changes] = []
     for shard, own in by_shard.items():
         allowed = writable.get(shard, ())
         if uncovered := [key for key in own if not key.startswith(allowed)]:
-            keys_max = min(PIECE_KEYS, steps_max(_level_of(router, shard)))
-            pieces += _in_parts(dict.fromkeys(uncovered), keys_max, PIECE_BYTES)
+            pieces += _in_parts(dict.fromkeys(uncovered), PIECE_KEYS, PIECE_BYTES)
     if pieces:
         fitting = min(KEYS_IN_FLIGHT // max(map(len, pieces)), BYTES_IN_FLIGHT // max(map(_size, pieces)))
         await _side_by_side(pieces, probe, min(fitting, PROBES_IN_FLIGHT))
@@ -459,11 +437,6 @@ async def _probe(router: Router, keys: Sequence[str], timeout: float) -> None:
             await _probe(router, keys[:half], timeout)
             await _probe(router, keys[half:], timeout)
         raise
-
-
-def _level_of(router: Router, shard: int) -> int:
-    leader = router.leader_of(shard)
-    return 0 if leader is None else leader.feature_level
 
 
 def _plain_value(value: Any) -> Any:

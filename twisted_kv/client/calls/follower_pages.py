@@ -15,7 +15,7 @@ from twisted_kv.transport.protocol import ANSWERS, KV_SCAN
 
 ANSWER_SECONDS: Final = 1.0
 REFUSED_PAUSE_SECONDS: Final = 5.0
-"""How long to avoid a server that rejected a read. It may be a learner, have no leader, or run an older version."""
+"""How long to avoid a server that rejected a read. It may be a learner, or have no leader."""
 SILENT_PAUSE_SECONDS: Final = 30.0
 """How long to avoid an unresponsive server, because each attempt delays a scan."""
 

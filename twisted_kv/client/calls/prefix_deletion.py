@@ -10,9 +10,9 @@ from functools import partial
 from itertools import count
 from typing import Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
+from twisted.internet.defer import CancelledError, ensureDeferred
 
-from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
+from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.calls.lock_blocks import Fences
 from twisted_kv.client.calls.long_calls import silence_limit
@@ -22,7 +22,7 @@ from twisted_kv.common.constants import KEY_BYTES_MAX
 from twisted_kv.common.scheduling.budget import poll_seconds
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.common.scheduling.waiting import wait_for_all
-from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown
+from twisted_kv.errors import KVError, OutcomeUnknown
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
@@ -53,8 +53,8 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
     was deleted.
     """
     router, deleted, is_unknown = clerk._router, 0, False
-    # This also validates the prefixes.
-    scans = [KeyScan("keys", prefix, None, None, False, None) for prefix in prefixes]
+    for prefix in prefixes:
+        KeyScan("keys", prefix, None, None, False, None)  # validates the prefix
 
     async def add(deleting: Awaitable[Any]) -> None:
         nonlocal deleted, is_unknown
@@ -79,9 +79,6 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
                 await wait_for_all([*map(ensureDeferred, deletions)])
                 seconds = timeout
 
-    def delete_key(key: str) -> Deferred[None]:
-        return ensureDeferred(add(clerk.delete(key, timeout=timeout)))
-
     shard_count = await router.count_shards(router.deadline_after(timeout))
     by_group: dict[LeaderClient | None, dict[str, dict[int, str]]] = {}
     for prefix in map(str.__str__, prefixes):
@@ -89,14 +86,9 @@ async def delete_prefixes(clerk: KeyCalls, prefixes: Sequence[str], timeout: flo
             shard = shard_of(key, shard_count)
             by_group.setdefault(router.leader_of(shard), {}).setdefault(prefix, {})[shard] = key
     try:
-        try:
-            await wait_for_all([ensureDeferred(delete_in_group(*each)) for each in by_group.items()])
-        except BadRequest:  # an older leader deletes only ranges with a tag
-            for scan in scans:
-                while scan.request is not None:
-                    await for_each_key(scan.take(await router.read_page(scan.request, timeout=timeout)), delete_key)
+        await wait_for_all([ensureDeferred(delete_in_group(*each)) for each in by_group.items()])
         if any(map(_LAST_KEY.startswith, prefixes)):  # no range contains this key
-            await delete_key(_LAST_KEY)
+            await add(clerk.delete(_LAST_KEY, timeout=timeout))
     except KVError as error:
         error.definite = error.definite and not (deleted or is_unknown)  # type: ignore[misc]
         raise
@@ -108,7 +100,7 @@ async def _find_occupied(
 ) -> tuple[Sequence[int], Sequence[int]]:
     """Return the shards of a group that have a few keys with this prefix, and the shards that may have any number.
 
-    The read is only an optimization. An error, as from an older server, is ignored. If the group has no leader during
+    The read is only an optimization. An error is ignored. If the group has no leader during
     the second half of the time, the read is canceled, because the shards may be in another group.
     """
     if leader is None or has_whole_tag(prefix) or router.known_shards <= 1:

@@ -18,7 +18,6 @@ from typing import Any, Final
 
 from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
-from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.client.batching.pending_calls import READ
@@ -39,7 +38,6 @@ from twisted_kv.state_machine.keys.job_partitions import (
     layout_of,
     parse_layout,
     partition_prefix,
-    ranges_of_older_workers,
     split_partition_name,
 )
 from twisted_kv.state_machine.keys.jobs import range_of_kind
@@ -66,11 +64,8 @@ RAISE_SECONDS: Final = 3.0
 RAISE_POLL_SECONDS: Final = 0.1
 FORMER_IDS_SECONDS: Final = 600.0
 """How often a Clerk that uses a queue checks whether the IDs from before its last raise have expired."""
-WARNING_SECONDS: Final = 300.0
 QUEUES_MAX: Final = 1000
 """The number of queues whose layouts a Clerk caches."""
-
-log: Final = Logger("twisted_kv.client.queue_layouts")
 
 
 def check_partitions(name: str, partitions: Any) -> int:
@@ -142,7 +137,7 @@ class KnownQueue:
         self._router = router
         self._clock = clock = router.clock
         self._is_known = False
-        self._read_at = self._warned_at = -inf
+        self._read_at = -inf
         self._reading, self._storing, self._inspecting = _Background(clock), _Background(clock), _Background(clock)
         self._raise_at = -inf
         self._former_ids_checked_at = clock.seconds()
@@ -272,24 +267,14 @@ class KnownQueue:
         return Unavailable(f"no answer to the request for the partitions of the queue {self.name!r}: try again")
 
     async def _inspect(self) -> None:
-        """Look for older clients, which use only partition 0."""
+        """Look for ID keys from before the queue had partitions, and mark the layout when none are left."""
         prefix = self.prefix(0)
-        steps = tuple(map(counting, (range_of_kind(prefix, "id"), *ranges_of_older_workers(prefix))))
-        (ids, _), *counted = (await self._router.read_steps(prefix, Transaction((), steps))).results
-        workers = max([count for count, _ in counted])
+        steps = (counting(range_of_kind(prefix, "id")),)
+        ((ids, _),) = (await self._router.read_steps(prefix, Transaction((), steps))).results
         if ids:
             self._without_ids.discard((1, 0))
         elif self.layout.has_former_ids and self._clock.seconds() - self._former_ids_checked_at >= FORMER_IDS_SECONDS:
             await self._mark_if_no_former_ids()
-        if workers and self._clock.seconds() - self._warned_at >= WARNING_SECONDS:
-            self._warned_at = self._clock.seconds()
-            log.warn(
-                "The queue {queue!r} has partitions, but at least {count} of its workers are older than version 0.5 "
-                "and get only the jobs of the first partition: upgrade them",
-                event="queue_has_older_workers",
-                queue=self.name,
-                count=workers,
-            )
 
     # Changing the layout.
 

@@ -1,8 +1,7 @@
 """Reads key ranges from the groups that serve them. It retries until each shard is read once, even while shards move.
 
 Range reads that start in the same reactor iteration are batched into a few requests per group, and each read gets its
-own answer. If a response would be too long, the server omits the last reads, and the client resends them. An older
-server that does not support batches answers only the first read, and the client then sends the rest one by one.
+own answer. If a response would be too long, the server omits the last reads, and the client resends them.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
@@ -108,7 +107,7 @@ class RangeReader:
         return answer.value if isinstance(answer, Done) else None
 
     async def read_at(self, query: ReadAt, deadline: float) -> PageAt:
-        """Read keys of one shard at a revision. An older server rejects this with BadRequest."""
+        """Read keys of one shard at a revision."""
         shard = shard_of(query.start, await self._router.count_shards(deadline))
         query = replace(query, caller=self._router.caller, cluster=self._router.cluster)
         return await self._read_shard(shard, query, PageAt, deadline)
@@ -157,7 +156,7 @@ class RangeReader:
         """Return the usage counters of the shards that can contain keys with this prefix.
 
         The read first waits for any locks on those keys. If ``prefix`` is None, it covers all shards and does not wait
-        for locks. An older server rejects this request with BadRequest.
+        for locks.
         """
         count = await self._router.count_shards(deadline)
         wanted = [shard_of(prefix, count)] if prefix and has_whole_tag(prefix) else range(count)
@@ -183,10 +182,7 @@ class RangeReader:
     async def sizes(
         self, prefix: str, start: str, shards: Collection[int], largest: int, deadline: float
     ) -> list[Covered[RangePage]]:
-        """Read one page of RangeSizes from each group that serves some of these shards, beginning at ``start``.
-
-        An older server rejects this with BadRequest.
-        """
+        """Read one page of RangeSizes from each group that serves some of these shards, beginning at ``start``."""
 
         async def ask(leader: LeaderClient, asked: Sequence[int]) -> Covered[Covered[RangePage]] | None:
             end, names = end_of_prefix(prefix), (self._router.caller, self._router.cluster)

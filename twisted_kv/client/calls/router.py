@@ -5,7 +5,6 @@ The Clerk's public methods, its locks and watches, and the Redis and etcd listen
 
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
-from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -28,7 +27,7 @@ from twisted_kv.client.calls.transactions import (
     encode_transaction,
 )
 from twisted_kv.client.calls.turns import HotKeys, Turn
-from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Reason, Unavailable, by_name, reason_of
+from twisted_kv.errors import KVError, OutcomeUnknown, Unavailable, by_name
 from twisted_kv.state_machine.commands import PageAt, RangePage, ReadAt, RestoreReport, Usage
 from twisted_kv.state_machine.commit_commands import SMALL_BYTES_MAX, TakeTurn
 from twisted_kv.state_machine.key_shards import shards_of
@@ -59,8 +58,6 @@ from twisted_kv.state_machine.transactions import (
 
 T = TypeVar("T")
 
-OLD_GROUP_SECONDS: Final = 1.0
-"""After a group rejects the job operation, the Clerk uses transactions instead for this long."""
 BULK_KEY_WEIGHT: Final = 280
 """Each key in a bulk write counts as this many extra bytes, so that no batch becomes long work for the leader."""
 _SECONDS_LEFT_MIN: Final = 1e-3
@@ -99,7 +96,6 @@ class Router(KeyRouter):
         self.reader = RangeReader(self, self.clock, self._followers)
         self.hot_keys = HotKeys(self.clock)
         self.due_jobs = DueJobs(self.read_steps, self.execute, self.clock)
-        self.has_old_group_until = -inf
         self.bulk_window: BulkWindow | None = None
         self.may_lack_permissions = bool(self.caller)
         self.is_used_directly = False
@@ -199,10 +195,7 @@ class Router(KeyRouter):
     def send_transaction(
         self, key: str, transaction: Transaction, encoded: bytes, timeout: float | None
     ) -> Deferred[bytes]:
-        """Send a transaction as a single-shard or a cross-shard request, depending on where its keys are.
-
-        The single-shard request is used whenever possible, because older servers also support it.
-        """
+        """Send a transaction as a single-shard or a cross-shard request, depending on where its keys are."""
         keys = {key, *[part.key for part in transaction.parts()]}
         if len(keys) > 1 and not self.known_shards:
             return ensureDeferred(self._send_when_configured(key, transaction, encoded, timeout))
@@ -310,18 +303,9 @@ class Router(KeyRouter):
         request = TakeTurn(1 + self.random.getrandbits(62), seconds, delays_locks=delays_locks)
         return Turn(self, self.clock, request, began)
 
-    async def change_job(self, prefix: str, change: TakeJob | FinishJob) -> TakenJob | NoJob | FinishedJob | None:
-        """Take or finish a job with one request; return None if the group does not support that operation."""
-        if self.clock.seconds() < self.has_old_group_until:
-            return None
-        try:
-            return JOB_RESULTS.decode(await self.begin(CHANGE_JOB, prefix, JOB_CHANGES.encode(change), None, None))
-        except (BadRequest, Unavailable) as error:
-            # An older server reports a bad request, and a newer one waits for the feature level.
-            if isinstance(error, Unavailable) and reason_of(error) is not Reason.OLD_SERVERS:
-                raise
-        self.has_old_group_until = self.clock.seconds() + OLD_GROUP_SECONDS
-        return None
+    async def change_job(self, prefix: str, change: TakeJob | FinishJob) -> TakenJob | NoJob | FinishedJob:
+        """Take or finish a job with one request."""
+        return JOB_RESULTS.decode(await self.begin(CHANGE_JOB, prefix, JOB_CHANGES.encode(change), None, None))
 
 
 def _only_reads(transaction: Transaction) -> bool:

@@ -56,7 +56,7 @@ class Turn:
 
     Attributes:
         has_waited: whether this turn had to wait for another turn.
-        is_refused: whether a group did not grant the turn, for example because its leader runs an older version.
+        is_refused: whether a group did not grant the turn.
         is_late: whether the turn was refused because it ran out of time while waiting for other turns.
         is_overloaded: whether many other transactions may be waiting. It is True unless the leader's last report showed
             that few are.

@@ -3,9 +3,6 @@
 They compete for the idle lock of the first partition that is not down. Its holder, the *watcher*, watches every section
 (partition_search). When jobs appear, it wakes other workers by writing partition numbers into their lock keys. It takes
 a job itself only if no other worker does, because the next watcher has to make requests to every group.
-
-Workers that do not support partitions use only partition 0, and wait for a different lock, so they cannot block these
-workers. Their keys in that lock reveal them, as does the key ``turn.older`` (state_machine/keys/job_partitions).
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -30,7 +30,6 @@ from twisted_kv.client.coordination.idle_workers import IdleWorker
 from twisted_kv.client.coordination.job_claim import LOST, JobClaim
 from twisted_kv.client.coordination.job_loops import job_iterator
 from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, REPEAT_SECONDS, Lock, first_of
-from twisted_kv.client.coordination.older_queue import OlderQueue
 from twisted_kv.client.coordination.partition_search import PartitionSearch
 from twisted_kv.client.coordination.partition_worker import PartitionWorker
 from twisted_kv.client.coordination.stored_jobs import (
@@ -410,9 +409,6 @@ class JobQueue(Generic[V, W]):
     def _seconds_until(self, ends_at: float) -> float:
         return max(0.0, ends_at - self._clock.seconds())
 
-    def _older_queue(self, prefix: str) -> OlderQueue:
-        return OlderQueue(self._clerk, prefix, self._router.random.getrandbits)
-
     def _stored(self, timeout: float | None) -> StoredQueue:
         return StoredQueue(self._clerk, self._name, timeout, self._partitions)
 
@@ -507,7 +503,7 @@ class JobQueue(Generic[V, W]):
         return await ensureDeferred(self._wait_for_job(queue, idle_lock, ends_at)).addBoth(_release, idle_lock)
 
     async def _poll_layout(self, queue: KnownQueue) -> None:
-        """Keep reading the layout, because the holder of the idle lock may be an older worker that ignores it."""
+        """Keep reading the layout, and retry raising it, while this worker waits for the idle lock."""
         while True:
             await self._router.pause(REFRESH_SECONDS)
             queue.refresh_if_older(REFRESH_SECONDS / 2)
@@ -560,14 +556,12 @@ class JobQueue(Generic[V, W]):
     async def _take_any(self, prefix: str) -> Job | NoJob | None:
         """Take a job under a new lease, or return NoJob if none is waiting.
 
-        Return None if the caller must try again. That happens if another worker was faster, or if the job has no valid
-        value or no attempts left.
+        Return None if the caller must try again. That happens if the job has no valid value or no attempts left.
         """
         lease = await self._clerk.lease(self._ttl)
         try:
             deadline = self._clock.seconds() + TAKE_SECONDS_MAX
             taken = await lease.begin_by(prefix, partial(self._request_job, prefix, lease), deadline)
-            taken = taken or await self._older_queue(prefix).take(lease)
         except BaseException:
             lease.end()
             raise
@@ -603,7 +597,7 @@ class JobQueue(Generic[V, W]):
             return replace(job, value=self._codec.decode(job.value))
         return job
 
-    async def _request_job(self, prefix: str, lease: Lease) -> TakenJob | NoJob | None:
+    async def _request_job(self, prefix: str, lease: Lease) -> TakenJob | NoJob:
         try:
             taken = await self._router.change_job(prefix, TakeJob(lease.number, to_ms(self._ttl), True))
         except KVError as error:
@@ -642,10 +636,8 @@ class JobQueue(Generic[V, W]):
             may_be_removed, job._may_be_removed = job._may_be_removed, True
             try:
                 finished = await self._router.change_job(job.claim.prefix, change)
-                if isinstance(finished, FinishedJob):
-                    job.lease.forget()
-                else:
-                    finished = await self._older_queue(job.claim.prefix).finish(change)
+                assert isinstance(finished, FinishedJob)
+                job.lease.forget()
                 if finished.state == "lost" and not job.claim.is_released:
                     finished = await self._finish_late(job.claim, may_be_removed)
             except Closed:

@@ -57,9 +57,8 @@ class Holders(msgspec.Struct, frozen=True):
     """A snapshot of a lock's holders and the number of waiting clients.
 
     Attributes:
-        values: the holders' values, oldest first. For a lock or semaphore, each is "HOST:PID" ("" for clients older
-            than 0.3). For an election or ``once``, it is the value that the client passed. A dead client is included
-            until its time to live expires.
+        values: the holders' values, oldest first. For a lock or semaphore, each is "HOST:PID". For an election or
+            ``once``, it is the value that the client passed. A dead client is included until its time to live expires.
         tokens: the holders' fencing tokens, in the same order.
         waiting: the number of clients that are waiting for the lock.
     """
@@ -391,7 +390,6 @@ class Lock(NotAwaitable):
         former: list[AnyStep] = [Delete(self._former_key)] if self._former_key else []
         steps = (*former, Put(key, self._value, lease=lease), Get(key))
         *first, put, get = encode_transaction((), steps, (), VALUE_BYTES_CEILING)[1].then
-        # Read before the put, because older servers sort the whole queue after a change.
         transaction = Transaction((), (*first, step_before(self._prefix, NUMBER_MAX, self._holders_max), put, get))
 
         async def request() -> TransactionResult:

@@ -23,7 +23,7 @@ from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
 WAITERS_SECONDS: Final = 10.0
 """If less than this remains of the period when the work ends, a second key notifies the waiting clients."""
 DONE_SECONDS_MIN: Final = 1.0
-"""The first key's minimum time to live, because older clients do not read the second key."""
+"""The first key's minimum time to live, which must be positive even if the work outlasted the period."""
 
 
 class Once(Lock):

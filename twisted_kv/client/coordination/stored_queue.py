@@ -22,7 +22,6 @@ from twisted_kv.state_machine.keys.job_partitions import (
     QueueLayout,
     other_partitions_prefix,
     partition_of_id,
-    ranges_of_older_workers,
     split_partition_name,
 )
 from twisted_kv.state_machine.keys.jobs import queue_of, range_of_kind
@@ -99,14 +98,6 @@ class StoredQueue:
                     return [counts]
         layout = await self._layout(left())
         return await self._in_all(layout, StoredJobs.counts, left())
-
-    async def count_older_workers(self) -> int:
-        """Return a lower bound on the workers that see only partition 0, if the last call has found other ones."""
-        if self._queue.layout.size == 1:
-            return 0
-        steps = tuple(map(counting, ranges_of_older_workers(prefix := self._queue.prefix(0))))
-        counted = await self._clerk._router.read_steps(prefix, Transaction((), steps), self._timeout)
-        return int(max([count for count, _ in counted.results]))
 
     async def jobs(self, state: str | None, limit: int | None) -> list[StoredJob]:
         """Return up to ``limit`` jobs in the given state. If ``state`` is None, list the states one after another."""

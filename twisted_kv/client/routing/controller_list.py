@@ -218,7 +218,7 @@ class ControllerList:
                     found = ANSWERS.decode(await self._network.call(endpoint, KV_CONTROLLERS, request, ASK_SECONDS))
                 except CancelledError:
                     raise
-                except Exception:  # for example, an older version does not support this request
+                except Exception:  # another server may respond
                     continue
                 if isinstance(found, PresentControllers) and found.endpoints:
                     self.controllers.add_endpoints(found.endpoints)

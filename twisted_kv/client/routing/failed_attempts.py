@@ -53,7 +53,7 @@ def decode_answer(result: bytes | Failure, endpoint: str) -> Any:
 
 
 def is_silence(result: bytes | Failure) -> bool:
-    """Return whether a call has ended without a response. A rejection, as from an older server, is a response."""
+    """Return whether a call has ended without a response. A rejection is a response."""
     if not isinstance(result, Failure) or result.check(CallNotAuthorized):
         return False
     return not (isinstance(result.value, NotSent) and result.value.is_connected)

@@ -57,7 +57,7 @@ class LeaderChangeProbe:
         self._probe: Deferred[Any] | None = None
         self._follower: KnownServer | None = None
         self._reported = NOBODY
-        # The number of consecutive probes that failed, or that an older server answered without waiting.
+        # The number of consecutive probes that failed, or that a server answered without waiting.
         self._failures = 0
 
     def start(self) -> None:

@@ -115,7 +115,6 @@ class LeaderClient:
         endpoints: the endpoints of all known servers.
         is_retired: whether this client is closed or the group has moved to other servers. Requests then no longer wait
             for a route.
-        feature_level: the feature level that the group reported in its latest answer. The actual level can be higher.
         successor: the ID of another cluster that reported being restored from a backup of the caller's cluster, or "".
             If several did, this is the most recent.
     """
@@ -136,7 +135,6 @@ class LeaderClient:
         self._given_count = len(self.endpoints)
         self.gid = gid
         self.is_retired = False
-        self.feature_level = 0
         self.successor = ""
         self._clock = clock
         self._random = random
@@ -429,10 +427,8 @@ class LeaderClient:
             if type(route.server.misfit) is NotReached and attempt.verb.startswith("ctl_"):
                 return self._check_controllers(answer)
         elif kind is not ErrorAnswer:
-            if kind is Outcomes:
-                self.feature_level = answer.feature_level
-                if answer.was_throttled:
-                    self.note_throttled()
+            if kind is Outcomes and answer.was_throttled:
+                self.note_throttled()
             self._busy_answers = 0
             monitor.on_executed(route, attempt.sent_at)
         return answer
@@ -458,7 +454,7 @@ class LeaderClient:
 
     def _wrong_server(self, answer: Any, server: KnownServer) -> NotReached | ErrorAnswer | None:
         if named := cluster_of(answer):
-            # Controllers of the first release do not compare the cluster of a request.
+            # A request that was sent before the cluster's ID was known does not name it.
             own = answer.asked if isinstance(answer, WrongCluster) else self._cluster()
             if is_other_cluster(own, named):
                 if isinstance(answer, WrongCluster) and answer.is_successor:

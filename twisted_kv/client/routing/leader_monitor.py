@@ -16,7 +16,7 @@ it, that follower relays the requests.
 A watch normally gets no answer for a long time. Its route is therefore checked only if a ping is overdue, or if a
 follower reports a change of leader (leader_change).
 
-Some answers prove only that a server is alive, for example if the server is too old to support the probe. Such a server
+Some answers prove only that a server is alive, for example if the server rejects the probe. Such a server
 is a *candidate*: it gets the next request if there is no other route. Initially, every server is a candidate.
 """
 

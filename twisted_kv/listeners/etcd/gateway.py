@@ -44,7 +44,14 @@ from twisted_kv.listeners.etcd.leader_probe import PROBE_SECONDS
 from twisted_kv.listeners.etcd.lock_calls import WAITING_CALLS, LockCalls
 from twisted_kv.listeners.etcd.members import ClientRoute, MemberList
 from twisted_kv.listeners.etcd.messages import Fields, Receive, Send, key_value, many, message, to_json
-from twisted_kv.listeners.etcd.operations import NOTHING_KEPT, EtcdOperation, Present, RangeRequest, if_unchanged
+from twisted_kv.listeners.etcd.operations import (
+    NOTHING_KEPT,
+    OPERATIONS_MAX,
+    EtcdOperation,
+    Present,
+    RangeRequest,
+    if_unchanged,
+)
 from twisted_kv.listeners.etcd.ranges import read_pages, read_request
 from twisted_kv.listeners.etcd.space import Space
 from twisted_kv.listeners.etcd.store import EtcdStore
@@ -55,7 +62,6 @@ from twisted_kv.state_machine.commands import ReadAt
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX, LeaseChange
 from twisted_kv.state_machine.quotas import MEMORY_MAX
 from twisted_kv.state_machine.transactions import (
-    LEVEL_0_STEPS_MAX,
     READ_LEASE,
     READ_STEP,
     LeaseFacts,
@@ -257,7 +263,7 @@ class Gateway:
         kept = operations.kept_keys(self._store.space, asked.fields)
         if not kept:
             return await self._execute(asked.caller, translate(self._store.space, asked.fields, NOTHING_KEPT))
-        if len(kept) > LEVEL_0_STEPS_MAX:
+        if len(kept) > OPERATIONS_MAX:
             raise EtcdError(*TOO_MANY_OPERATIONS)
         while True:
             read = await self._store.read(asked.caller, *[Step(READ_STEP, key) for key in sorted(kept)])

@@ -22,7 +22,6 @@ from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.operations import DELETE, PUT
 from twisted_kv.state_machine.slices import KEY_WORK, Work, in_order, returning
 from twisted_kv.state_machine.transactions import (
-    LEVEL_0_STEPS_MAX,
     READ_STEP,
     TRANSACT,
     Condition,
@@ -36,6 +35,8 @@ Relation = Literal["=", "!=", "<", ">"]
 
 Present = Mapping[str, Entry | None]
 """Maps each key to its current entry, or None if it is absent."""
+OPERATIONS_MAX: Final = 128
+"""The limit on the operations of a transaction, which is etcd's default."""
 NOTHING_KEPT: Final[Present] = {}
 
 ALL_KEYS: Final = 2**63 - 1
@@ -239,7 +240,7 @@ def read_range(space: Space, asked: Fields) -> EtcdOperation:
 
 def transact(space: Space, asked: Fields, present: Present = NOTHING_KEPT) -> EtcdOperation:
     """Translate a TxnRequest. ``present`` has the current entries of the ``kept_keys``."""
-    operation = _transact(space, asked, present, LEVEL_0_STEPS_MAX)
+    operation = _transact(space, asked, present, OPERATIONS_MAX)
     for steps in (operation.transaction.then, operation.transaction.otherwise):
         _check_changes(space, steps)
     return operation

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -19,7 +18,6 @@ from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, KIB
 from twisted_kv.errors import BadRequest, Closed, GroupFull, NotAuthorized, Unavailable, by_name
 from twisted_kv.listeners.etcd.history_keeper import HistoryKeeper
 from twisted_kv.listeners.etcd.leader_probe import NO_LEADER_SECONDS, PROBE_SECONDS, LeaderProbe
-from twisted_kv.listeners.etcd.older_reads import read_from_older_server
 from twisted_kv.listeners.etcd.operations import EtcdOperation
 from twisted_kv.listeners.etcd.replica_check import ReplicaCheck
 from twisted_kv.listeners.etcd.space import Space
@@ -130,13 +128,7 @@ class EtcdStore:
     async def read_at(self, caller: str, query: ReadAt) -> PageAt:
         """Return the first keys of a range at a revision."""
         await self._start()
-        try:
-            page = await self._clerk_of(caller).router.reader.read_at(
-                query, self.clock.seconds() + CALL_TIMEOUT_SECONDS
-            )
-        except BadRequest:
-            changes = partial(self.next_changes, caller, waits=False)
-            return await read_from_older_server(query, partial(self.read, caller), changes)
+        page = await self._clerk_of(caller).router.reader.read_at(query, self.clock.seconds() + CALL_TIMEOUT_SECONDS)
         self._note(page.present)
         return page
 

@@ -20,13 +20,12 @@ from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, KIB, MIB
 from twisted_kv.listeners.redis.commands import key_commands, string_commands
 from twisted_kv.listeners.redis.execution.anchors import ANCHORED, Anchors
 from twisted_kv.listeners.redis.execution.batches import CommandBatch
-from twisted_kv.listeners.redis.execution.command_queue import CommandQueue, Queued, QueueName, Replies
+from twisted_kv.listeners.redis.execution.command_queue import CommandQueue, QueueName, Replies
 from twisted_kv.listeners.redis.execution.jobs import QueuedCommand
 from twisted_kv.listeners.redis.execution.key_reader import KeyReader
 from twisted_kv.listeners.redis.execution.recent_writes import RecentWrites
 from twisted_kv.listeners.redis.execution.shared import SharedParts
 from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, KEYS_MAX, Version, View, revision_of
-from twisted_kv.listeners.redis.older_servers import DIVIDED_SECONDS, OLD_MSET_BYTES_MAX, cross_shard_error
 from twisted_kv.listeners.redis.replies import OK, RedisError, Reply
 from twisted_kv.state_machine.key_shards import shards_of
 
@@ -62,7 +61,7 @@ class RedisStore:
         self._timer: IDelayedCall | None = None
         self._shards = 0
         self._contended: dict[str, QueueName] = {}
-        self._contended_until = self._by_shard_until = self._small_until = 0.0
+        self._contended_until = 0.0
         self.writes = RecentWrites(self._clock)
         self.user_count = 0
 
@@ -189,31 +188,13 @@ class RedisStore:
         That queue is for the groups of this batch and, if known, of the batch with which it conflicted. If these are
         several groups, the batch's keys are routed to it for CONTENDED_SECONDS.
         """
-        if isinstance(name, int) or batch.is_long:
+        if batch.is_long:
             return name
         name = frozenset(name.union(self._groups_of([*batch.view.used]), batch.contender_groups) - {ANCHORED})
         if len(name) > 1:
             self._contended.update(dict.fromkeys(chain(keys, batch.view.used), name))
             self._contended_until = self._clock.seconds() + CONTENDED_SECONDS
         return name
-
-    def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued], is_large: bool) -> bool:
-        """Requeue jobs for older servers, by dividing large commands or by using one queue per shard."""
-        now, queued = self._clock.seconds(), [*jobs]
-        if is_large:
-            self._small_until = now + DIVIDED_SECONDS
-            if not self._must_divide(queued[0][0], False):
-                return False
-        elif isinstance(queue.name, int):
-            return False
-        else:
-            self._by_shard_until = now + DIVIDED_SECONDS
-        queues: dict[Replies, CommandQueue] = {}
-        for job, replies, place in queued:
-            if is_large and replies.whole not in queues:
-                queues[replies.whole] = self.queue_of(queue.name, is_shared=False)
-            self._route(job, replies, place, queues.get(replies.whole))
-        return True
 
     def _after_iteration(self) -> None:
         self._timer = self._clock.callLater(0, self._start_queues)
@@ -229,11 +210,9 @@ class RedisStore:
             return {leader: shards[0] for leader, shards in groups.items()}
         return {router.leader_of(shard): shard for shard in shards_of(keys, self._shards)}
 
-    async def _queue_for(self, keys: Sequence[str], needed: _Needed, is_shared: bool) -> CommandQueue | None:
-        """Return one queue for a client's jobs, which keeps their order, or None if each goes to its shard's queue."""
+    async def _queue_for(self, keys: Sequence[str], needed: _Needed, is_shared: bool) -> CommandQueue:
+        """Return one queue for a client's jobs, which keeps their order."""
         now = self._clock.seconds()
-        if now < self._by_shard_until:
-            return None
         if self._contended and (now > self._contended_until or len(self._contended) > 10 * BATCH_KEYS):
             self._contended.clear()
         is_shared = is_shared and len(keys) <= BATCH_KEYS
@@ -259,24 +238,19 @@ class RedisStore:
     def _route(self, job: QueuedCommand, replies: Replies, place: int, queue: CommandQueue | None) -> None:
         if not job.keys:
             replies.set(place, job.reply(View(self._reader, self._now())))
-        elif len(job.keys) > 1 and self._must_divide(job, queue is None):
+        elif len(job.keys) > 1 and self._must_divide(job):
             self._divide(job, replies, place, queue)
-        elif queue is not None:
-            queue.add(job, replies, place)
-        elif len(shards := {*shards_of(job.keys, self._shards)}) == 1:
-            self.queue_of(shards.pop()).add(job, replies, place)
         else:
-            replies.set(place, cross_shard_error())
+            assert queue is not None
+            queue.add(job, replies, place)
 
-    def _must_divide(self, job: QueuedCommand, is_by_shard: bool) -> bool:
+    def _must_divide(self, job: QueuedCommand) -> bool:
         is_mset = job.run is string_commands.mset
         if job.run not in _COMBINATIONS or (is_mset and len(job.arguments) % 2):
             return False
-        is_small = is_by_shard or self._clock.seconds() < self._small_until
-        if len(job.keys) > (BATCH_KEYS if is_small else KEYS_MAX):
+        if len(job.keys) > KEYS_MAX:
             return True
-        bytes_max = OLD_MSET_BYTES_MAX if is_small else MSET_BYTES_MAX
-        if is_by_shard or (is_mset and sum(map(len, job.arguments)) > bytes_max):
+        if is_mset and sum(map(len, job.arguments)) > MSET_BYTES_MAX:
             return len(job.keys) > BATCH_KEYS or len({*shards_of(job.keys, self._shards)}) > 1
         return False
 

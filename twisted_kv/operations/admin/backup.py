@@ -40,7 +40,6 @@ from twisted_kv.operations.admin.backup_snapshots import RETRY_SECONDS, GroupSna
 from twisted_kv.operations.admin.backup_sources import (
     FoundCopy,
     is_complete,
-    is_of_old_server,
     parse_copy,
     select_copies,
 )
@@ -49,7 +48,6 @@ from twisted_kv.operations.admin.restore_marks import find_unfinished_restore
 from twisted_kv.operations.cluster_status.number_ranges import format_ranges
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
-from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.keys.key_value_hash import format_hash
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
@@ -97,7 +95,6 @@ class Backup:
             default, it counts from the manifest's ``begun``.
 
     Attributes:
-        has_old_servers: whether a group runs a version that restores only backups of format 1.
         unfinished_restore: the message about an unfinished restore, or "" if there is none.
     """
 
@@ -126,10 +123,8 @@ class Backup:
         self._taken_at: float | None = None
         self._cluster = self.unfinished_restore = ""
         self._finished: dict[int, ShardEntry] = {}
-        self._has_ttl = self._has_unordered_jobs = False
         self._users = Users()
         self._keys_read = self._shards_read = 0
-        self.has_old_servers = False
 
     async def take(self, now: Callable[[], str]) -> Manifest:
         """Take the backup. If it fails, its files are deleted.
@@ -165,13 +160,9 @@ class Backup:
             ]
         if self._cluster_time:
             plain["ttl_from"] = self._taken_at
-        if self._has_unordered_jobs:
-            plain["unordered_jobs"] = True
         if self.unfinished_restore:
             plain["unfinished_restore"] = True
         manifest = make_manifest(begun, now(), self._cluster, plain, list(self._finished.values()))
-        if self.has_old_servers and not self._has_ttl:
-            manifest = manifest.in_format_1()
         try:
             await self._run_in_steps(Archive(self._archive.directory, manifest).verify())
         except DamagedBackup as damaged:
@@ -253,7 +244,6 @@ class Backup:
         for shard, copy in chosen.items():
             snapshot = by_number[copy.snapshot]
             part = await self._apply_ends(snapshot.files.pop((shard, copy.num)), shard)
-            self._has_ttl |= part.has_ttl
             sums = (part.keys, part.bytes, format_hash(part.content))
             file = self._archive.commit_file(part, shard)
             facts = ShardEntry(
@@ -277,8 +267,8 @@ class Backup:
     async def _apply_ends(self, part: ShardFile, shard: int) -> ShardFile:
         """Return a shard file with its expiry records applied, rewriting the file if necessary.
 
-        Leased keys are removed, and the other keys get their TTLs. This needs a second pass, because older servers send
-        the expiry records after the keys.
+        Leased keys are removed, and the other keys get their TTLs. This needs a second pass, because a server may send
+        expiry records after the keys.
         """
         if not part.ends:
             return part
@@ -324,7 +314,6 @@ class Backup:
                 self.unfinished_restore = self.unfinished_restore or find_unfinished_restore(values)
                 if self.unfinished_restore and self._is_scheduled:
                     raise CommandRefused(self.unfinished_restore)
-                self._has_unordered_jobs |= not answer.created and bool(keys_that_offer_jobs(values))
                 self._keys_read += len(values)
                 part.add(values, answer.created)
             elif space == EXPIRY_SPACE and part is not None:
@@ -346,7 +335,6 @@ class Backup:
         self, snapshot: _GroupSnapshot, shard: int, row_value: Any, wanted: Collection[int]
     ) -> ShardFile | None:
         copy = parse_copy(shard, row_value, snapshot.number)
-        self.has_old_servers |= is_of_old_server(row_value)
         if shard not in wanted:
             return None
         snapshot.copies.append(copy)

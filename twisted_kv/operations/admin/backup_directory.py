@@ -125,10 +125,6 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the manifest with its digest."""
         return msgspec.structs.replace(self, digest=_digest_of(self.stored_fields()))
 
-    def in_format_1(self) -> Manifest:
-        """Return this manifest in format 1, which older versions can read. The backup must have no keys with a TTL."""
-        return msgspec.structs.replace(self, format=1).with_digest()
-
     def stored_fields(self) -> dict[str, Any]:
         """Return the manifest's fields as a dict, without the fields that its format version lacks."""
         fields: dict[str, Any] = msgspec.to_builtins(self)
@@ -241,7 +237,6 @@ class ShardFile:
 
     Attributes:
         keys, bytes, content, leased: as in ``ShardEntry``, for the keys added so far.
-        has_ttl: whether any of those keys has a time to live.
         ends: the keys' expiry records, which ``copy_to`` applies.
     """
 
@@ -251,7 +246,6 @@ class ShardFile:
         self.bytes = 0
         self.content = 0
         self.leased = 0
-        self.has_ttl = False
         self.ends = StoredEnds()
         self.file_bytes = 0
         self._jobs = JobOrder()
@@ -299,7 +293,6 @@ class ShardFile:
         self.leased += len(page.leased)
         if not page.values:
             return
-        self.has_ttl |= bool(page.ttls)
         self.keys += len(page.values)
         self.bytes += total_size(page.values) + total_size(page.values.values())
         self.content = (self.content + hash_items(page.values)) & MASK

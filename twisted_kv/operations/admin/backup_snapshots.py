@@ -14,7 +14,7 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.common.codec import Malformed
 from twisted_kv.common.scheduling.waiting import wait_for_all
-from twisted_kv.errors import KVError, NotAuthorized, Reason, reason_of
+from twisted_kv.errors import KVError, NotAuthorized
 from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSent
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import GroupEntry
@@ -105,29 +105,25 @@ class GroupSnapshots:
     async def _find_leader(self, member: GroupEntry) -> _PausedGroup | None:
         """Find a group's leader, or return None after the timeout.
 
-        If no server answers as the leader, fall back to the servers that may be too old to support pauses, and then to
-        a follower that can relay requests.
+        If no server answers as the leader, fall back to a follower that can relay requests.
         """
         deadline = self._clock.seconds() + self._seconds
         # Each has its own number: a group that has left and joined again is listed twice.
         number = 1 + self._random.getrandbits(62)
         while True:
-            failures, old = [], []
+            failures = []
             for endpoint in member.endpoints:
-                group = _PausedGroup(member, number, [endpoint])
+                group = _PausedGroup(member, number, endpoint)
                 try:
-                    if await self._pause(group, ends=True) is not None:
-                        return group
-                    old.append(endpoint)
+                    await self._pause(group, ends=True)
+                    return group
                 except _Interrupted as failed:
                     failures.append(str(failed))
-            if old:
-                return _PausedGroup(member, number, old)
             for endpoint in member.endpoints:
-                group = _PausedGroup(member, number, [_Relaying(endpoint)])
+                group = _PausedGroup(member, number, _Relaying(endpoint))
                 with suppress(_Interrupted):
-                    if await self._pause(group, ends=True) is not None:
-                        return group
+                    await self._pause(group, ends=True)
+                    return group
             if self._clock.seconds() >= deadline:
                 self.failures[member] = ", ".join(failures)
                 return None
@@ -152,7 +148,7 @@ class GroupSnapshots:
         for group, first, last in zip(groups, before, await self._end_pauses(groups), strict=True):
             if first != last:
                 raise _Interrupted(group.member, "the snapshots took too long, or a shard arrived meanwhile")
-        return {group.member: (group.endpoints[0], cut) for group, cut in zip(groups, cuts, strict=True)}
+        return {group.member: (group.endpoint, cut) for group, cut in zip(groups, cuts, strict=True)}
 
     async def _watch(self, groups: Sequence[_PausedGroup], seconds: float, silent: list[_Interrupted]) -> None:
         """Probe the paused groups periodically. If one fails, add the failure to ``silent`` and end all pauses.
@@ -174,32 +170,23 @@ class GroupSnapshots:
         return await wait_for_all([ensureDeferred(self._pause(group, ends=True)) for group in groups])
 
     async def _pause(self, group: _PausedGroup, ends: bool, seconds: float = REQUEST_SECONDS) -> Any:
-        """Start or end a group's pause. Return the response, or None if the server does not recognize the request.
-
-        Such a server is either too old to support locks, or still starting. It is treated as old only if it then takes
-        the snapshot and still does not recognize the request.
-        """
+        """Start or end a group's pause. Return the response."""
         body = PAUSE_REQUESTS.encode(PauseRequest(group.member.gid, group.number, ends, self._cluster))
         try:
-            return (await ask_server(self._network, group.endpoints[0], ADM_PAUSE, body, seconds, Done)).value
+            return (await ask_server(self._network, group.endpoint, ADM_PAUSE, body, seconds, Done)).value
         except GroupUnreadable as failed:
-            if reason_of(failed) is Reason.UNKNOWN_NAME:
-                return None
             raise _Interrupted(group.member, str(failed)) from None
 
     async def _cut(self, group: _PausedGroup) -> Cut:
-        """Take a group's snapshot. Afterwards, ``group.endpoints[0]`` is the server that has the snapshot."""
+        """Take a group's snapshot."""
         body = CUT_REQUEST.encode(CutRequest(group.member.gid, self._cluster))
-        while True:
-            began, seconds = self._clock.seconds(), min(self._snapshot_seconds, SNAPSHOT_SECONDS)
-            try:
-                return await ask_server(self._network, group.endpoints[0], ADM_CUT, body, seconds, Cut)
-            except GroupUnreadable as failed:
-                if self._clock.seconds() - began > seconds / 2:
-                    self._snapshot_seconds = 4 * seconds
-                if len(group.endpoints) == 1:
-                    raise _Interrupted(group.member, str(failed)) from None
-                del group.endpoints[0]
+        began, seconds = self._clock.seconds(), min(self._snapshot_seconds, SNAPSHOT_SECONDS)
+        try:
+            return await ask_server(self._network, group.endpoint, ADM_CUT, body, seconds, Cut)
+        except GroupUnreadable as failed:
+            if self._clock.seconds() - began > seconds / 2:
+                self._snapshot_seconds = 4 * seconds
+            raise _Interrupted(group.member, str(failed)) from None
 
 
 class _PausedGroup(NamedTuple):
@@ -207,12 +194,12 @@ class _PausedGroup(NamedTuple):
 
     Attributes:
         number: the random ID of the group's pause.
-        endpoints: the leader's endpoint, or the endpoints of all the group's servers that do not support pauses.
+        endpoint: the endpoint of the leader, or of a follower that relays requests to it.
     """
 
     member: GroupEntry
     number: int
-    endpoints: list[str]
+    endpoint: str
 
 
 class _Interrupted(Exception):

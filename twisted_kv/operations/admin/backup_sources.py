@@ -14,8 +14,6 @@ Any other frozen copy is rejected, because its destination may already serve the
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
-import msgspec
-
 from twisted_kv.state_machine.shards.migration import COPY_ROWS, Handing, Leaving, Parked, Pulling, Serving, State
 
 COMPLETE_STATES: Final = (Serving, Handing, Leaving, Parked)
@@ -46,14 +44,6 @@ def parse_copy(shard: int, row_value: str | bytes, snapshot: int) -> FoundCopy:
     """
     copy = COPY_ROWS.decode(row_value)
     return FoundCopy(shard, copy.num, copy.state, snapshot, copy.revision)
-
-
-def is_of_old_server(row_value: str | bytes) -> bool:
-    """Return whether the row that describes a shard comes from a server that can restore only format 1 backups.
-
-    Such servers omit the row's ``state`` or ``revision`` field.
-    """
-    return not msgspec.json.decode(row_value).keys() >= {"state", "revision"}
 
 
 def is_complete(state: State) -> bool:

@@ -485,7 +485,7 @@ def _has_majority(known: Mapping[str, Iam | None], identity: str) -> bool:
     """
     members = [server for server in known.values() if server is not None and server.identity == identity]
     for voters in [dict(member.voters) for member in members]:
-        # Older servers do not name the voters.
+        # A server that has not joined its group yet names no voters.
         answering = [server for server in members if server.node in voters or not voters]
         if 2 * len(answering) > min(len(known), len(voters or known)):
             return True

@@ -2,16 +2,15 @@
 
 import os
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 from twisted.internet.defer import DeferredList
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.controller_clerk import ControllerClerk, rotate_secret
-from twisted_kv.errors import BadRequest, KVError, Reason, reason_of, reasons_in
+from twisted_kv.errors import KVError, Reason, reason_of
 from twisted_kv.operations.cluster_status.query import (
     QUERY_SECONDS,
     RETRY_SECONDS,
@@ -27,7 +26,7 @@ from twisted_kv.transport import scram
 SECRET_BYTES: Final = 24
 GRACE_SECONDS_DEFAULT: Final = 86400
 SPREAD_SECONDS_MAX: Final = 10.0
-"""How long a rotation waits for the servers' feature level, and then for them to learn the new password."""
+"""How long a rotation waits for new groups to report, and then for the servers to learn the new password."""
 ELECTION_SECONDS_MAX: Final = 2.0
 """How long a change waits for servers without a leader. Until they have one, their rejections are not final."""
 LEVEL_RETRY_SECONDS: Final = 2.0
@@ -66,24 +65,16 @@ async def verifier_for(secret: str, user: User | None, network: IPlainNetwork, c
 
 
 async def rotate(admin: ControllerClerk, change: RotateSecret, clock: Any, timeout: float) -> None:
-    """Send a password change to the controllers. Raises the same errors as a ControllerClerk."""
-    await send_newer_change(partial(rotate_secret, admin, change, timeout), "rotate passwords", clock, timeout)
+    """Send a password change to the controllers. Raises the same errors as a ControllerClerk.
 
-
-async def send_newer_change(send: Callable[[], Awaitable[object]], purpose: str, clock: Any, timeout: float) -> None:
-    """Send a change that older controllers do not support. ``purpose`` describes it in the error message.
-
-    The change needs a feature level that servers reach only a few seconds after they start, so it is retried briefly.
+    The controllers reject it until every group has reported to them, so it is retried briefly for a new group.
     """
     deadline = clock.seconds() + min(timeout, SPREAD_SECONDS_MAX)
     while True:
         try:
-            await send()
+            await rotate_secret(admin, change, timeout)
             return
         except KVError as error:
-            if isinstance(error, BadRequest) and Reason.UNKNOWN_COMMAND in reasons_in(error.text):
-                text = f"the controllers run an older version, which cannot {purpose}: upgrade them"
-                raise BadRequest(text) from None
             if reason_of(error) is not Reason.OLD_SERVERS or clock.seconds() >= deadline:
                 raise
         await deferLater(clock, LEVEL_RETRY_SECONDS)

@@ -20,7 +20,7 @@ from twisted_kv.client.calls.range_reader import Covered
 from twisted_kv.client.calls.router import Router
 from twisted_kv.common.constants import REDIS_PAGE_MARK
 from twisted_kv.common.scheduling.waiting import wait_for_all
-from twisted_kv.errors import BadRequest, CommandRefused
+from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.key_pages import Progress
 from twisted_kv.state_machine.commands import RANGE_SIZES, RangePage
 from twisted_kv.state_machine.operations import check_key
@@ -136,7 +136,7 @@ async def measure_usage(router: Router, prefix: str, limit: int, timeout: float,
     """Return the sizes of the readable keys with a prefix. ``timeout`` applies to each page.
 
     Raises:
-        CommandRefused: the prefix is invalid, or a group's leader is too old.
+        CommandRefused: the prefix is invalid.
         KVError: a shard is unavailable.
     """
     if prefix and (refused := check_key(prefix)):
@@ -145,13 +145,7 @@ async def measure_usage(router: Router, prefix: str, limit: int, timeout: float,
     cursors = [_Cursor(prefix, shards_of_prefix(prefix, await router.count_shards(router.deadline_after(timeout))))]
 
     async def read(cursor: _Cursor) -> list[Covered[RangePage]]:
-        try:
-            return await router.reader.sizes(prefix, cursor.start, cursor.shards, limit, router.deadline_after(timeout))
-        except BadRequest:
-            raise CommandRefused(
-                "usage needs servers newer than 0.3.0, and a group's leader is not: see twisted-kv status. Until it is "
-                "upgraded, count keys with twisted-kv scan --count PREFIX"
-            ) from None
+        return await router.reader.sizes(prefix, cursor.start, cursor.shards, limit, router.deadline_after(timeout))
 
     async def merge(pages: Iterable[Covered[RangePage]], position: str | None) -> list[Covered[RangePage]]:
         await router.pause(_SEND_SECONDS)

@@ -26,11 +26,11 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.client.controller_clerk import ControllerClerk, query_group, record_restored_cluster, reserve_revisions
+from twisted_kv.client.controller_clerk import ControllerClerk, record_restored_cluster, reserve_revisions
 from twisted_kv.client.coordination.stored_queue import StoredQueue
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.common.constants import REDIS_PAGE_MARK, REDIS_REGISTER
-from twisted_kv.errors import BadRequest, CommandRefused, KVError, NotAuthorized, Reason, Unavailable, reason_of
+from twisted_kv.errors import CommandRefused, KVError, NotAuthorized, Unavailable
 from twisted_kv.interfaces import INetwork
 from twisted_kv.operations.admin import key_pages
 from twisted_kv.operations.admin.backup_directory import Archive, DamagedBackup, Manifest
@@ -56,8 +56,6 @@ from twisted_kv.transport.protocol import ADM_REVISIONS
 RETRY_SECONDS: Final = 0.2
 _STAGES: Final = 3
 _NEEDS_ADMINISTRATOR: Final = "only an administrator may restore this backup; nothing was written"
-LEVEL_SECONDS: Final = 3.0
-"""New controllers need a moment to raise their feature level."""
 RestoreMode = Literal["empty", "merge", "overwrite", "replace"]
 RunRead = Callable[[Callable[[], Any]], Any]
 """Calls a function, and returns its result."""
@@ -397,19 +395,14 @@ async def announce_revision(admin: ControllerClerk, revision: int, timeout: floa
 
     Call this before ``raise_revisions``.
     """
-    if (await query_group(admin, -1, 0, timeout)).revision_floor:  # groups tell older controllers after an upgrade
-        try:
-            await reserve_revisions(admin, revision, timeout)
-        except NotAuthorized:
-            raise NotAuthorized(_NEEDS_ADMINISTRATOR) from None
+    try:
+        await reserve_revisions(admin, revision, timeout)
+    except NotAuthorized:
+        raise NotAuthorized(_NEEDS_ADMINISTRATOR) from None
 
 
-async def raise_revisions(
-    clerk: Clerk, clock: IReactorTime, network: INetwork, revision: int, timeout: float, warn: Callable[[str], None]
-) -> None:
+async def raise_revisions(clerk: Clerk, clock: IReactorTime, network: INetwork, revision: int, timeout: float) -> None:
     """Raise the revision of every shard to at least ``revision``.
-
-    A group of an older version cannot do that, which is reported to ``warn``.
 
     Raises:
         KVError: some shards may still have lower revisions.
@@ -427,10 +420,6 @@ async def raise_revisions(
             except NotAuthorized:
                 raise NotAuthorized(_NEEDS_ADMINISTRATOR) from None
             except Unavailable as error:
-                if reason_of(error) is Reason.UNKNOWN_NAME:
-                    warn(f"group {member.gid} runs an older version, in which the tokens of locks can go back")
-                    raised.update(shard for shard, gid in enumerate(configuration.shards) if gid == member.gid)
-                    continue
                 failure = Unavailable(f"group {member.gid} cannot raise its revisions: {error.text}")
         if all(shard in raised for shard, gid in enumerate(configuration.shards) if gid):
             return
@@ -439,24 +428,15 @@ async def raise_revisions(
         await deferLater(clock, RETRY_SECONDS)
 
 
-async def record_restore(
-    admin: ControllerClerk, clock: IReactorTime, origin: str, timeout: float, warn: Callable[[str], None]
-) -> None:
+async def record_restore(admin: ControllerClerk, origin: str, timeout: float, warn: Callable[[str], None]) -> None:
     """Let running Clerks of the backed-up cluster continue with this one. Warn if that is not possible."""
-    deadline = clock.seconds() + min(timeout, LEVEL_SECONDS)
-    while True:
-        try:
-            await record_restored_cluster(admin, origin, timeout)
-            return
-        except KVError as error:
-            if reason_of(error) is not Reason.OLD_SERVERS or clock.seconds() >= deadline:
-                reason = "they run an older version" if isinstance(error, BadRequest) else error.text
-                warn(
-                    f"the keys are restored, but the controllers have not stored where they came from ({reason}): "
-                    "restart the programs that still use the former cluster"
-                )
-                return
-        await deferLater(clock, RETRY_SECONDS)
+    try:
+        await record_restored_cluster(admin, origin, timeout)
+    except KVError as error:
+        warn(
+            f"the keys are restored, but the controllers have not stored where they came from ({error.text}): "
+            "restart the programs that still use the former cluster"
+        )
 
 
 async def wait_for_a_group(clerk: Clerk, clock: IReactorTime, timeout: float) -> Configuration:

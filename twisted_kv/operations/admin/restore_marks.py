@@ -17,7 +17,7 @@ from twisted.internet.defer import CancelledError, ensureDeferred
 
 from twisted_kv.client.calls.long_calls import silence_limit
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.errors import BadRequest, KVError, Reason, Unavailable, reason_of
+from twisted_kv.errors import Unavailable
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.growth import from_reserve
@@ -32,11 +32,8 @@ SEARCH_SECONDS: Final = 300.0
 """Before its first scan, a leader sorts all its keys. That takes seconds for each million."""
 
 
-async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequence[str], timeout: float) -> bool:
-    """Write the marks for a restore of these prefixes.
-
-    Return False if the servers are too old for this, in which case they do not take scheduled backups either.
-    """
+async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequence[str], timeout: float) -> None:
+    """Write the marks for a restore of these prefixes."""
     owners, keys = configuration.shards, dict[int, str]()
     for key in (f"{_name_of(prefixes)}{number}" for number in count()):
         keys.setdefault(owners[shard_of(key, len(owners))], key)
@@ -46,13 +43,7 @@ async def put_marks(clerk: Clerk, configuration: Configuration, prefixes: Sequen
     value = text.decode() if len(text) <= configuration.value_bytes_max else ""
     # Use the reserve, since the mistake that is being undone may have filled a group.
     transaction = Transaction(then=tuple([from_reserve(Step(PUT, each, value)) for each in keys.values()]))
-    try:
-        await clerk.router.send_transaction(key, transaction, TRANSACTIONS.encode(transaction), timeout)
-    except KVError as error:
-        if isinstance(error, BadRequest) or reason_of(error) is Reason.OLD_SERVERS:
-            return False
-        raise
-    return True
+    await clerk.router.send_transaction(key, transaction, TRANSACTIONS.encode(transaction), timeout)
 
 
 async def find_marks(clerk: Clerk, timeout: float) -> dict[str, Value]:

@@ -105,8 +105,6 @@ class HostGateway:
             seconds = FIND_LEADERS.decode(body).seconds
         except Malformed as error:
             return ErrorAnswer(NOBODY, "BadRequest", str(error))
-        if seconds is None:  # a client of version 0.3, which is looking for a relay
-            return ReachableLeader(NOBODY, NOBODY)
         # Only a controller that has just responded may hold the probe: a frozen one would look the same.
         answer = await self._forward(protocol.FIND_LEADER, FIND_LEADERS.encode(FindLeader(0.0)), PROBE_SECONDS)
         if isinstance(answer, ReachableLeader) and answer.leader == NOBODY and seconds:
@@ -114,7 +112,7 @@ class HostGateway:
             answer = await self._forward(protocol.FIND_LEADER, LONG_POLL_PROBE, FORWARD_SECONDS + PROBE_SECONDS)
             if getattr(answer, "leader", NOBODY) == NOBODY:  # that controller may be cut off from the others
                 self._rotation = rotation + 1
-        elif isinstance(answer, NotLeading):  # the controllers may be too old for the probe, so only a request can tell
+        elif isinstance(answer, NotLeading):
             return ErrorAnswer(NOBODY, "Unavailable", "no controller has answered the probe")
         return ReachableLeader(answer.leader, answer.leader) if isinstance(answer, ReachableLeader) else answer
 

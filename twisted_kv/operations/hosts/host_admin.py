@@ -13,7 +13,7 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.client.controller_clerk import ControllerClerk, exchange_shards
 from twisted_kv.client.routing.leader_pool import LeaderPool
-from twisted_kv.errors import BadRequest, CommandRefused, KVError, Overloaded, Unavailable
+from twisted_kv.errors import BadRequest, KVError, Overloaded, Unavailable
 from twisted_kv.operations.cluster_status.collector import StatusCollector
 from twisted_kv.operations.cluster_status.report import ClusterReport
 from twisted_kv.operations.hosts.group_count import GroupsPlan
@@ -23,7 +23,6 @@ from twisted_kv.operations.hosts.messages import (
     HostSummary,
     Overview,
     ServerSummary,
-    check_request_level,
     from_answer,
     hash_of,
     is_named,
@@ -111,11 +110,11 @@ class HostAdmin:
 
     async def remove(self, *hosts: str) -> Overview:
         """Start removing hosts. Fails with BadRequest, changing nothing, if a server would have nowhere to go."""
-        return await self._request_for_hosts("remove", hosts)
+        return await self._request("remove", host=" ".join(hosts))
 
     async def keep(self, *hosts: str) -> Overview:
         """Cancel the removal of hosts."""
-        return await self._request_for_hosts("keep", hosts)
+        return await self._request("keep", host=" ".join(hosts))
 
     async def replace_server(self, name: str) -> tuple[ServerSummary, int]:
         """Remove a server from its group, so that it is replaced.
@@ -169,11 +168,11 @@ class HostAdmin:
 
     async def change_settings(self, **settings: int | str | None) -> Overview:
         """Change the settings that are not None. Their names are fields of HostsRequest."""
-        return await self._request_at_level("set", **settings)
+        return await self._request("set", **settings)
 
     async def plan_groups(self, groups: GroupsSetting) -> GroupsPlan:
         """Return what a change of ``--groups`` would do."""
-        if (plan := (await self._request_at_level("list", groups=groups)).groups_plan) is None:
+        if (plan := (await self._request("list", groups=groups)).groups_plan) is None:
             raise BadRequest(NO_HOSTS)
         return plan
 
@@ -184,7 +183,7 @@ class HostAdmin:
         ``stop_obstacle``.
         """
         deadline = self._clock.seconds() + self._seconds
-        overview = await self._request_at_level("maintain", host=host, maintenance_seconds=seconds)
+        overview = await self._request("maintain", host=host, maintenance_seconds=seconds)
         while True:
             named = [each for each in overview.hosts if is_named(host, each.id, each.name, each.endpoint)]
             found = min(named, key=lambda each: each.state == "removed")
@@ -223,32 +222,6 @@ class HostAdmin:
 
         with suppress(KVError):
             await self.wait(are_led, lambda _: None, self._seconds)
-
-    async def _request_for_hosts(self, action: Any, hosts: Sequence[str]) -> Overview:
-        """Send a request for several hosts. A leader too old to report token IDs gets one request per host."""
-        if len(hosts) == 1 or (overview := await self.overview()).tokens is not None:
-            return await self._request(action, host=" ".join(hosts))
-        for name in hosts:
-            if not any(is_named(name, each.id, each.name, each.endpoint) for each in overview.hosts):
-                return await self._request(action, host=name)  # which is refused, with the names of the hosts
-        for done, name in enumerate(hosts):
-            try:
-                overview = await self._request(action, host=name)
-            except KVError as error:
-                if not done:
-                    raise
-                raise CommandRefused(
-                    "the leader of the controllers has an older version, which takes one host at a time. It accepted "
-                    f"{', '.join(hosts[:done])}, and answers for {name}: "
-                    + error.text.removesuffix("; nothing was changed")
-                ) from None
-        return overview
-
-    async def _request_at_level(self, action: Any, **fields: Any) -> Overview:
-        """Send a request after checking the feature level, since an older controller ignores unknown fields."""
-        if (overview := await self.overview()).hosts:
-            check_request_level(HostsRequest(action, **fields), overview.level)
-        return await self._request(action, **fields)
 
     async def _request(self, action: Any, **fields: Any) -> Overview:
         # The query discovers the current controllers and their cluster ID.

@@ -14,10 +14,8 @@ from twisted_kv.operations.cluster_status.report import BackupStatus, GroupsStat
 from twisted_kv.operations.hosts.group_count import GroupsPlan
 from twisted_kv.operations.placement.layout import Action, HostProgram, HostTimings, HostUsage
 from twisted_kv.state_machine.commands import Done, ErrorOutcome
-from twisted_kv.state_machine.feature_level import GROUPS_LEVEL, LEADERS_LEVEL
 from twisted_kv.state_machine.hosts import BackupSettings, HostAddress, HostEvent, HostRow, PlacementSettings, ServerID
 from twisted_kv.state_machine.users import Users
-from twisted_kv.transport.protocol import HostsRequest
 
 SILENT_SECONDS: Final = 6
 """A host reports every two seconds. It counts as silent after this time, so that one report may be lost."""
@@ -80,7 +78,7 @@ class SupervisorReport(Struct, frozen=True, array_like=True):
 
 
 class TimedReport(SupervisorReport, frozen=True, array_like=True):
-    """A report as the controllers decode it. Older versions and EnrollRequest omit the additional fields.
+    """A report as the controllers decode it. EnrollRequest omits the additional fields.
 
     Attributes:
         program: the host's version and feature level.
@@ -93,17 +91,6 @@ class TimedReport(SupervisorReport, frozen=True, array_like=True):
     failing: tuple[ServerID, ...] = ()
     usage: HostUsage | None = None
 
-    def find_program(self) -> HostProgram | None:
-        """Return the host's version and feature level, or None if another host forwarded the report.
-
-        Versions that do not report them are recognised by the fields that they send.
-        """
-        if self.program is not None or self.users is None:
-            return self.program
-        if self.revoked_count is None:
-            return HostProgram("0.2.0.dev0", 1)
-        return HostProgram("0.2.0", 2) if self.timings is None else HostProgram("0.3.0.dev0", 3)
-
 
 class Assignment(Struct, frozen=True):
     """What a host has to run, and where its servers find the others.
@@ -111,7 +98,7 @@ class Assignment(Struct, frozen=True):
     Attributes:
         peers: the endpoints of the controllers and of this host's groups, by gid and node.
         gateways: the endpoints of some other hosts. Hosts with a controller come first, since they sign certificates.
-        revoked: the owners of revoked certificates, or None from an older controller.
+        revoked: the owners of revoked certificates.
         neighbours: the endpoints of the hosts to which it measures round trips, by ID.
         identities: the current identity of each group of which it must delete a server, by gid.
         pools_memory: whether its members' memory shares follow their data (hosts/memory_shares).
@@ -230,12 +217,12 @@ class Overview(Struct, frozen=True):
         hosts_survived: how many more hosts may fail, whichever they are; negative if a group cannot serve.
         survives_zone: whether any one zone may fail; None if there are no zones.
         history: the last 200 events, oldest first.
-        tokens: the valid tokens, or None from an older controller.
+        tokens: the valid tokens.
         broken_links: the name pairs of running hosts of which one cannot reach the other.
         limited_by_links: how many voters may fail in each group for which broken links lower that number, by gid.
-        level: the feature level of the controllers; 0 from an older version.
+        level: the feature level of the controllers.
         backups: the status of scheduled backups, or None if there are none.
-        groups: the number of groups and the reason for it, or None from an older controller.
+        groups: the number of groups and the reason for it, or None if there are no hosts.
         groups_plan: the preview that the request asked for, or None.
     """
 
@@ -246,7 +233,7 @@ class Overview(Struct, frozen=True):
     hosts_survived: int
     survives_zone: bool | None
     history: tuple[HostEvent, ...]
-    tokens: tuple[TokenSummary, ...] | None = None
+    tokens: tuple[TokenSummary, ...] = ()
     broken_links: tuple[tuple[str, str], ...] = ()
     limited_by_links: dict[int, int] = {}
     level: int = 0
@@ -312,23 +299,6 @@ def check_backups(settings: BackupSettings) -> BackupSettings:
     if not 1 <= settings.keep <= BACKUPS_KEPT_MAX:
         raise BadRequest(f"--backup-keep {settings.keep} is out of range: it must be 1 to {BACKUPS_KEPT_MAX}")
     return msgspec.structs.replace(settings, target=target.location)
-
-
-def check_request_level(request: HostsRequest, level: int) -> None:
-    """Raise BadRequest if a request needs a higher feature level than the controllers have."""
-    if level < GROUPS_LEVEL and request.groups is not None:
-        raise BadRequest(
-            f"--groups needs feature level {GROUPS_LEVEL}, which the cluster reaches when all its controllers run "
-            "version 0.5 or later; nothing was changed"
-        )
-    is_maintenance = request.action == "maintain"
-    is_about_leaders = request.leader_zone is not None or request.no_leaders or request.allow_leaders
-    if level < LEADERS_LEVEL and (is_maintenance or is_about_leaders or request.backup_fields):
-        meanwhile = "; until then, host set --replace-after -1 keeps hosts from being replaced" * is_maintenance
-        raise BadRequest(
-            f"this needs feature level {LEADERS_LEVEL}, which the cluster reaches when all its controllers run "
-            f"version 0.3 or later{meanwhile}"
-        )
 
 
 def is_named(typed: str, id: str, name: str, endpoint: str) -> bool:

@@ -112,7 +112,7 @@ class ClusterObserver:
         if now - self.heard_at(report.id) >= SILENT_SECONDS:
             self._returned_at[report.id] = now
         self.reports[report.id] = report
-        self._programs[report.id] = report.find_program() or self._programs.get(report.id)
+        self._programs[report.id] = report.program or self._programs.get(report.id)
         self._heard_at[report.id] = now
 
     def reported_at(self, id: str) -> float:

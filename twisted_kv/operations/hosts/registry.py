@@ -34,7 +34,6 @@ from twisted_kv.operations.hosts.messages import (
     as_answer,
     check_backups,
     check_groups,
-    check_request_level,
     check_settings,
     hash_of,
     is_named,
@@ -57,7 +56,6 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.feature_level import DROPPED_HOSTS_LEVEL, GROUPS_LEVEL, HOSTS_LEVEL
 from twisted_kv.state_machine.hosts import BackupSettings, HostEvent, HostRow, HostsChange, HostsHeader
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import ADM_HOSTS, HOST_REPORT, HOSTS_REQUESTS, Busy, HostsRequest
@@ -123,9 +121,7 @@ class HostRegistry(Handlers):
         if not isinstance(answer, ConfigurationAnswer):
             return answer
         self._observer.note_leadership()
-        if self._machine.level < HOSTS_LEVEL and len(self._member.peers) > 1:
-            return await self._reject_level()
-        return None if answer.cluster and self._machine.level >= HOSTS_LEVEL else self._try_again()
+        return None if answer.cluster else self._try_again()
 
     async def commit(self, command: ChangeHosts) -> Any:
         """Commit a change. Return None on success, or else an error response."""
@@ -135,7 +131,7 @@ class HostRegistry(Handlers):
     def command(self, change: HostsChange, text: str, caller: str | None = None) -> ChangeHosts:
         """Return the command for a change to the current table. A non-empty ``text`` is added to the history."""
         event = HostEvent(self._wall(), text) if text else None
-        if change.dropped and self._machine.level >= DROPPED_HOSTS_LEVEL:
+        if change.dropped:
             rows = [row for row in self._machine.hosts.hosts.values() if row.id in change.dropped]
             owners = [owner for row in rows for owner in row.certificate_owners]
             change = replace(change, header=change.header.with_dropped(owners, self._wall()))
@@ -163,12 +159,6 @@ class HostRegistry(Handlers):
         table = self._machine.hosts
         row = table.hosts.get(report.id)
         self._authenticate(report, row)
-        settings = report.initial_settings
-        if settings and settings.groups and not table.hosts and self._machine.level < GROUPS_LEVEL:
-            if len(self._member.peers) == 1:  # it is about to raise the level
-                return self._try_again()
-            # The other controllers may be upgraded only by joining as hosts. "host init" warns about the lost setting.
-            report = replace(report, initial_settings=replace(settings, groups=UNSET))
         predecessor = self._find_predecessor(report, row)
         if predecessor is not None and not self._is_silent(predecessor, report):
             return self._try_again(1.0)
@@ -319,7 +309,6 @@ class HostRegistry(Handlers):
             return as_answer(self.overview())
         if not self._machine.hosts.hosts:
             raise BadRequest(NO_HOSTS)
-        check_request_level(request, self._machine.level)
         check_groups(request.groups, len(self._machine.history[-1].shards))
         if request.action == "list" and request.groups is not None:
             return as_answer(replace(self.overview(), groups_plan=plan_groups(self._observer.layout(), request.groups)))

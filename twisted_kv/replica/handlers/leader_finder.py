@@ -75,7 +75,7 @@ class LeaderFinder:
         except Malformed as error:
             return succeed(ANSWERS.encode(ErrorAnswer(self._parts.node, "BadRequest", str(error))))
         answer: Deferred[bytes] = Deferred()
-        seconds, is_known = probe.seconds or 0.0, NOBODY != probe.known == self.leader()
+        seconds, is_known = probe.seconds, NOBODY != probe.known == self.leader()
         if seconds > 0 and is_known and len(self._until_change.waiting) < POLLS_MAX:
             self._report_change()
             self._until_change.add(answer, self._parts.clock.seconds() + min(seconds, LEADER_CHANGE_POLL_SECONDS))

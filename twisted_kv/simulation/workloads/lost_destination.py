@@ -155,7 +155,7 @@ class LostDestination:
             with suppress(KVError):
                 if not is_older_tool:
                     await announce_revision(self._admin, revision, CALL_SECONDS)
-                await raise_revisions(clerk, router.clock, router.network, revision, CALL_SECONDS, lambda _: None)
+                await raise_revisions(clerk, router.clock, router.network, revision, CALL_SECONDS)
             await clerk.close()
 
         self._wait_for([restore()], REMOVAL_SECONDS_MAX)

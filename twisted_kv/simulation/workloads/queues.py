@@ -30,8 +30,6 @@ JOBS_MAX: Final = 3
 """The maximum number of jobs per Clerk."""
 WAIT_SECONDS: Final = (0.0, 1.5)
 WORK_SECONDS: Final = (0.0, 0.4)
-OLDER_SHARE: Final = 0.25
-"""Share of Clerks that use transactions, as older versions do."""
 CROSS_SHARD_SHARE: Final = 0.3
 FENCED_SHARE: Final = 0.5
 """Share of jobs that are finished in a transaction."""
@@ -103,8 +101,6 @@ class QueueClient(ClerkOwner):
     async def _act(self) -> None:
         clerk = self._make_clerk()
         clerk.timeout = self._timeout
-        if chance(self._random, OLDER_SHARE):
-            clerk.router.has_old_group_until = inf
         for _ in range(one_of(self._random, range(1, JOBS_MAX + 1))):
             if self._stopping or clerk.is_closed:
                 break

@@ -116,12 +116,3 @@ def other_partitions_prefix(queue: str) -> str:
 def partition_of_id(id: str, size: int) -> int:
     """Return the partition of a job with this ID, in a queue with ``size`` partitions."""
     return shard_of(id.encode(errors="replace").hex(), size)
-
-
-def ranges_of_older_workers(prefix: str) -> list[tuple[str, str]]:
-    """Return two ranges, whose larger key count is a lower bound on the workers that do not support partitions.
-
-    The first has a key for each idle worker. The second has the only key that busy and polling workers leave.
-    """
-    mark = prefix + OLDER_WORKER_KEY
-    return [(f"{prefix}turn/", f"{prefix}turn/{NEWER_WORKER_MARK}"), (mark, mark + "\0")]

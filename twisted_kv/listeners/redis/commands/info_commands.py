@@ -11,7 +11,7 @@ from typing import Final
 
 from twisted_kv._version import __version__
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, MIB
-from twisted_kv.errors import BadRequest, NotAuthorized, Unavailable
+from twisted_kv.errors import NotAuthorized, Unavailable
 from twisted_kv.listeners.redis.commands.discovery_commands import id_of, other_master, own_address
 from twisted_kv.listeners.redis.execution.channels import PATTERN, PLAIN
 from twisted_kv.listeners.redis.patterns import Pattern
@@ -39,17 +39,14 @@ SETTINGS: Final = {
 _EVERYTHING: Final = frozenset({"All", "Default", "Everything"})
 
 
-async def read_usage(client: RedisClient, prefix: str | None, seconds: float = CALL_TIMEOUT_SECONDS) -> Usage | None:
-    """Return the usage counters of all groups (see ``RangeReader.usage``), or None if a leader is too old for them."""
-    try:
-        return await client.listener.shared.background.clerk().router.read_usage(prefix, seconds)
-    except BadRequest:
-        return None
+async def read_usage(client: RedisClient, prefix: str | None, seconds: float = CALL_TIMEOUT_SECONDS) -> Usage:
+    """Return the usage counters of all groups (see ``RangeReader.usage``)."""
+    return await client.listener.shared.background.clerk().router.read_usage(prefix, seconds)
 
 
-async def count_keys(client: RedisClient, prefix: str, usage: Usage | None) -> int:
+async def count_keys(client: RedisClient, prefix: str, usage: Usage) -> int:
     """Return the number of the keys of a database that a client may read."""
-    if usage is not None and client.may_read(prefix):
+    if client.may_read(prefix):
         return usage.databases[prefix].keys if prefix in usage.databases else 0
     with client.using_store() as store:
         return await store.count(prefix)
@@ -63,7 +60,7 @@ async def get_settings(client: RedisClient, *texts: bytes) -> Reply:
     settings = SETTINGS | {b"maxclients": b"%d" % client.listener.connections_max}
     settings[b"maxmemory-policy"] = _eviction_policy(client).encode()
     if any(pattern.matches(b"maxmemory") for pattern in patterns):
-        settings[b"maxmemory"] = b"%d" % (await read_usage(client, None) or Usage()).capacity_bytes
+        settings[b"maxmemory"] = b"%d" % (await read_usage(client, None)).capacity_bytes
     return {name: value for name, value in settings.items() if any(pattern.matches(name) for pattern in patterns)}
 
 
@@ -137,24 +134,24 @@ def _of_listener(client: RedisClient) -> dict[str, dict[str, object]]:
     }
 
 
-def _memory(usage: Usage | None) -> dict[str, object]:
+def _memory(usage: Usage) -> dict[str, object]:
     fields: dict[str, object] = {}
-    for name, size in () if usage is None else (("used_memory", usage.need_bytes), ("maxmemory", usage.capacity_bytes)):
+    for name, size in (("used_memory", usage.need_bytes), ("maxmemory", usage.capacity_bytes)):
         fields |= {name: size, f"{name}_human": f"{size / MIB:.2f}M"}
     return fields
 
 
-async def _keyspace(client: RedisClient, usage: Usage | None, may_scan: bool) -> dict[str, object]:
+async def _keyspace(client: RedisClient, usage: Usage, may_scan: bool) -> dict[str, object]:
     lines: dict[str, object] = {}
     for number, prefix in enumerate(PREFIXES):
-        if usage is not None and prefix not in usage.databases:
+        if prefix not in usage.databases:
             continue
-        if usage is not None and client.may_read(prefix):
+        if client.may_read(prefix):
             keys, expiring, left_ms = usage.databases[prefix]
             lines[f"db{number}"] = f"keys={keys},expires={expiring},avg_ttl={max(0, left_ms) // max(1, expiring)}"
         elif may_scan:
             with suppress(NotAuthorized):  # INFO lists only the databases that the user may read
-                if keys := await count_keys(client, prefix, None):
+                if keys := await count_keys(client, prefix, usage):
                     lines[f"db{number}"] = f"keys={keys},expires=0,avg_ttl=0"
     return lines
 

@@ -7,7 +7,6 @@ them. The version of an absent key changes if it is created and deleted again, a
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from twisted_kv.errors import Reason, reason_of
 from twisted_kv.listeners.redis.commands.key_commands import delete
 from twisted_kv.listeners.redis.execution.jobs import QueuedCommand, run_all, try_all, without_waiting
 from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, KEYS_MAX, Version, View
@@ -48,7 +47,7 @@ async def exec_(client: RedisClient) -> Reply:
             queued.size <= SHARED_BYTES_MAX,
         )
         # Split the transaction like an oversized DEL, because django-redis deletes all keys of a pattern this way.
-        is_refused = type(reply) is RedisError and (reply.code == "ERR" or reason_of(reply) is Reason.OLD_SERVERS)
+        is_refused = type(reply) is RedisError and reply.code == "ERR"
         if is_refused and len(keys) > BATCH_KEYS and not watched and all(job.run is delete for job in queued.jobs):
             replies = await store.execute(queued.jobs)
             return next((reply for reply in replies if isinstance(reply, Exception)), replies)

@@ -18,8 +18,7 @@ from twisted_kv.client.calls.attempts import turn_seconds
 from twisted_kv.client.calls.turns import Turn, Wanted
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, ENTRY_BYTES_MAX
-from twisted_kv.errors import BadRequest, GroupFull, KVError, QuotaExceeded, Unavailable, ValueTooLarge
-from twisted_kv.listeners.redis.execution.channels import PREFIX as CHANNELS
+from twisted_kv.errors import GroupFull, KVError, QuotaExceeded, Unavailable, ValueTooLarge
 from twisted_kv.listeners.redis.execution.commits import Commit, ViewChanges
 from twisted_kv.listeners.redis.execution.full_groups import run_without_growth
 from twisted_kv.listeners.redis.execution.jobs import QueuedCommand, run_all, run_one, spend
@@ -27,12 +26,10 @@ from twisted_kv.listeners.redis.execution.key_reader import KeyReader
 from twisted_kv.listeners.redis.execution.recent_writes import RecentWrites
 from twisted_kv.listeners.redis.execution.shared import SharedParts
 from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, Outdated, View, revision_of
-from twisted_kv.listeners.redis.older_servers import WITHDRAW_SECONDS, may_refuse_edits, withdraw_if_too_new
 from twisted_kv.listeners.redis.replies import Reply
-from twisted_kv.state_machine.feature_level import EDITS_LEVEL
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.growth import from_reserve
-from twisted_kv.state_machine.transactions import Condition, Step
+from twisted_kv.state_machine.transactions import Step
 
 CONFLICTS_BEFORE_TURN: Final = 4
 """After this many conflicts, a batch takes a turn: an advisory lock on its keys (client/calls/turns).
@@ -65,7 +62,6 @@ class CommandBatch:
         view: the current attempt's view.
         committing: the attempt's write, while it is in flight.
         contender_groups: the groups of the queue whose batch made the last attempt fail, if known.
-        is_large: whether servers of an earlier version would refuse that write for its size.
         is_withdrawn: whether ``withdraw`` was called during a write.
         has_company: whether the commands come from several clients.
         conflicts: how many attempts have failed.
@@ -104,7 +100,7 @@ class CommandBatch:
         self.view = View(reader, 0)
         self.committing: Deferred[Any] | None = None
         self.contender_groups: Collection[object] = ()
-        self.is_large = self.is_withdrawn = self.has_company = False
+        self.is_withdrawn = self.has_company = False
         self.conflicts = 0
 
     @property
@@ -176,8 +172,8 @@ class CommandBatch:
             await run_without_growth(view, jobs, self._refusal_for, self._serve, self._replies)
         else:
             await run_all(view, jobs, self._serve, self._replies)
-        # An edit also fails in a full group, and if its shard has just moved to an older one.
-        may_edit = not self.conflicts and bool(view.used and view.changes) and await self._know_edits(view)
+        # An edit also fails in a full group.
+        may_edit = not self.conflicts and bool(view.used and view.changes)
         changes: ViewChanges = await run_one(view, ViewChanges, self._shared.channels.sender, may_edit)
         if not changes.steps:
             if view.guessed:
@@ -186,7 +182,7 @@ class CommandBatch:
         if changes.size > ENTRY_BYTES_MAX and len(jobs) > 1:
             raise ValueTooLarge("too much for one entry of the log")
         try:
-            if not await self._commit(view, changes.steps, changes.paged, changes.gates):
+            if not await self._commit(view, changes.steps, changes.paged):
                 return False
         except QuotaExceeded as exceeded:
             if exceeded.prefix in self._exceeded:  # its reserve is used up, too
@@ -204,12 +200,6 @@ class CommandBatch:
             self._shared.sweeper.sweep_after(changes.expiring)
         return True
 
-    async def _know_edits(self, view: View) -> bool:
-        """Return whether all groups involved in a write support edits (feature level EDITS_LEVEL)."""
-        keys = [*view.used, *view.changes, *([CHANNELS] if view.messages else [])]
-        leaders = map(self._clerk.router.leader_of, {*shards_of(keys, await self._reader.count_shards())})
-        return all(leader is not None and leader.feature_level >= EDITS_LEVEL for leader in leaders)
-
     def _refusal_for(self, key: str) -> GroupFull | None:
         exceeded = [error for prefix, error in self._exceeded.items() if key.startswith(prefix)]
         return exceeded[0] if exceeded else self._full.get(self._clerk.router.gid_of(key))
@@ -218,7 +208,7 @@ class CommandBatch:
         """Return whether the keys that the view used form a consistent snapshot, reading them again if necessary."""
         if view.is_snapshot or len(view.used) < 2 or await self._reader.are_unchanged(view.used):
             return True
-        # A key has changed or is locked, or its server is too old to confirm versions.
+        # A key has changed or is locked.
         versions, is_snapshot = await self._reader.read_revisions([*view.used], view.now)
         revisions = {key: revision_of(version) for key, version in versions.items()}
         if revisions != {key: revision_of(version) for key, version in view.used.items()}:
@@ -231,9 +221,7 @@ class CommandBatch:
         except KVError as error:
             raise error if error.definite else Unavailable(error.text) from None
 
-    async def _commit(
-        self, view: View, steps: Sequence[Step], paged: Sequence[str], gates: Sequence[Condition] = ()
-    ) -> bool:
+    async def _commit(self, view: View, steps: Sequence[Step], paged: Sequence[str]) -> bool:
         shard_count = await self._reader.count_shards()
         if prefixes := tuple(self._exceeded):
             steps = [from_reserve(step) if step.key.startswith(prefixes) else step for step in steps]
@@ -241,7 +229,7 @@ class CommandBatch:
         def encode(view: View) -> Commit:
             spend(len(view.used) + len(steps))
             turn = self._turn.number if self._turn else 0
-            return Commit(view.used, steps, shard_count, bool(self._full), turn, gates)
+            return Commit(view.used, steps, shard_count, bool(self._full), turn)
 
         commit: Commit = await run_one(view, encode)
         if paged:
@@ -257,25 +245,16 @@ class CommandBatch:
 
     async def _send(self, view: View, commit: Commit) -> bool:
         write = self._writes.begin(islice(view.changes, BATCH_KEYS), self._groups)
-        self.is_large, has_succeeded = commit.is_large, False
+        has_succeeded = False
         self.committing = committing = commit.send(self._clerk)
         if self.is_shared:
             self._clerk.router.calls.limit_long_polls(committing, SHARED_POLL_SECONDS)
-        timer = None
-        if commit.is_cross_shard or commit.is_large or commit.has_edits:
-            timer = self._clock.callLater(WITHDRAW_SECONDS, withdraw_if_too_new, self._clerk.router.calls, committing)
         try:
             has_succeeded = await committing
             return has_succeeded
-        except (BadRequest, Unavailable) as error:
-            if commit.has_edits and may_refuse_edits(error):
-                return False
-            raise
         finally:
             self.committing = None
             self._writes.end(write, has_succeeded)
-            if timer is not None and timer.active():
-                timer.cancel()
 
     async def _prepare_shared(self, view: View, commit: Commit, shard_count: int) -> None:
         """Protect the clients of a shared write from the failure of groups that they do not need.

@@ -17,7 +17,7 @@ from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.common.scheduling.twisted_internals import FastDeferred
-from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, Reason, Unavailable, reason_of
+from twisted_kv.errors import BadRequest, GroupFull, KVError, NotAuthorized, Unavailable
 from twisted_kv.listeners.redis.execution.batches import CommandBatch
 from twisted_kv.listeners.redis.execution.jobs import Divisible, QueuedCommand
 from twisted_kv.listeners.redis.execution.key_reader import KeyReader
@@ -39,8 +39,8 @@ FINISHED_SECONDS: Final = 1.0
 Otherwise a script that takes longer than the client's timeout would never succeed.
 """
 
-QueueName = frozenset[object] | int
-"""Identifies a queue by the group leaders that its commands need, or by a shard while servers are upgraded."""
+QueueName = frozenset[object]
+"""Identifies a queue by the group leaders that its commands need."""
 
 
 class Replies:
@@ -124,9 +124,6 @@ class IQueueOwner(IUserStore, Protocol):
     def on_conflict(self, name: QueueName, batch: CommandBatch, keys: Iterable[str]) -> QueueName:
         """Return the name of the queue in which to retry a batch. ``keys`` are the keys of its jobs."""
 
-    def on_old_servers(self, queue: CommandQueue, jobs: Iterable[Queued], is_large: bool) -> bool:
-        """Handle a group that is too old for a transaction. Requeue the jobs and return True if that can help."""
-
 
 class CommandQueue:
     """Queues the commands of one or all of a user's clients, and executes them in batches.
@@ -169,7 +166,7 @@ class CommandQueue:
         self._take_jobs(self._clock.seconds())
         self._reader.begin_iteration()
         serve = self._serve if self._shared.waiters.by_key and self._serves_waiters else None
-        groups, writes = () if isinstance(self.name, int) else self.name, self._store.writes
+        groups, writes = self.name, self._store.writes
         self._batch = batch = CommandBatch(
             self._clerk, self._reader, self._shared, writes, groups, self._groups_of_clients, serve, self._is_given_up
         )
@@ -344,11 +341,9 @@ class CommandQueue:
             _fail(self._end_batch(), error)
         else:
             count, jobs = len(self._jobs), self._take_all()
-            is_too_new = reason_of(error) is Reason.OLD_SERVERS
-            if not is_too_new or not self._store.on_old_servers(self, jobs, batch.is_large):
-                # A write with an unknown outcome could take effect after later commands of its connection.
-                _fail(jobs[:count], error)
-                _fail(jobs[count:], Unavailable("an earlier command has failed"))
+            # A write with an unknown outcome could take effect after later commands of its connection.
+            _fail(jobs[:count], error)
+            _fail(jobs[count:], Unavailable("an earlier command has failed"))
 
     def _repeat_batch(self) -> None:
         self._waiting.extendleft(reversed(self._jobs))

@@ -1,7 +1,7 @@
 """Turns the changes of a view into a transaction of the store."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -14,20 +14,17 @@ from twisted_kv.listeners.redis.execution.caches import Guesses, SizedCache, sto
 from twisted_kv.listeners.redis.execution.channels import MESSAGE_TTL_MS, rows_of_messages
 from twisted_kv.listeners.redis.execution.jobs import spend
 from twisted_kv.listeners.redis.execution.pages import PAGE_WORK, PageChanges
-from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, Version, View
+from twisted_kv.listeners.redis.execution.view import Version, View
 from twisted_kv.state_machine.commit_commands import SMALL_BYTES_MAX
 from twisted_kv.state_machine.edits import EDITED_BYTES_MAX, make_edit
-from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
+from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 from twisted_kv.state_machine.operations import DELETE, EDIT, PUT
-from twisted_kv.state_machine.redis_values.stored_keys import Item, prefix_of_pages, to_stored
+from twisted_kv.state_machine.redis_values.stored_keys import Item, to_stored
 from twisted_kv.state_machine.redis_values.tree import TreeNode, each
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
-    LEVEL_0_STEPS_MAX,
-    LEVEL_1_CROSS_SHARD_BYTES_MAX,
-    LEVEL_1_STEPS_MAX,
     STEPS_MAX,
     TRANSACT,
     TRANSACT_CROSS_SHARD,
@@ -39,9 +36,6 @@ from twisted_kv.state_machine.transactions import (
     with_redirects,
 )
 
-NESTED_STEPS_MAX: Final = LEVEL_0_STEPS_MAX * LEVEL_0_STEPS_MAX
-"""The maximum number of keys and pages in one shard that a transaction can change on servers of any version."""
-
 
 class Commit:
     """A transaction that executes steps if the keys that were read still have the same versions.
@@ -49,14 +43,11 @@ class Commit:
     Args:
         uses_reserve: whether a full group may execute it from its reserve.
         turn: the number of the turn in which it is sent, or 0 for none.
-        gates: further conditions, which only groups of LARGE_LEVEL accept.
 
     Attributes:
         key: a key in the shard that executes or coordinates it.
         shards: one of its keys in each of its shards, by shard.
         is_cross_shard: whether it has keys of several shards.
-        is_large: whether it is too large for groups below LARGE_LEVEL.
-        has_edits: whether it needs EDITS_LEVEL.
 
     Raises:
         BadRequest: it has too many steps, or is too large.
@@ -69,15 +60,14 @@ class Commit:
         shard_count: int,
         uses_reserve: bool = False,
         turn: int = 0,
-        gates: Sequence[Condition] = (),
     ) -> None:
         keys = [*versions, *[step.key for step in steps]]
         edited = {step.key for step in steps if step.verb == EDIT}
         if edited:  # an edit confirms a guess by itself
             versions = {key: each for key, each in versions.items() if type(each) is int or key not in edited}
-        self.key, self._depth, self._has_conditions, self.has_edits = keys[0], 0, bool(versions), bool(edited)
+        self.key, self._has_conditions = keys[0], bool(versions)
         self.shards = dict(zip(shards_of(keys, shard_count), keys, strict=True))
-        self.is_cross_shard, self.is_large = len(self.shards) > 1, False
+        self.is_cross_shard = len(self.shards) > 1
         if uses_reserve:
             steps = [from_reserve(step) for step in steps]
         elif not (versions or turn) and len(steps) == 1 and steps[0].verb in (PUT, EDIT) and not steps[0].ttl_ms:
@@ -85,17 +75,13 @@ class Commit:
             return
         if len(steps) > STEPS_MAX:
             raise BadRequest(f"this would change {len(steps)} keys and pages; a transaction can change {STEPS_MAX}")
-        conditions = tuple([_condition(key, version) for key, version in versions.items()] + [*gates])
-        is_nested = not self.is_cross_shard and len(conditions) <= BATCH_KEYS and len(steps) <= NESTED_STEPS_MAX
-        transaction = self._nest(conditions, steps) if is_nested else Transaction(conditions, tuple(steps))
+        conditions = tuple([_condition(key, version) for key, version in versions.items()])
         self._verb = TRANSACT_CROSS_SHARD if self.is_cross_shard else TRANSACT
-        self._argument = encoded = encode_in_turn(transaction, turn)
+        self._argument = encoded = encode_in_turn(Transaction(conditions, tuple(steps)), turn)
         if self.is_cross_shard and len(encoded) < SMALL_BYTES_MAX:
             self._argument = with_redirects(encoded, True)
         if len(encoded) > VALUE_BYTES_CEILING:
             raise ValueTooLarge(f"this would write {len(encoded)} bytes; a transaction can write {VALUE_BYTES_CEILING}")
-        is_long = max(len(conditions), len(steps)) > LEVEL_1_STEPS_MAX or len(encoded) > LEVEL_1_CROSS_SHARD_BYTES_MAX
-        self.is_large = bool(gates) or (is_long and not is_nested)
 
     def send(self, clerk: Clerk) -> Deferred[bool]:
         """Send the transaction. Fires with whether all versions matched. The Clerk can withdraw this Deferred."""
@@ -103,27 +89,7 @@ class Commit:
         return sent.addCallbacks(self._has_succeeded, _on_refused)
 
     def _has_succeeded(self, encoded: Any) -> bool:
-        if not self._has_conditions:
-            return True
-        result = TRANSACTION_RESULTS.decode(encoded)
-        succeeded = result.succeeded
-        results: Any = result.results
-        for _ in range(self._depth):
-            if succeeded:
-                succeeded, results, _ = results[0]  # a TransactionResult, as a list
-        return succeeded
-
-    def _nest(self, conditions: tuple[Condition, ...], steps: Sequence[Step]) -> Transaction:
-        """Return the transaction as nested transactions, whose lists are short enough for servers of any version."""
-        size = LEVEL_0_STEPS_MAX
-        if len(steps) > size:
-            parts = [tuple(steps[first : first + size]) for first in range(0, len(steps), size)]
-            steps = [Step(TRANSACT, "", steps=Transaction((), part)) for part in parts]
-        transaction = Transaction(conditions[:size], tuple(steps))
-        for first in range(size, len(conditions), size):
-            transaction = Transaction(conditions[first : first + size], (Step(TRANSACT, "", steps=transaction),))
-            self._depth += 1
-        return transaction
+        return not self._has_conditions or TRANSACTION_RESULTS.decode(encoded).succeeded
 
 
 def _on_refused(failure: Failure) -> bool:
@@ -141,15 +107,6 @@ def _has_groups(item: Item | None) -> bool:
     return item is not None and item.kind == "stream" and len(item.roots) > 1
 
 
-def _gates_for(key: str) -> list[Condition]:
-    """Return a condition in a key's shard that is always true, but makes older groups reject the transaction.
-
-    The result is a list, which is empty if the key has braces that do not form a hash tag.
-    """
-    start = prefix_of_pages(key) + "x"
-    return [Condition(start, "count", ">", -1, end=start + "x")] if has_whole_tag(key) or not {*key} & {*"{}"} else []
-
-
 class ViewChanges:
     """The steps that write the changes of a view. Raises NotRead if pages must be read to find them.
 
@@ -162,7 +119,6 @@ class ViewChanges:
         paged: keys that get a new generation of pages.
         abandoned: keys that leave a generation of pages behind.
         expiring: the deadline of each expiring collection that has pages, by key.
-        gates: a condition for each stream that gets its first consumer group, which an older listener would drop.
     """
 
     def __init__(self, view: View, sender: bytes, may_edit: bool = False) -> None:
@@ -177,7 +133,6 @@ class ViewChanges:
         self.paged: list[str] = []
         self.abandoned: list[str] = []
         self.expiring: dict[str, int] = {}
-        self.gates: list[Condition] = []
         others = []
         for key, item in view.changes.items():
             if item is None or item.roots or item.deadline or key in view.used:
@@ -204,8 +159,6 @@ class ViewChanges:
         old = view.found[key][1] if key in view.used else None
         if item is not None and item.roots:
             item = self._add_pages(key, PageChanges(view, key, old, item))
-            if _has_groups(item) and not _has_groups(old):
-                self.gates += _gates_for(key)
         elif old is not None and old.pages:
             self.abandoned.append(key)
         stored = self._stored[key] = None if item is None else to_stored(key, item)

@@ -22,7 +22,7 @@ from twisted_kv.state_machine.transactions import STEPS_MAX
 KEYS_MAX: Final = STEPS_MAX
 """The maximum number of keys read for one transaction. Each becomes a condition."""
 BATCH_KEYS: Final = 896
-"""The maximum number of keys in one read or one shared transaction. Servers of every version accept this many."""
+"""The maximum number of keys in one read or one shared transaction."""
 HANDLED_BYTES_MAX: Final = 128 * MIB
 """The limit on all values and pages that the commands read and write, which bounds their time and memory."""
 AHEAD_BYTES_MAX: Final = HANDLED_BYTES_MAX // 4
