@@ -120,11 +120,13 @@ class Children:
         """Kill a process; ``wait`` still returns its status."""
         self._running[name].kill()
 
-    def stop(self) -> None:
+    def stop(self, seconds: float = STOP_SECONDS) -> None:
         """End all processes, the clients first."""
         running, self._running = self._running, {}
         for are_clients in (True, False):
-            _stop_processes([process for name, process in running.items() if (name in self._clients) == are_clients])
+            _stop_processes(
+                [process for name, process in running.items() if (name in self._clients) == are_clients], seconds
+            )
 
     def tail(self, name: str) -> str:
         """Return the end of a process's error output, on one line."""
@@ -168,15 +170,15 @@ def _deferred_signals() -> Iterator[None]:
         signal.raise_signal(number)
 
 
-def _stop_processes(processes: Sequence[subprocess.Popen[bytes]]) -> None:
-    """Send SIGTERM, also to frozen processes, and after STOP_SECONDS send SIGKILL."""
+def _stop_processes(processes: Sequence[subprocess.Popen[bytes]], seconds: float = STOP_SECONDS) -> None:
+    """Send SIGTERM, also to frozen processes, and after ``seconds`` send SIGKILL."""
     for process in processes:
         process.send_signal(signal.SIGTERM)
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGCONT)
         if process.stdin is not None:
             process.stdin.close()
-    deadline = time.monotonic() + STOP_SECONDS
+    deadline = time.monotonic() + seconds
     for process in processes:
         try:
             process.wait(max(0.0, deadline - time.monotonic()))

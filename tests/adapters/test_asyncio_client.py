@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred, fail, succeed
 
-from twisted_kv.adapters import asyncio_reactor
 from twisted_kv.adapters.asyncio_client import AsyncioClient, as_coroutine
 from twisted_kv.asyncio import Clerk, ControllerClerk
 from twisted_kv.errors import Closed, KeyTooLong, Unavailable, WrongType
@@ -158,9 +157,9 @@ def test_a_dropped_clerk_is_closed(silent: str) -> None:
     asyncio.run(main())
 
 
-def test_a_dropped_clerk_is_closed_after_its_leases(silent: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.slow
+def test_a_dropped_clerk_is_closed_after_its_leases(silent: str) -> None:
     """The program can hold a lease without its Clerk. Connections would stay open as long as the event loop."""
-    monkeypatch.setattr(asyncio_reactor, "LEASES_CHECK_SECONDS", 0)
 
     async def main() -> None:
         clerk = Clerk([silent])
@@ -174,14 +173,14 @@ def test_a_dropped_clerk_is_closed_after_its_leases(silent: str, monkeypatch: py
         await lease.revoke()
         async with asyncio.timeout(60):
             while not wrapped.is_closed:
-                await asyncio.sleep(0)
+                await asyncio.sleep(0.01)
 
     asyncio.run(main())
 
 
-def test_a_dropped_clerk_is_not_closed_while_it_revokes_a_lease(silent: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.slow
+def test_a_dropped_clerk_is_not_closed_while_it_revokes_a_lease(silent: str) -> None:
     """After an outage, others would wait for a lock that was released long ago."""
-    monkeypatch.setattr(asyncio_reactor, "LEASES_CHECK_SECONDS", 0)
 
     async def main() -> None:
         clerk = Clerk([silent])
@@ -195,7 +194,7 @@ def test_a_dropped_clerk_is_not_closed_while_it_revokes_a_lease(silent: str, mon
         revoked.cancel()
         async with asyncio.timeout(60):
             while not wrapped.is_closed:
-                await asyncio.sleep(0)
+                await asyncio.sleep(0.01)
 
     asyncio.run(main())
 

@@ -74,7 +74,6 @@ def test_a_timer_is_on_time_after_a_step_back(monkeypatch: pytest.MonkeyPatch) -
     reactor, steady, from_thread, called = Clock(), Clock(), SimpleQueue(), []
     reactor.callFromThread = from_thread.put
     monkeypatch.setattr(steady_clock, "seconds_since_boot", steady.seconds)
-    monkeypatch.setattr(steady_clock, "STEP_CHECK_SECONDS", 0.01)
     steady_clock.SteadyTimers(reactor).callLater(5, called.append, "timer")
     reactor.advance(-3600)
     from_thread.get(timeout=30)()

@@ -110,14 +110,13 @@ def test_a_child_is_stopped_although_a_signal_arrived_during_its_start(
 
 
 @pytest.mark.process
-def test_children_that_ignore_sigterm_are_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("benchmarks.shared.child_processes.STOP_SECONDS", 0.5)
+def test_children_that_ignore_sigterm_are_killed(tmp_path: Path) -> None:
     children = Children(tmp_path)
     code = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('ready', flush=True); signal.pause()"
     process = children.start_with_output("stubborn", [sys.executable, "-c", code])
     assert process.stdout is not None
     assert process.stdout.readline() == b"ready\n"
-    children.stop()
+    children.stop(0.5)
     assert process.returncode == -signal.SIGKILL
     assert children.pids() == {}
 

@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.task import Clock, deferLater
 from twisted.python.failure import Failure
 
+from tests.support.ticking_time import ticking_time
 from twisted_kv.cli import demo as tour
 from twisted_kv.cli.demo import Demo, demo, python_texts
 from twisted_kv.errors import CommandRefused, OutcomeUnknown, Unavailable
@@ -155,7 +156,7 @@ def test_a_lost_value_is_an_error(tmp_path: Path) -> None:
 
 
 def test_servers_that_are_not_placed_are_an_error(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(tour, "STEP_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(tour, "time", ticking_time(2 * tour.STEP_SECONDS_MAX))
     cluster = FakeCluster(tmp_path)
     cluster.placing_seconds = float("inf")
     with pytest.raises(CommandRefused, match="all servers are in place"):

@@ -1,6 +1,5 @@
 """What a Clerk remembers about queues that its user may not read."""
 
-import pytest
 from twisted.internet.defer import ensureDeferred, fail
 from twisted.internet.task import Clock
 
@@ -8,8 +7,7 @@ from twisted_kv.client.calls import due_jobs
 from twisted_kv.errors import NotAuthorized
 
 
-def test_only_the_latest_unreadable_queues_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(due_jobs, "UNREADABLE_MAX", 2)
+def test_only_the_latest_unreadable_queues_are_remembered() -> None:
     clock, read = Clock(), []
 
     def deny(prefix, *_):
@@ -17,7 +15,8 @@ def test_only_the_latest_unreadable_queues_are_remembered(monkeypatch: pytest.Mo
         return fail(NotAuthorized("no"))
 
     jobs = due_jobs.DueJobs(deny, deny, clock)
-    for prefix in "abccba":
+    first, second, *others = map(str, range(due_jobs.UNREADABLE_MAX + 1))
+    for prefix in [first, second, *others, others[-1], second, first]:
         clock.advance(100)
         ensureDeferred(jobs.before_adding([prefix], clock.seconds() + 10))
-    assert read == [*"abca"]
+    assert read == [first, second, *others, first]

@@ -132,12 +132,11 @@ def test_unknown_numbers_keep_their_digits():
     assert numbers in codec_for(Task).encode(Task("b"), replaces=f'{{"id":"a",{numbers}}}')
 
 
-def test_a_codec_remembers_a_limited_number_of_keys(monkeypatch):
-    monkeypatch.setattr(value_codecs, "NEWER_KEYS_MAX", 2)
+def test_a_codec_remembers_a_limited_number_of_keys():
     codec = JsonCodec(Task)
     codec.decode('{"id": "a"}', "older")
-    for key in "ab":
+    for key in ["a", *map(str, range(value_codecs.NEWER_KEYS_MAX - 1))]:
         codec.decode(json.dumps(A), key)
     assert codec.may_be_newer("a") and not codec.may_be_newer("older")
     codec.decode(json.dumps(A), "c")
-    assert len(codec.newer_keys) == 2 and codec.may_be_newer("c")
+    assert len(codec.newer_keys) == value_codecs.NEWER_KEYS_MAX and codec.may_be_newer("c")

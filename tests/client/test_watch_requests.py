@@ -171,13 +171,15 @@ def test_requests_that_end_together_become_one() -> None:
     assert ranges(group) == [(("a", "a0"), ("b", "b0"), ("c", "c0"))]
 
 
-def test_who_is_far_behind_delays_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch_requests, "REVISIONS_APART_MAX", 5)
+def test_who_is_far_behind_delays_nobody() -> None:
     group = Group(1)
-    for _ in range(20):
+    for _ in range(last := watch_requests.REVISIONS_APART_MAX + 15):
         group.change(1, "k")
     group.beginning = 8
-    behind, present = Watching(group, "a", "z", ShardPosition(1, 5)), Watching(group, "a", "z", ShardPosition(1, 21))
+    behind, present = (
+        Watching(group, "a", "z", ShardPosition(1, 5)),
+        Watching(group, "a", "z", ShardPosition(1, last + 1)),
+    )
     group.clock.advance(0)
     assert len(group.held) == 2
     group.answer()
@@ -238,12 +240,12 @@ def test_a_watch_that_begins_while_others_get_an_answer_waits_for_its_own() -> N
     assert [watch.received for watch in begun] == [[(1, 1, "b"), (1, 2, "b")]]
 
 
-def test_very_many_ranges_are_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch_requests, "RANGES_CHARACTERS_MAX", 5)
+def test_very_many_ranges_are_not_sent() -> None:
     group = Group(1)
-    first, second = (Watching(group, key, f"{key}0", ShardPosition(1, 1)) for key in "ac")
+    zeros = "0" * (watch_requests.RANGES_CHARACTERS_MAX // 2)
+    first, second = (Watching(group, key, key + zeros, ShardPosition(1, 1)) for key in "ac")
     group.clock.advance(0)
-    assert ranges(group) == [(("a", "c0"),)]
+    assert ranges(group) == [(("a", "c" + zeros),)]
     group.change(1, "b")
     group.change(1, "c")
     group.answer()

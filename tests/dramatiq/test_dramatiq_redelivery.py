@@ -18,7 +18,7 @@ from twisted_kv.blocking import BadRequest, LeaseLost, OutcomeUnknown, Unavailab
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.coordination.job_queue import JobQueue
 from twisted_kv.common.constants import VALUE_BYTES_DEFAULT
-from twisted_kv.dramatiq import Broker, task_gate
+from twisted_kv.dramatiq import Broker
 from twisted_kv.dramatiq.stored_messages import StoredMessage
 from twisted_kv.dramatiq.task_gate import TaskGate
 
@@ -194,9 +194,8 @@ def test_only_the_last_delivery_runs_alone_and_is_finished_at_once(broker: Broke
     assert message.is_alone and jobs(broker) == []
 
 
-def test_a_task_that_runs_alone_waits_for_the_others_and_they_for_it(monkeypatch: Any) -> None:
-    monkeypatch.setattr(task_gate, "DRAIN_SECONDS", LIMIT_SECONDS)
-    gate, order, first = TaskGate(), [], object()
+def test_a_task_that_runs_alone_waits_for_the_others_and_they_for_it() -> None:
+    gate, order, first = TaskGate(drain_seconds=LIMIT_SECONDS), [], object()
 
     def run(name: str) -> None:
         gate.enter(name, alone=name == "alone")
@@ -217,10 +216,8 @@ def test_a_task_that_runs_alone_waits_for_the_others_and_they_for_it(monkeypatch
 
 
 @pytest.mark.parametrize("waiting", ["an earlier task", "the task that runs alone"])
-def test_a_task_can_wait_for_another_during_a_last_delivery(monkeypatch: Any, waiting: str) -> None:
-    monkeypatch.setattr(task_gate, "DRAIN_SECONDS", 0.01)
-    monkeypatch.setattr(task_gate, "ALONE_SECONDS", 0.01)
-    gate = TaskGate()
+def test_a_task_can_wait_for_another_during_a_last_delivery(waiting: str) -> None:
+    gate = TaskGate(drain_seconds=0.01, alone_seconds=0.01)
 
     def enter(name: str) -> threading.Thread:
         thread = threading.Thread(target=gate.enter, args=[name], kwargs={"alone": name == "alone"}, daemon=True)

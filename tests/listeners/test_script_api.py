@@ -16,6 +16,7 @@ from twisted_kv.listeners import script_api
 from twisted_kv.listeners.script_api import (
     PAGE_ITEMS,
     STRING_BYTES_MAX,
+    AnswerLimits,
     ScriptFunction,
     controller_functions,
     group_functions,
@@ -186,7 +187,7 @@ def test_a_watch_leaves_out_values_that_are_too_large() -> None:
     }
 
 
-def test_a_page_of_items_is_short_only_if_it_is_the_last_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_page_of_items_is_short_only_if_it_is_the_last_one() -> None:
     with SimulatedCluster(members=1, controllers=1, shards=1) as cluster:
         clerk, count = cluster.clerk(), PAGE_ITEMS + 5
         cluster.run(clerk.put_many({f"k/{number}": "" for number in range(count)}))
@@ -195,8 +196,7 @@ def test_a_page_of_items_is_short_only_if_it_is_the_last_one(monkeypatch: pytest
         assert lengths == [7, PAGE_ITEMS, count - 1, count, count]
         with pytest.raises(BadRequest, match="a limit must be a whole number"):
             cluster.run(items("k/", None, "7"))
-        monkeypatch.setattr(script_api, "PRESENT_MAX", 6)
-        monkeypatch.setattr(script_api, "ITEMS_MAX", 20)
+        items = group_functions(clerk, AnswerLimits(step_keys=6, items_max=20))["items"]
         sent = banana.encode(to_jelly(cluster.run(items("k/", None, 20))), {})
         assert unjelly(decode(sent)) == sorted([f"k/{number}", ""] for number in range(count))[:20]
         for limit in (21, None):
@@ -224,13 +224,13 @@ def test_a_page_of_items_beyond_one_answer_names_the_limit_to_use() -> None:
     assert LIMITS.unread_bytes_together - 2 * len(value) - 2**20 < limit * len(value) < LIMITS.unread_bytes_together
 
 
-def read_all(cluster: SimulatedCluster, keys: int, after: str) -> tuple[list[dict[str, Any]], str]:
+def read_all(cluster: SimulatedCluster, keys: int, after: str, **limits: int) -> tuple[list[dict[str, Any]], str]:
     """Store keys, and return the changes and the position of one call of ``watch``."""
 
     async def work() -> dict[str, Any]:
         clerk = cluster.clerk()
         await gatherResults([clerk.put(f"k/{number:04}", "v" * 50) for number in range(keys)])
-        found: dict[str, Any] = await group_functions(clerk)["watch"]("k/", after)
+        found: dict[str, Any] = await group_functions(clerk, AnswerLimits(**limits))["watch"]("k/", after)
         return found
 
     found = cluster.run(work())
@@ -294,20 +294,18 @@ def test_a_watch_answers_in_time_without_servers(has_position: bool) -> None:
         assert cluster.now - begun < script_api.WATCH_SECONDS + 1
 
 
-def test_a_watch_says_that_the_present_keys_are_too_many(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(script_api, "PRESENT_MAX", 20)
+def test_a_watch_says_that_the_present_keys_are_too_many() -> None:
     with SimulatedCluster(groups=1, controllers=1, shards=2) as cluster:
-        assert len(read_all(cluster, 19, "")[0]) == 20
+        assert len(read_all(cluster, 19, "", step_keys=20)[0]) == 20
         with pytest.raises(ValueTooLarge, match="read the keys with items"):
-            read_all(cluster, 20, "")
+            read_all(cluster, 20, "", step_keys=20)
 
 
-def test_a_watch_returns_fewer_changes_if_they_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(script_api, "ANSWER_BYTES_MAX", 300)
+def test_a_watch_returns_fewer_changes_if_they_are_large() -> None:
 
     async def work(cluster: SimulatedCluster) -> None:
         clerk = cluster.clerk()
-        watch = group_functions(clerk)["watch"]
+        watch = group_functions(clerk, AnswerLimits(bytes_max=300))["watch"]
         position = (await watch("{k}"))["position"]
         for number in range(7):
             await clerk.put(f"{{k}}{number}", "v" * 100)

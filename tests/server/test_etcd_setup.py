@@ -76,15 +76,15 @@ def test_users_are_changed_where_the_controllers_accept_it(tmp_path: Path, kind:
     assert (server.admin_of is None) == (kind == "group" and security is not None)
 
 
-def test_a_clerk_whose_user_waits_for_changes_stays_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_clerk_whose_user_waits_for_changes_stays_open(tmp_path: Path) -> None:
     """Otherwise the watches of a user would end, and his places in queues for locks, because of other users."""
-    monkeypatch.setattr(client_cache, "CALLERS_MAX", 1)
     server = FakeServer([])
     setup = connected(tmp_path, server)
     bob = server.clerk_of("user:bob")
     bob.watch_requests.wait({0: ShardPosition(0, 7)}, ("k", None), lambda answer: False)
     eve = server.clerk_of("user:eve")
-    server.clerk_of("user:ann")
+    for number in range(client_cache.CALLERS_MAX - 1):
+        server.clerk_of(f"user:{number}")
     assert eve.is_closed and not bob.is_closed
     setup.close()
 

@@ -15,6 +15,7 @@ from twisted.internet.task import Clock
 from twisted.logger import formatEvent, globalLogPublisher
 
 from tests.support.certificates import Certificates, Chain
+from tests.support.ticking_time import ticking_time
 from twisted_kv import Clerk, Credentials
 from twisted_kv.errors import BadRequest, NotAuthorized, Unavailable
 from twisted_kv.operations.admin.credentials_files import make_file
@@ -150,7 +151,7 @@ def test_files_are_read_again_when_they_have_changed(
     certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Hazard S8: certificates are renewed without a restart, and half-written files are ignored."""
-    monkeypatch.setattr(credentials, "CHECK_SECONDS", 0.0)
+    monkeypatch.setattr(credentials, "time", ticking_time(credentials.CHECK_SECONDS))
     given = certificates.of("client/web")
     security = load_security(given)
     assert security is not None and given.certificate is not None and given.key is not None
@@ -167,9 +168,10 @@ def test_unusable_new_files_are_logged_once_and_again_after_a_while(
     certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a failed renewal would be noticed only when the old certificate expires."""
-    monkeypatch.setattr(credentials, "CHECK_SECONDS", 0.0)
     clock = Clock()
-    monkeypatch.setattr(credentials.time, "monotonic", clock.seconds)
+    monkeypatch.setattr(
+        credentials.time, "monotonic", lambda: clock.advance(credentials.CHECK_SECONDS) or clock.seconds()
+    )
     events: list[dict[str, Any]] = []
     given = certificates.of("client/web")
     security = load_security(given)
@@ -227,10 +229,10 @@ def test_files_are_not_checked_for_every_connection(
     certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given = certificates.of("client/web")
+    monkeypatch.setattr(credentials, "time", ticking_time(credentials.CHECK_SECONDS / 100))
     security = load_security(given)
     checks: list[object] = []
     monkeypatch.setattr(credentials, "_stamp", checks.append)
-    monkeypatch.setattr(credentials, "CHECK_SECONDS", 1e9)
     assert security is not None
     for _ in range(10):
         security.identity()

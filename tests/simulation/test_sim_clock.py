@@ -8,7 +8,6 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.task import Clock, deferLater
 from zope.interface.verify import verifyObject
 
-from twisted_kv.simulation.world import clock as clock_module
 from twisted_kv.simulation.world.clock import HostClock, Runaway, VirtualClock
 
 
@@ -96,8 +95,8 @@ def test_calls_of_a_stopped_host_never_run():
     assert ran == []
 
 
-def test_an_endless_chain_of_immediate_calls_is_detected(monkeypatch):
-    monkeypatch.setattr(clock_module, "CALLS_PER_INSTANT_MAX", 50)
+@pytest.mark.slow
+def test_an_endless_chain_of_immediate_calls_is_detected():
     clock = VirtualClock()
 
     def again():

@@ -63,13 +63,16 @@ def test_rare_events_are_counted() -> None:
     assert len(tally.rare) >= 15 and set(tally.rare) <= set(RARE_EVENTS)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_with_too_little_load_is_void(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(core_run, "COMMANDS_MIN", 1 << 30)
+    monkeypatch.setattr(core_run.CoreRun, "execute", lambda run: None)
     report = run_cores(1, SHORT)
     assert report.verdict == VOID and "answered" in report.void
-    monkeypatch.setattr(core_run, "COMMANDS_MIN", 0)
-    monkeypatch.setattr(core_run, "ELECTIONS_MIN", 1 << 30)
+
+    def answer_without_elections(run: core_run.CoreRun) -> None:
+        run.cluster.cluster_checker.done = core_run.COMMANDS_MIN
+
+    monkeypatch.setattr(core_run.CoreRun, "execute", answer_without_elections)
     assert "elections" in run_cores(1, SHORT).void
 
 

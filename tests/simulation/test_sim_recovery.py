@@ -56,13 +56,12 @@ def test_each_configuration_gets_time_for_the_histories_that_it_can_move(env: Re
     clerk = env.cluster.clerk("watcher")
     clerk.watch("k")
     env.world.run_for(1.0)
-    for value in "abc":
-        clerk.put("k", value * 100_000)
+    for value in "abc":  # three new values, and two previous ones
+        clerk.put("k", value * (recovery.HISTORY_BYTES_PER_SECOND // 2))
     env.world.run_for(1.0)
-    monkeypatch.setattr(recovery, "HISTORY_BYTES_PER_SECOND", 100_000)  # three new values, and two previous ones
     monkeypatch.setattr(env.cluster, "configurations_left", lambda _: 2)
     monkeypatch.setattr(env.cluster, "unfinished_work", lambda _: "a move")
-    with pytest.raises(RecoveryTimeout, match=f" {20 + 2 * (1 + 5)}.0 s later: a move"):
+    with pytest.raises(RecoveryTimeout, match=f" {20 + 2 * (1 + 2)}.0 s later: a move"):
         env.recovery.check_equal(env.cluster.groups)
 
 
@@ -84,8 +83,7 @@ def test_wiped_members_are_no_part_of_a_majority(tmp_path):
 
 
 @pytest.mark.slow
-def test_without_a_majority_there_is_no_recovery(env: RecoverySetup, monkeypatch):
-    monkeypatch.setattr(recovery, "RECOVERY_SECONDS", 2.0)
+def test_without_a_majority_there_is_no_recovery(env: RecoverySetup):
     for name in env.cluster.groups[100][:2]:
         env.cluster.kill(name)
     with pytest.raises(RecoveryTimeout) as stuck:

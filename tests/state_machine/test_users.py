@@ -236,11 +236,13 @@ def test_impossible_changes_are_refused() -> None:
     assert isinstance(cluster.administer(SetUser(User("a b"))), ErrorOutcome)
 
 
-def test_the_number_of_users_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(user_changes, "USERS_MAX", 2)
+@pytest.mark.slow
+def test_the_number_of_users_is_limited() -> None:
     cluster = Cluster()
     cluster.administer(SetUser(BOB))
     cluster.administer(SetUser(ROOT))
+    for number in range(user_changes.USERS_MAX - 2):
+        assert isinstance(cluster.administer(SetUser(User(f"user{number}"))), Configured)
     assert isinstance(cluster.administer(SetUser(User("eve"))), ErrorOutcome)
     assert isinstance(cluster.administer(SetUser(User("bob"))), Configured), "known users can still be changed"
 

@@ -141,11 +141,8 @@ def test_an_end_of_the_event_loop_is_raised_at_the_end(monkeypatch: pytest.Monke
 
 def test_a_small_directory_in_memory_is_not_used(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.undo()
-    monkeypatch.setattr(real_store, "MEMORY", str(tmp_path))
-    monkeypatch.setattr(real_store, "MEMORY_BYTES_MIN", 1)
-    assert real_store.memory_directory() == str(tmp_path)
-    monkeypatch.setattr(real_store, "MEMORY_BYTES_MIN", 1 << 80)
-    assert real_store.memory_directory() is None
+    assert real_store.memory_directory(str(tmp_path), 1) == str(tmp_path)
+    assert real_store.memory_directory(str(tmp_path), 1 << 80) is None
 
 
 @pytest.mark.slow

@@ -40,10 +40,7 @@ async def connection() -> AsyncIterator[tuple[Any, socket.socket]]:
         await port.stopListening()
         transport = protocol.transport
         timers = {*reactor.getDelayedCalls()}
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(tcp_options, "PROBES", 1)
-            patch.setattr(tcp_options, "PROBE_SECONDS", 1)
-            tcp_options.set_tcp_options(transport, SECONDS)
+        tcp_options.set_tcp_options(transport, SECONDS, probes=1, probe_seconds=1)
         try:
             yield transport, client
         finally:

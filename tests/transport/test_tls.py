@@ -13,6 +13,7 @@ from twisted.internet.threads import deferToThread
 from twisted.spread import banana
 
 from tests.support.certificates import Certificates, Chain
+from tests.support.ticking_time import ticking_time
 from tests.transport.pb_testing import reactor_test, until
 from tests.transport.tls_server import TLSServer
 from twisted_kv.interfaces import LostAnswer, NotSent
@@ -164,7 +165,7 @@ async def test_old_tls_versions_are_refused(certificates: Certificates, version:
 async def test_a_renewed_certificate_is_used_for_new_connections(
     certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(credentials, "CHECK_SECONDS", 0.0)
+    monkeypatch.setattr(credentials, "time", ticking_time(credentials.CHECK_SECONDS))
     current, renewed = certificates.of("client/bob"), certificates.of("client/bob-renewed")
     async with TLSServer(certificates.of("node/1")) as server:
         network = PBNetwork(server.served.reactor, security=load_security(current))

@@ -9,7 +9,6 @@ import pytest
 
 from twisted_kv import Enqueue
 from twisted_kv.testing import SimulatedCluster
-from twisted_kv.web import queue_counts
 from twisted_kv.web.queue_counts import QueueCounts
 
 
@@ -42,19 +41,17 @@ def test_only_the_leader_reports_a_queue(cluster: SimulatedCluster) -> None:
 
 
 @pytest.mark.slow
-def test_partitions_count_as_one_queue(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_counts, "QUEUES_MAX", 1)
-    counts, queue = QueueCounts(members(cluster)[0]), cluster.clerk().queue("q", partitions=8)
+def test_partitions_count_as_one_queue(cluster: SimulatedCluster) -> None:
+    counts, queue = QueueCounts(members(cluster)[0], queues_max=1), cluster.clerk().queue("q", partitions=8)
     for _ in range(8):
         cluster.run(queue.put("job"))
     assert {name: each.waiting for name, each in counts.read().items()} == {"q": 8} and not counts.has_more
 
 
-def test_long_counting_goes_on_in_the_background(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_counts, "QUEUES_MAX", 3)
+def test_long_counting_goes_on_in_the_background(cluster: SimulatedCluster) -> None:
     for name in "abcd":
         cluster.run(cluster.clerk().transact(then=[Enqueue(name, "job")] * 900))
-    counts = QueueCounts(members(cluster)[0])
+    counts = QueueCounts(members(cluster)[0], queues_max=3)
     assert counts.read() == {}
     cluster.pass_time(1)
     assert [each.waiting for each in counts.read().values()] == [900] * 3 and counts.has_more

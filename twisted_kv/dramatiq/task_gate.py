@@ -16,7 +16,9 @@ class TaskGate:
     A running task may take hours, or wait for the result of a task that has yet to start.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, drain_seconds: float = DRAIN_SECONDS, alone_seconds: float = ALONE_SECONDS) -> None:
+        self._drain_seconds = drain_seconds
+        self._alone_seconds = alone_seconds
         self._changed = threading.Condition(threading.Lock())
         self._running: set[int] = set()
         self._exclusive: int | None = None
@@ -39,7 +41,7 @@ class TaskGate:
                 self._changed.wait_for(lambda: self._exclusive is None)
                 self._exclusive = id(task)
                 self._drain()
-                self._closed_until = time.monotonic() + ALONE_SECONDS
+                self._closed_until = time.monotonic() + self._alone_seconds
             else:
                 while self._exclusive is not None and (seconds := self._closed_until - time.monotonic()) > 0:
                     self._changed.wait(seconds)
@@ -56,7 +58,7 @@ class TaskGate:
 
     def _drain(self) -> None:
         """Wait until no task is running. If one takes too long, let new tasks start until it has ended, then retry."""
-        seconds = DRAIN_SECONDS
+        seconds = self._drain_seconds
         while True:
             self._closed_until = time.monotonic() + seconds
             if self._changed.wait_for(lambda: not self._running, seconds):

@@ -6,7 +6,7 @@ arguments. See docs/other-clients/perspective-broker.md.
 
 from collections.abc import AsyncIterable, Callable
 from inspect import Signature, signature
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
@@ -31,13 +31,7 @@ STRING_BYTES_MAX: Final = 640 * KIB
 """The longest string that Banana transmits."""
 PAGE_ITEMS: Final = 1000
 """The default limit of ``items``, and the number of changes in an answer of ``watch``."""
-ANSWER_BYTES_MAX: Final = LIMITS.unread_bytes_together - 1 * MIB
-"""Limit for the keys and values of one answer. Beyond LIMITS, the connection would be closed."""
 WATCH_SECONDS: Final = 25.0
-PRESENT_MAX: Final = 10_000
-"""The maximum number of keys that are encoded in one step, and therefore in one answer of ``watch``."""
-ITEMS_MAX: Final = STRING_BYTES_MAX - 1
-"""Banana has the same limit for a list, whose first item is its type."""
 ITEM_BYTES: Final = 40
 """The maximum size of an encoded item, not counting its key and value."""
 SETTLING_SECONDS: Final = 0.1
@@ -48,7 +42,24 @@ ScriptFunction = Callable[..., Any]
 """A remote function with the documented signature. It returns a plain value, or a Deferred for one."""
 
 
-def group_functions(clerk: Clerk) -> dict[str, ScriptFunction]:
+class AnswerLimits(NamedTuple):
+    """The limits of one answer.
+
+    Attributes:
+        bytes_max: the size of its keys and values. Beyond LIMITS, the connection would be closed.
+        step_keys: the number of keys that are encoded in one step, and therefore in one answer of ``watch``.
+        items_max: the number of its keys. Banana has the same limit for a list, whose first item is its type.
+    """
+
+    bytes_max: int = LIMITS.unread_bytes_together - 1 * MIB
+    step_keys: int = 10_000
+    items_max: int = STRING_BYTES_MAX - 1
+
+
+ANSWER_LIMITS: Final = AnswerLimits()
+
+
+def group_functions(clerk: Clerk, limits: AnswerLimits = ANSWER_LIMITS) -> dict[str, ScriptFunction]:
     """Return the functions of a group server, except ``status``."""
 
     def get(key: str) -> Deferred[Any]:
@@ -73,10 +84,10 @@ def group_functions(clerk: Clerk) -> dict[str, ScriptFunction]:
         return clerk.transact(when, then, otherwise).addCallback(checked)
 
     def items(prefix: str = "", start: str | None = None, limit: int | None = PAGE_ITEMS) -> Deferred[Any]:
-        return ensureDeferred(_read_items(clerk.items(prefix, start=start, limit=limit)))
+        return ensureDeferred(_read_items(clerk.items(prefix, start=start, limit=limit), limits))
 
     def watch(prefix: str = "", after: str | None = None) -> Deferred[dict[str, Any]]:
-        return ensureDeferred(_read_changes(clerk, prefix, after))
+        return ensureDeferred(_read_changes(clerk, prefix, after, limits))
 
     functions = {name: _operation(clerk, name) for name in OPERATION_NAMES.values()}
     return functions | {function.__name__: function for function in (get, put, entry, transact, items, watch)}
@@ -120,16 +131,16 @@ def controller_functions(clerk: ControllerClerk) -> dict[str, ScriptFunction]:
     return {name.__name__: name for name in (join, leave, move, readdress, query)}
 
 
-async def _read_items(found: AsyncIterable[tuple[str, Value]]) -> list[list[Any]] | EncodedList:
+async def _read_items(found: AsyncIterable[tuple[str, Value]], limits: AnswerLimits) -> list[list[Any]] | EncodedList:
     items: list[list[Any]] = []
     earlier, size = EncodedList(), 0
     async for key, value in found:
         size, count = size + _size(key) + _size(value) + ITEM_BYTES, earlier.count + len(items)
-        if size > ANSWER_BYTES_MAX or count == ITEMS_MAX:
+        if size > limits.bytes_max or count == limits.items_max:
             # A shorter page would look like the last one.
-            limit = f"{ANSWER_BYTES_MAX} bytes" if size > ANSWER_BYTES_MAX else f"{ITEMS_MAX} keys"
+            limit = f"{limits.bytes_max} bytes" if size > limits.bytes_max else f"{limits.items_max} keys"
             raise ValueTooLarge(f"these items have more than {limit}, the limit for one answer: use limit={count}")
-        if len(items) == PRESENT_MAX:
+        if len(items) == limits.step_keys:
             earlier.extend([*map(to_jelly, items)])
             items.clear()
         items.append([key, value])
@@ -139,19 +150,19 @@ async def _read_items(found: AsyncIterable[tuple[str, Value]]) -> list[list[Any]
     return earlier
 
 
-async def _read_changes(clerk: Clerk, prefix: str, after: str | None) -> dict[str, Any]:
+async def _read_changes(clerk: Clerk, prefix: str, after: str | None, limits: AnswerLimits) -> dict[str, Any]:
     """Return the next changes. Without ``after``, return only the current position."""
     watch = clerk.watch(prefix, after=after)
     try:
         if not after:
             await watch.wait_until_started(WATCH_SECONDS)
-        changes = [] if after is None else await _next_changes(watch)
+        changes = [] if after is None else await _next_changes(watch, limits)
         return {"changes": changes, "position": watch.position}
     finally:
         watch.close()
 
 
-async def _next_changes(watch: KeyWatch) -> list[dict[str, Any]]:
+async def _next_changes(watch: KeyWatch, limits: AnswerLimits) -> list[dict[str, Any]]:
     """Return the next changes of a watch, continuing until the watch has a position from which it can be resumed.
 
     A watch has no position while it reads the existing keys, so the next call would restart from the first key.
@@ -167,7 +178,7 @@ async def _next_changes(watch: KeyWatch) -> list[dict[str, Any]]:
         for number, change in enumerate(page):
             plain = plain_change(change)
             size += sum(_size(plain[name]) for name in ("key", "value", "previous") if plain.get(name) is not None)
-            if size > ANSWER_BYTES_MAX or len(changes) == PRESENT_MAX:
+            if size > limits.bytes_max or len(changes) == limits.step_keys:
                 watch.give_back(reversed(page[number:]))
                 if watch.position:
                     return changes

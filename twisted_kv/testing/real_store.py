@@ -181,7 +181,7 @@ def _on_loopback(port: int) -> str:
     return f"tcp:{port}:interface=127.0.0.1"
 
 
-def memory_directory() -> str | None:
+def memory_directory(path: str = MEMORY, bytes_min: int = MEMORY_BYTES_MIN) -> str | None:
     """Return an in-memory directory, where syncs are fast, or None if there is none with enough space."""
-    is_usable = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free >= MEMORY_BYTES_MIN
-    return MEMORY if is_usable else None
+    is_usable = os.access(path, os.W_OK) and shutil.disk_usage(path).free >= bytes_min
+    return path if is_usable else None

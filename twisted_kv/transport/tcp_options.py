@@ -17,7 +17,9 @@ PROBES: Final = 3
 PROBE_SECONDS: Final = 30
 
 
-def set_tcp_options(transport: Any, vanished_seconds: int = VANISHED_SECONDS) -> None:
+def set_tcp_options(
+    transport: Any, vanished_seconds: int = VANISHED_SECONDS, probes: int = PROBES, probe_seconds: int = PROBE_SECONDS
+) -> None:
     """Send small messages immediately, and close a connection whose peer has not responded for ``vanished_seconds``.
 
     Keepalive covers only idle connections. On Linux, ``PeerCheck`` covers those with outstanding data.
@@ -26,9 +28,9 @@ def set_tcp_options(transport: Any, vanished_seconds: int = VANISHED_SECONDS) ->
     """
     while isinstance(transport, ProtocolWrapper):
         transport = transport.transport
-    idle = vanished_seconds - PROBES * PROBE_SECONDS
+    idle = vanished_seconds - probes * probe_seconds
     # TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS.
-    options = {"TCP_KEEPIDLE": idle, "TCP_KEEPALIVE": idle, "TCP_KEEPINTVL": PROBE_SECONDS, "TCP_KEEPCNT": PROBES}
+    options = {"TCP_KEEPIDLE": idle, "TCP_KEEPALIVE": idle, "TCP_KEEPINTVL": probe_seconds, "TCP_KEEPCNT": probes}
     is_socket = ITCPTransport.providedBy(transport)
     with suppress(OSError):  # a Unix socket, or a connection that the peer has already reset
         for switch in ("setTcpNoDelay", "setTcpKeepAlive"):
@@ -37,4 +39,4 @@ def set_tcp_options(transport: Any, vanished_seconds: int = VANISHED_SECONDS) ->
             if is_socket and hasattr(socket, name):
                 transport.getHandle().setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         if isinstance(transport, tcp.Connection) and sys.platform == "linux":
-            PeerCheck(transport, vanished_seconds, PROBE_SECONDS)
+            PeerCheck(transport, vanished_seconds, probe_seconds)

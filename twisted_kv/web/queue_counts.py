@@ -33,7 +33,8 @@ class QueueCounts:
         has_more: whether the last result leaves out some queues.
     """
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: Member, queues_max: int = QUEUES_MAX) -> None:
+        self._queues_max = queues_max
         self.has_more = False
         self._member = member
         self._found: dict[str, list[tuple[dict[str, int], str]]] = {}
@@ -66,7 +67,7 @@ class QueueCounts:
         shards = len(machine.configuration.shards)
         for shard in sorted(copies):
             keys, start = copies[shard].contents.keys, "queue/{"
-            while keys.may_have_queues and len(found) <= QUEUES_MAX:
+            while keys.may_have_queues and len(found) <= self._queues_max:
                 if (key := next((yield from _sorted_keys(keys)).range(start, "queue/|"), None)) is None:
                     break
                 name, start = queue_of(key)
@@ -82,7 +83,7 @@ class QueueCounts:
                             parts.append((counted, next(order.range(*range_by_time(prefix)), "")))
                         yield 3 * STEP_WORK
                 yield STEP_WORK
-        self._found, self.has_more = dict([*found.items()][:QUEUES_MAX]), len(found) > QUEUES_MAX
+        self._found, self.has_more = dict([*found.items()][: self._queues_max]), len(found) > self._queues_max
 
 
 def _sorted_keys(keys: KeyTable) -> Work[KeyOrder]:

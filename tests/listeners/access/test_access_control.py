@@ -9,7 +9,6 @@ from twisted.logger import capturedLogs
 
 from tests.support.fake_access import fake_access
 from twisted_kv.errors import NotAuthorized
-from twisted_kv.listeners.access import control
 from twisted_kv.listeners.access.control import SECRET_CHARACTERS_MAX, Login
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.transport import scram
@@ -49,10 +48,7 @@ class Logins:
     ],
     ids=lambda value: ascii(value)[:16],
 )
-def test_every_possible_name_costs_the_same(
-    monkeypatch: pytest.MonkeyPatch, name: str, secret: str, hash_count: int
-) -> None:
-    monkeypatch.setattr(control, "UNKNOWN_USER_COST", 2)
+def test_every_possible_name_costs_the_same(name: str, secret: str, hash_count: int) -> None:
     logins = Logins()
     assert (logins.at_once((name, secret)), logins.hash_count) == ([NotAuthorized], hash_count)
 

@@ -1,9 +1,7 @@
 """One Clerk per caller, up to a limit."""
 
-import pytest
 from twisted.internet.defer import Deferred, succeed
 
-from twisted_kv.listeners.access import client_cache
 from twisted_kv.listeners.access.client_cache import CALLERS_KEPT, IDLE_SECONDS, ClientCache, FunctionCache
 
 
@@ -17,12 +15,12 @@ class Clerk:
         return succeed(None)
 
 
-def make_cache(closed: list[str], callers: list[str]) -> FunctionCache:
+def make_cache(closed: list[str], callers: list[str], **options: int) -> FunctionCache:
     def make(caller: str) -> Clerk:
         callers.append(caller)
         return Clerk(caller, closed)
 
-    return FunctionCache(make, lambda clerk: {"who": lambda: clerk.caller})
+    return FunctionCache(make, lambda clerk: {"who": lambda: clerk.caller}, **options)
 
 
 def test_each_caller_has_one_clerk() -> None:
@@ -36,11 +34,10 @@ def test_each_caller_has_one_clerk() -> None:
     assert closed == ["", "user:bob"]
 
 
-def test_the_least_recently_used_clerk_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_cache, "CALLERS_MAX", 2)
+def test_the_least_recently_used_clerk_is_closed() -> None:
     closed: list[str] = []
     names: list[str] = []
-    cache = make_cache(closed, names)
+    cache = make_cache(closed, names, callers_max=2)
     for caller in ("a", "b", "a", "c"):
         cache.names(caller)
     assert closed == ["b"]
@@ -61,12 +58,13 @@ def test_users_who_take_turns_keep_their_clerks_until_they_are_idle() -> None:
     assert closed == callers[:-CALLERS_KEPT]
 
 
-def test_a_clerk_with_pending_calls_stays_open(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_clerk_with_pending_calls_stays_open() -> None:
     """A call may wait for long, such as a watch. Its Clerk is closed afterwards."""
-    monkeypatch.setattr(client_cache, "CALLERS_MAX", 2)
     closed: list[str] = []
     answers: dict[str, Deferred[str]] = {caller: Deferred() for caller in "abcd"}
-    cache = FunctionCache(lambda caller: Clerk(caller, closed), lambda clerk: {"watch": lambda: answers[clerk.caller]})
+    cache = FunctionCache(
+        lambda caller: Clerk(caller, closed), lambda clerk: {"watch": lambda: answers[clerk.caller]}, 2
+    )
     calls = [cache.names(caller)["watch"]() for caller in "abcd"]
     assert closed == []
     answers["b"].callback("changed")

@@ -163,10 +163,9 @@ def test_the_requests_in_a_stream_wait_at_the_limit_of_their_user(closed: EtcdTe
     assert len(call.take()) == 1 and call.status is None
 
 
-def test_the_number_of_remembered_tokens_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(etcd_tokens, "TOKENS_MAX", 2)
+def test_the_number_of_remembered_tokens_is_limited() -> None:
     clock = Clock()
-    tokens = EtcdTokens(fake_access(clock, lambda: Users(1, (ANN,))), clock.seconds)
+    tokens = EtcdTokens(fake_access(clock, lambda: Users(1, (ANN,))), clock.seconds, tokens_max=2)
     made: list[str] = []
     for _ in range(3):
         clock.advance(1)
@@ -175,10 +174,9 @@ def test_the_number_of_remembered_tokens_is_limited(monkeypatch: pytest.MonkeyPa
     assert [token for token in made if tokens._last_uses.get("ann", token)] == made[1:]
 
 
-def test_the_logins_of_one_user_do_not_expire_the_token_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(etcd_tokens, "TOKENS_MAX", 3)
+def test_the_logins_of_one_user_do_not_expire_the_token_of_another() -> None:
     clock, users = Clock(), Users(1, (ANN, msgspec.structs.replace(ANN, name="bob")))
-    tokens, made = EtcdTokens(fake_access(clock, lambda: users), clock.seconds), []
+    tokens, made = EtcdTokens(fake_access(clock, lambda: users), clock.seconds, tokens_max=3), []
     ensureDeferred(tokens.log_in("here", "bob", "right")).addCallback(made.append)
     clock.advance(etcd_tokens.TOKEN_SECONDS - 1)
     tokens.find(made[0], StringTransport())

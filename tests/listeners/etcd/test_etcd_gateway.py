@@ -1,10 +1,13 @@
 """The calls as clients of etcd make them; the expected answers were recorded from etcd 3.5.1."""
 
+import json
+import zlib
 from typing import Any
 
 import pytest
 
 from tests.listeners.etcd.etcd_server import Connection, EtcdTestServer, b64
+from twisted_kv.listeners.etcd.gateway import HASHED_KEYS
 
 ALL = {"key": "AA==", "range_end": "AA=="}
 BOSS = {"key": "Ym9zcw=="}
@@ -175,13 +178,17 @@ def test_native_clients_read_the_same_values(server: EtcdTestServer) -> None:
     assert [value.result for value in values] == ["Zoë", b"\xff"]  # type: ignore[attr-defined]
 
 
-def test_the_hash_is_that_of_all_keys_at_a_revision(server: EtcdTestServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_hash_is_that_of_all_keys_at_a_revision(server: EtcdTestServer) -> None:
     hashes = []
     for key, value in (("a", "1"), ("b", "1"), ("a", "2")):
         server.put(key, value)
         hashes.append(server.ask("/v3/maintenance/hash")["hash"])
     assert len({*hashes}) == 3 and type(hashes[0]) is int
-    monkeypatch.setattr("twisted_kv.listeners.etcd.gateway.HASHED_KEYS", 1)
+    for number in range(2 * HASHED_KEYS):
+        server.put(f"c{number}")
+    stored = server.ask("/v3/kv/range", key=b64("a"), range_end=b64("d"))["kvs"]
+    encoded = "".join([json.dumps(each, separators=(",", ":")) for each in stored]).encode()
+    assert server.ask("/v3/maintenance/hash")["hash"] == zlib.crc32(encoded)
     assert [server.ask("/v3/maintenance/hashkv", revision=revision)["hash"] for revision in (2, 3, 4)] == hashes
 
 

@@ -1,5 +1,3 @@
-import pytest
-
 from twisted_kv.errors import KeyTooLong, OutcomeUnknown, Overloaded, Unavailable
 from twisted_kv.listeners.redis import replies
 from twisted_kv.listeners.redis.replies import NO_ARRAY, RedisError, encode, translated
@@ -16,9 +14,9 @@ def test_an_error_is_one_line() -> None:
     assert encode(RedisError("ERR 'a\r\n+OK'"), 2) == b"-ERR 'a  +OK'\r\n"
 
 
-def test_a_reply_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replies, "REPLY_BYTES_MAX", 5)
-    assert encode([b"abc"] * 2, 2) == b"-ERR the reply has more than 5 bytes\r\n"
+def test_a_reply_is_limited() -> None:
+    limit = replies.REPLY_BYTES_MAX
+    assert encode([bytes(limit // 2)] * 2, 2) == b"-ERR the reply has more than %d bytes\r\n" % limit
 
 
 def test_only_definite_errors_become_replies() -> None:

@@ -73,8 +73,9 @@ def test_a_failed_upload_is_no_backup(s3: FakeS3, fault: str) -> None:
     assert fault.startswith("manifest") or not (s3.objects or s3.uploads)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silent_from", ["list", "put"])
-def test_an_upload_can_be_interrupted_while_the_storage_is_silent(s3: FakeS3, monkeypatch, silent_from: str) -> None:
+def test_an_upload_can_be_interrupted_while_the_storage_is_silent(s3: FakeS3, silent_from: str) -> None:
     is_silent, ended = threading.Event(), threading.Event()
 
     def answer(kind, key, execute):
@@ -86,7 +87,6 @@ def test_an_upload_can_be_interrupted_while_the_storage_is_silent(s3: FakeS3, mo
         return execute()
 
     s3.answer = answer
-    monkeypatch.setattr(backup_targets, "CLEANUP_SECONDS", 0.01)
     before = signal.signal(signal.SIGINT, lambda *_: None)
     try:
         with pytest.raises(CancelledError), s3.folder.writing(call_interruptibly) as directory:

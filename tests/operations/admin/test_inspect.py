@@ -16,6 +16,7 @@ from click.testing import CliRunner
 
 from tests.support import example_directories
 from tests.support.row_helpers import write_rows
+from tests.support.ticking_time import ticking_time
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.commands.replicas import write_report
 from twisted_kv.consensus.types import Entry, HardState, Ready
@@ -215,10 +216,10 @@ def test_a_running_replica_is_read_for_a_limited_time(tmp_path: Path, monkeypatc
     checkpoint = directory.data.checkpoint()
     write_rows(checkpoint, [Row(5, 1, "key", f"k{number}", "2 2 1\nv") for number in range(5000)])
     checkpoint.commit(2, 3)
-    monkeypatch.setattr(inspect, "READ_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(inspect, "time", ticking_time(2 * inspect.READ_SECONDS_MAX))
     try:
         report = inspect_replica(tmp_path)
-        assert any("was not read to the end within 0 s" in problem for problem in report["problems"])
+        assert any("was not read to the end within 10 s" in problem for problem in report["problems"])
         with pytest.raises(CommandRefused, match="was not read to the end"):
             list(read_table(tmp_path, "keys"))
     finally:

@@ -112,11 +112,10 @@ async def test_stop_ends_the_process(monkeypatch: pytest.MonkeyPatch, tmp_path: 
 @pytest.mark.process
 @pytest_twisted.ensureDeferred
 async def test_a_child_that_ignores_sigterm_is_killed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(cluster, "STOP_SECONDS", 0.2)
     program = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf', flush=True); signal.pause()"
     made, child = sleeper(monkeypatch, tmp_path, program)
     await wait_for_output(tmp_path, "deaf")
-    await within_seconds(made.stop())
+    await within_seconds(made.stop(0.2))
     assert not child.running
 
 

@@ -25,8 +25,7 @@ def pipe():
         yield reading, writing
 
 
-def test_lines_are_buffered_then_dropped_and_counted(pipe, monkeypatch):
-    monkeypatch.setattr(log_stream, "BUFFER_BYTES_MAX", 100_000)
+def test_lines_are_buffered_then_dropped_and_counted(pipe):
     (reading, writing), reactor = pipe, Reactor()
     stream, lines = LogStream(writing, reactor), [f"{number:999}\n" for number in range(2000)]
     for line in lines:
@@ -37,7 +36,7 @@ def test_lines_are_buffered_then_dropped_and_counted(pipe, monkeypatch):
             reactor.advance(RETRY_SECONDS)
             received += reading.read() or b""
     kept = received.decode().splitlines(keepends=True)
-    assert kept == lines[: len(kept)] and len(kept) > 100
+    assert kept == lines[: len(kept)] and len(kept) > log_stream.BUFFER_BYTES_MAX // 1000
     assert [(event["event"], event["count"]) for event in events] == [("log_dropped", len(lines) - len(kept))]
     stream.write("again\n")
     assert reading.read() == b"again\n"

@@ -42,7 +42,9 @@ class ClientCache[Client: IClosable]:
         make: Callable[[str], Client],
         is_busy: Callable[[Client], bool] = lambda client: False,
         now: Callable[[], float] = time.monotonic,
+        callers_max: int = CALLERS_MAX,
     ) -> None:
+        self._callers_max = callers_max
         self._now = now
         self._used_at: dict[str, float] = {}
         self._make = make
@@ -63,13 +65,13 @@ class ClientCache[Client: IClosable]:
 
         The most recently requested client is never closed, because its call is about to start.
         """
-        count, kept = len(self._clients), min(CALLERS_KEPT, CALLERS_MAX)
+        count, kept = len(self._clients), min(CALLERS_KEPT, self._callers_max)
         if count <= kept:
             return
         idle_since, closing = self._now() - IDLE_SECONDS, list[str]()
         for caller, client in islice(self._clients.items(), count - 1):
             left = count - len(closing)
-            if left <= kept or (left <= CALLERS_MAX and self._used_at[caller] > idle_since):
+            if left <= kept or (left <= self._callers_max and self._used_at[caller] > idle_since):
                 break
             if not self._is_busy(client):
                 closing.append(caller)
@@ -93,13 +95,15 @@ class FunctionCache:
     """
 
     def __init__[Client: IClosable](
-        self, make: Callable[[str], Client], functions_of: Callable[[Client], Functions]
+        self, make: Callable[[str], Client], functions_of: Callable[[Client], Functions], callers_max: int = CALLERS_MAX
     ) -> None:
         def make_counted(caller: str) -> _CountedClient:
             client = make(caller)
             return _CountedClient(client, functions_of(client), self._cache.close_excess)
 
-        self._cache: ClientCache[_CountedClient] = ClientCache(make_counted, lambda client: client.pending > 0)
+        self._cache: ClientCache[_CountedClient] = ClientCache(
+            make_counted, lambda client: client.pending > 0, callers_max=callers_max
+        )
 
     def names(self, caller: str) -> Functions:
         """Return the functions that act for this caller, by name."""

@@ -37,10 +37,12 @@ _TOKEN: Final = re.compile(rf"(([0-9]{{1,12}})\.({NAME_PATTERN.pattern}))\.([A-Z
 class EtcdTokens:
     """Creates and checks tokens. ``wall_time`` returns the Unix time."""
 
-    def __init__(self, access: AccessControl, wall_time: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, access: AccessControl, wall_time: Callable[[], float] = time.time, tokens_max: int = TOKENS_MAX
+    ) -> None:
         self.access = access
         self._wall_time = wall_time
-        self._last_uses = UserCache[float](TOKENS_MAX)
+        self._last_uses = UserCache[float](tokens_max)
         # These do not count as new guesses: tokens already counted as wrong, and each connection's last valid token.
         self._counted: OrderedDict[str, None] = OrderedDict()
         self._proven: WeakKeyDictionary[object, str] = WeakKeyDictionary()

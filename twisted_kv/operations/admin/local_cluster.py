@@ -99,8 +99,8 @@ class LocalCluster:
             child.running, self._started[child] = True, None
             self._reactor.spawnProcess(child, command[0], command, env=dict(os.environ), childFDs=fds)
 
-    async def stop(self) -> None:
-        """Stop all servers with SIGTERM, and with SIGKILL after STOP_SECONDS."""
+    async def stop(self, seconds: float = STOP_SECONDS) -> None:
+        """Stop all servers with SIGTERM, and with SIGKILL after ``seconds``."""
         children = [*self._started]
         for child in children:
             child.kill(signal.SIGTERM)
@@ -109,7 +109,7 @@ class LocalCluster:
             for child in children:
                 child.kill(signal.SIGKILL)
 
-        late = self._reactor.callLater(STOP_SECONDS, kill_all)
+        late = self._reactor.callLater(seconds, kill_all)
         await DeferredList([child.gone() for child in children])
         if late.active():
             late.cancel()
