@@ -5,6 +5,7 @@ import pytest
 from tests.listeners.redis.simulated_redis import SimulatedRedis
 from tests.scenarios.bank_cluster import opened_bank
 from tests.scenarios.test_snapshot_reads import SlowReader, count_entries
+from twisted_kv.client.calls.snapshot_reads import CHECKS_MAX
 from twisted_kv.transport.protocol import SHARD_FINISH
 
 PREFIX = "redis:"
@@ -32,6 +33,13 @@ def reading(bank, is_multi):
         return replies[-1] if is_multi else replies
 
     return read
+
+
+def create_and_delete(bank, key):
+    withheld, bank.withheld = bank.withheld, set()
+    bank.cluster.run(bank.clerk.put(key, "x"))
+    bank.cluster.run(bank.clerk.delete(key))
+    bank.withheld = withheld
 
 
 @both_forms
@@ -65,3 +73,14 @@ def test_a_half_finished_transfer_is_noticed(bank, is_multi):
     reader.deliver(-1)
     reader.deliver(-1)
     assert reader.finish() == [b"9", b"11"]
+
+
+@pytest.mark.parametrize(("changes", "commits"), [(1, 0), (1 + CHECKS_MAX, 1)])
+def test_a_multi_needs_two_phase_commit_only_if_a_missing_key_keeps_changing(bank, changes, commits):
+    reader = SlowReader(bank, reading(bank, True), bank.keys)
+    for _ in range(changes):
+        reader.deliver(0)
+        reader.deliver(0)
+        create_and_delete(bank, bank.keys[1])
+    assert reader.finish() == [None, None]
+    assert sum(bank.state_of(gid).begun for gid in bank.cluster.groups) == commits

@@ -121,7 +121,7 @@ class RedisStore:
         """Return the version of each key."""
         if not self._group_clock.is_set:
             await self._group_clock.wait(self._shared.background)
-        return (await self._reader.read_revisions(keys, self._now()))[0]
+        return await self._reader.read_versions(keys, self._now())
 
     async def delete_prefixes(self, prefixes: Sequence[str]) -> None:
         """Delete all keys with these prefixes."""

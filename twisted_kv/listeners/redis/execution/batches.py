@@ -25,7 +25,7 @@ from twisted_kv.listeners.redis.execution.jobs import QueuedCommand, run_all, ru
 from twisted_kv.listeners.redis.execution.key_reader import KeyReader
 from twisted_kv.listeners.redis.execution.recent_writes import RecentWrites
 from twisted_kv.listeners.redis.execution.shared import SharedParts
-from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, Outdated, View, revision_of
+from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, Outdated, View
 from twisted_kv.listeners.redis.replies import Reply
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.growth import from_reserve
@@ -205,16 +205,8 @@ class CommandBatch:
         return exceeded[0] if exceeded else self._full.get(self._clerk.router.gid_of(key))
 
     async def _is_unchanged(self, view: View) -> bool:
-        """Return whether the keys that the view used form a consistent snapshot, reading them again if necessary."""
-        if view.is_snapshot or len(view.used) < 2 or await self._reader.are_unchanged(view.used):
-            return True
-        # A key has changed or is locked.
-        versions, is_snapshot = await self._reader.read_revisions([*view.used], view.now)
-        revisions = {key: revision_of(version) for key, version in versions.items()}
-        if revisions != {key: revision_of(version) for key, version in view.used.items()}:
-            return False
-        # All keys had their revisions between the two reads, but one that is absent may have existed meanwhile.
-        if is_snapshot or all(revisions.values()):
+        """Return whether the keys that the view used form a snapshot. If reads cannot tell, a transaction does."""
+        if view.is_snapshot or len(view.used) < 2 or await self._reader.confirm(view.used):
             return True
         try:
             return await self._commit(view, (), ())

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.key_scans import KeyScan, forbidden_range
-from twisted_kv.client.calls.snapshot_reads import Keys, read_until_stable
+from twisted_kv.client.calls.snapshot_reads import Keys, Results, read_until_stable
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.common.entry import Entry
@@ -21,7 +21,7 @@ from twisted_kv.listeners.redis.execution.caches import Guesses
 from twisted_kv.listeners.redis.execution.commits import Commit
 from twisted_kv.listeners.redis.execution.shard_reads import ShardReads
 from twisted_kv.listeners.redis.execution.shared import SharedParts
-from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, Found, PageMissing, Pages, Version
+from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, Found, Outdated, PageMissing, Pages, Version
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.operations import DELETE
@@ -104,29 +104,39 @@ class KeyReader:
             entries.update(zip(absent, (await self._entries.read(absent))[0] or (), strict=False))
         return [entries[key] for key in keys]
 
-    async def read_revisions(self, keys: Sequence[str], now: int) -> tuple[dict[str, Version], bool]:
-        """As ``read_keys``, for any number of keys, but return only their versions."""
-        revisions: dict[str, Version] = {}
-        is_snapshot = True
+    async def read_versions(self, keys: Sequence[str], now: int) -> dict[str, Version]:
+        """Like ``read_keys``, for any number of keys, but return only their versions."""
+        versions: dict[str, Version] = {}
         for first in range(0, len(keys), BATCH_KEYS):
-            found, is_snapshot = await self.read_keys(keys[first : first + BATCH_KEYS], now)
-            revisions |= {key: version for key, (version, _) in found.items()}
-        return revisions, is_snapshot and len(keys) <= BATCH_KEYS
+            found, _ = await self.read_keys(keys[first : first + BATCH_KEYS], now)
+            versions |= {key: version for key, (version, _) in found.items()}
+        return versions
 
-    async def are_unchanged(self, versions: Mapping[str, Any]) -> bool:
-        """Return True if the servers confirm that these keys have not changed since they were read.
+    async def confirm(self, used: Mapping[str, Any]) -> bool:
+        """Return whether the servers confirm that keys with these versions formed a snapshot.
 
-        The keys then formed a snapshot when this call began (docs/internals/snapshot-reads.md).
+        Raises:
+            Outdated: one of the keys has changed.
         """
-        keys, known = [*versions], [*versions.values()]
-        for first in range(0, len(keys), BATCH_KEYS):
-            if not await self._have_versions(keys[first : first + BATCH_KEYS], known[first : first + BATCH_KEYS]):
-                return False
-        return True
+        part = Keys(self._read_changes, [*used], [*used.values()])
+        is_stable = await read_until_stable(self._clock, [part], self._clock.seconds() + CALL_TIMEOUT_SECONDS)
+        if part.is_outdated:
+            raise Outdated
+        return is_stable
 
-    async def _have_versions(self, keys: Sequence[str], versions: Sequence[int]) -> bool:
-        read, _ = await self._entries.read(keys, versions) if all(versions) else (None, False)
-        return read is not None and all(each is True for each in read)
+    async def _read_changes(self, keys: Sequence[str], versions: Sequence[int], _deadline: float) -> Results:
+        """Like ``ShardReads.read``, for any number of keys, and waiting for locked keys."""
+        results: list[Any] = []
+        is_snapshot = False
+        for first in range(0, len(keys), BATCH_KEYS):
+            some = keys[first : first + BATCH_KEYS]
+            read, is_snapshot = await self._entries.read(some, versions[first : first + BATCH_KEYS])
+            if read is None:
+                read, is_snapshot = await self._read_singly(some), False
+                if None in read:
+                    return None, False
+            results += read
+        return results, is_snapshot and len(keys) <= BATCH_KEYS
 
     async def read_pages(self, keys: Sequence[str]) -> Pages:
         keys = keys[:PAGES_PER_READ]
