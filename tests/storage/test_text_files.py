@@ -24,15 +24,16 @@ def test_utf8_is_always_recognized(text: str) -> None:
 @pytest.mark.parametrize(
     ("raw", "message"),
     [
-        (b"a\ngr\xfc\xdfe\n", "line 2: the byte 0xfc is not UTF-8: save the file in the encoding UTF-8"),
-        (b"\xef\xbb\xbfa\ngr\xfc\xdfe\n", "line 2: the byte 0xfc is not UTF-8"),
-        (b"\xff\xfea", "cut short"),
-        (b"a\0b", "cut short"),
+        (b"a\ngr\xfc\xdfe\n", "byte 0xfc in position 4"),
+        (b"\xef\xbb\xbfa\ngr\xfc\xdfe\n", "byte 0xfc"),
+        (b"\xff\xfea", "truncated"),
+        (b"a\0b", "NUL"),
+        ("東a".encode("utf-16-le"), "NUL"),
         (b"text\0text", "NUL"),
         (b"\0\0", "NUL"),
-        (gzip.compress(b"a", mtime=0), "gzip -dc"),
-        (b"PK\x03\x04...", "spreadsheet"),
-        (b"REDIS0011\xfa", "binary dump of Redis"),
+        (gzip.compress(b"a", mtime=0), "uncompressed text"),
+        (b"PK\x03\x04\x14\0", "uncompressed text"),
+        (b"REDIS0011\xfa", "uncompressed text"),
     ],
     ids=repr,
 )

@@ -3,6 +3,7 @@
 Users never see a traceback. Ctrl-C cancels the command, which can still clean up.
 """
 
+import io
 import os
 import signal
 import sys
@@ -11,7 +12,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
 from functools import partial
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO
 
 import click
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
@@ -121,22 +122,22 @@ def call_interruptibly[Read](read: Callable[[], Read]) -> Read:
             signal.signal(signum, handler)
 
 
-def interruptible_file(file: BinaryIO) -> BinaryIO:
+def interruptible_file(file: BinaryIO) -> io.BufferedReader:
     """Return a file whose reads Ctrl-C can interrupt."""
-    return cast(BinaryIO, _InterruptibleFile(file))
+    return io.BufferedReader(_InterruptibleFile(file))
 
 
-class _InterruptibleFile:
+class _InterruptibleFile(io.RawIOBase):
     def __init__(self, file: BinaryIO) -> None:
         self._file: Any = file
 
-    def read(self, size: int) -> bytes:
-        content: bytes = call_interruptibly(partial(self._file.read, size))
-        return content
+    def readable(self) -> bool:
+        return True
 
-    def read1(self, size: int) -> bytes:
-        content: bytes = call_interruptibly(partial(self._file.read1, size))
-        return content
+    def readinto(self, buffer: Any) -> int:
+        content = call_interruptibly(partial(self._file.read1, len(buffer)))
+        buffer[: len(content)] = content
+        return len(content)
 
 
 @contextmanager

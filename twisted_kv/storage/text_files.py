@@ -1,36 +1,22 @@
-"""Decodes text files as editors save them: in UTF-8 or UTF-16, with or without a byte-order mark.
+"""Decodes text files as editors and PowerShell save them: in UTF-8 or UTF-16, with any line endings.
 
-Any line endings are accepted. Every file that a person writes for this program is read through this module:
-configurations, descriptions, passwords, and keys to load. Legacy code pages cannot be distinguished from each other, so
-a file that uses one is rejected.
+Every file that a person writes for this program is read through this module: configurations, descriptions, passwords,
+and keys to load. The encoding is chosen by the function with which ``json.loads`` decodes bytes. Legacy code pages
+cannot be distinguished from each other, so a file that uses one is rejected.
 """
 
 import io
+import json
 import re
 import tomllib
 import unicodedata
-from typing import Any, BinaryIO, Final
+from typing import Any, Final
 
 from twisted_kv.common.constants import MIB
 from twisted_kv.storage.home_paths import expand_home
 
 TOML_BYTES_MAX: Final = MIB
-
-_MARKS: Final = {
-    b"\xef\xbb\xbf": "utf-8-sig",
-    b"\xff\xfe\0\0": "utf-32",
-    b"\0\0\xfe\xff": "utf-32",
-    b"\xff\xfe": "utf-16",
-    b"\xfe\xff": "utf-16",
-}
-"""The codec that removes each byte-order mark. A longer mark comes before any mark that is its prefix."""
-_BINARY: Final = {
-    b"\x1f\x8b": "it is compressed: unpack it with gzip -dc",
-    b"PK\x03\x04": "it is a ZIP archive or a spreadsheet: save it as text",
-    b"SQLite format 3": "it is an SQLite database",
-    b"REDIS0": "it is a binary dump of Redis",
-}
-_HEAD_BYTES: Final = max(map(len, _BINARY))
+SAVE_AS_UTF8: Final = "save the file as uncompressed text in the encoding UTF-8"
 
 
 class NotText(ValueError):
@@ -41,22 +27,17 @@ def decode_text(raw: bytes) -> str:
     """Decode a file's contents, leaving its line endings unchanged.
 
     Raises:
-        NotText: it is binary, or in an encoding that cannot be recognised.
+        NotText: it is binary, or has another encoding.
 
     >>> decode_text(b"\\xff\\xfea\\0"), decode_text(b"a\\0"), decode_text(b"\\xef\\xbb\\xbfa"), decode_text(b"a")
     ('a', 'a', 'a', 'a')
     """
-    encoding = _encoding_of(raw[:_HEAD_BYTES])
     try:
-        text = raw.decode(encoding)
+        text = raw.decode(json.detect_encoding(raw))
     except UnicodeDecodeError as error:
-        if not encoding.startswith("utf-8"):
-            raise NotText(CUT_SHORT) from None
-        content = error.object  # without the byte-order mark
-        line = content.count(b"\n", 0, error.start) + 1
-        raise NotText(f"line {line}: {not_utf8_message(content[error.start])}") from None
+        raise NotText(f"{error}: {SAVE_AS_UTF8}") from None
     if "\0" in text:
-        raise NotText("it holds NUL characters, so it is not text")
+        raise NotText(f"it has NUL characters: {SAVE_AS_UTF8}")
     return text
 
 
@@ -124,20 +105,13 @@ _LOOKALIKES: Final = re.compile("[\u00a0\u2007\u202f\u200b\u2018-\u201f]")
 _SHOWN_MAX: Final = 80
 
 
-def open_lines(file: BinaryIO) -> io.TextIOWrapper:
+def open_lines(file: io.BufferedReader) -> io.TextIOWrapper:
     """Return a reader that decodes the lines of a file or pipe as they arrive, keeping their line endings.
 
     In UTF-8, an invalid byte does not raise an error, so that the lines before it can still be used. It is returned as
-    a lone surrogate, which ``first_invalid_byte`` finds. In UTF-16, invalid data raises UnicodeDecodeError.
-
-    Raises:
-        NotText: it is binary.
+    a lone surrogate, which ``first_invalid_byte`` finds. In UTF-16, invalid data can also raise UnicodeDecodeError.
     """
-    head = file.read(_HEAD_BYTES)
-    encoding = _encoding_of(head)
-    errors = "surrogateescape" if encoding.startswith("utf-8") else "strict"
-    raw: Any = _WithHead(head, file)
-    return io.TextIOWrapper(io.BufferedReader(raw), encoding, errors, newline="")
+    return io.TextIOWrapper(file, json.detect_encoding(file.peek()), "surrogateescape", newline="")
 
 
 def first_invalid_byte(line: str) -> int | None:
@@ -155,40 +129,4 @@ def first_invalid_byte(line: str) -> int | None:
 
 def not_utf8_message(byte: int) -> str:
     """Return the error message for a byte that is not valid UTF-8."""
-    return f"the byte 0x{byte:02x} is not UTF-8: save the file in the encoding UTF-8"
-
-
-CUT_SHORT: Final = "it is UTF-16 and cannot be decoded to its end: it is damaged or was cut short"
-
-
-def _encoding_of(head: bytes) -> str:
-    for begin, complaint in _BINARY.items():
-        if head.startswith(begin):
-            raise NotText(complaint)
-    for mark, encoding in _MARKS.items():
-        if head.startswith(mark):
-            return encoding
-    # Our files start with an ASCII character, and text contains no NULs (RFC 4627, section 3).
-    if len(head) > 1 and (head[0] == 0) != (head[1] == 0):
-        return "utf-16-be" if head[0] == 0 else "utf-16-le"
-    if b"\0" in head:
-        raise NotText("it begins with NUL characters, so it is not text")
-    return "utf-8"
-
-
-class _WithHead(io.RawIOBase):
-    """Wraps a file whose first bytes were already read, and returns those bytes again before the rest."""
-
-    def __init__(self, head: bytes, file: Any) -> None:
-        super().__init__()
-        self._head = head
-        self._file = file
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        content = self._head or self._file.read1(len(buffer))
-        self._head = b""
-        buffer[: len(content)] = content
-        return len(content)
+    return f"the byte 0x{byte:02x} is not UTF-8: {SAVE_AS_UTF8}"

@@ -47,12 +47,16 @@ ONE_OBJECT = (
 )
 
 
+def lines_of(content: bytes) -> Any:
+    return read_lines(io.BufferedReader(io.BytesIO(content)))
+
+
 def read(content: bytes) -> dict[str, Any]:
-    return {entry.key: entry.value for entry in EntryReader(read_lines(io.BytesIO(content)))}
+    return {entry.key: entry.value for entry in EntryReader(lines_of(content))}
 
 
 def refused(content: bytes) -> str:
-    read_from = EntryReader(read_lines(io.BytesIO(content)))
+    read_from = EntryReader(lines_of(content))
     with pytest.raises(BadEntry) as caught:
         list(read_from)
     assert "\n" not in str(caught.value)
@@ -90,7 +94,7 @@ def test_entries_that_belong_to_a_client_are_recognised(entry: dict[str, Any]) -
     """Locks, for example. Copied without their lease, they would be held for ever."""
     without = {name: value for name, value in entry.items() if name not in ("lease", "Session")}
     for fields, has_lease in (entry, True), (without, False):
-        [found] = EntryReader(read_lines(io.BytesIO(json.dumps(fields).encode())))
+        [found] = EntryReader(lines_of(json.dumps(fields).encode()))
         assert found[:5] == (1, "a", "b", None, has_lease)
 
 
@@ -161,9 +165,9 @@ def test_the_first_line_may_be_indented() -> None:
         (b'{"key": "a", "flags": 0, "value": 3}', 'line 1: "value" is a number, not base64'),
         (b'{"key": "a", "value": "b"}\n{"key": "gr\xfc", "value": ""}', "line 2: the byte 0xfc is not UTF-8: save"),
         (b'[\n"gr\xfc"]', "entry 1: the byte 0xfc is not UTF-8: save"),
-        (b"\x1f\x8b\x08\0", "line 1: it is compressed: unpack it with gzip -dc"),
-        (b"\0" * 100, "line 1: it begins with NUL characters"),
-        ('{"key": "a", "value": "b"}'.encode("utf-16")[:-1], "line 1: it is UTF-16 and cannot be decoded to its end"),
+        (b"\x1f\x8b\x08\0", "line 1: the byte 0x8b is not UTF-8: save the file as uncompressed text"),
+        (b"\0" * 100, "line 1: neither a JSON line"),
+        ('{"key": "a", "value": "b"}'.encode("utf-16")[:-1], "line 1: it is not utf-16-le (truncated data)"),
     ],
     ids=lambda given: repr(given[:40]),
 )
@@ -207,7 +211,7 @@ class Pipe(io.RawIOBase):
 
 
 def test_a_line_is_read_when_it_arrives() -> None:
-    """From a pipe that stays open. Only the bytes that determine the encoding are awaited."""
+    """From a pipe that stays open."""
     lines = read_lines(io.BufferedReader(Pipe(b'{"key"', b': "a", "value": "b"}\n')))
     assert next(iter(EntryReader(lines))).key == "a"
 
@@ -244,6 +248,12 @@ def test_csv_is_read_as_it_was_written(pairs: dict[str, str], delimiter: str, qu
     text = io.StringIO()
     csv.writer(text, delimiter=delimiter, quoting=quoting).writerows([("key", "value"), *pairs.items()])
     assert read(text.getvalue().encode(encoding)) == pairs
+
+
+@given(st.lists(st.tuples(st.text('a ,"\n\t'), st.text(" ", max_size=2), st.text(" ", max_size=2))))
+def test_padding_is_removed_only_outside_quotes(cells: list[tuple[str, str, str]]) -> None:
+    rows = [f'k{after},{before}"{value.replace('"', '""')}"{after}\n' for value, before, after in cells]
+    assert read_table("key , value\n" + "".join(rows))[0] == [("k", value, None) for value, _, _ in cells]
 
 
 @pytest.mark.slow

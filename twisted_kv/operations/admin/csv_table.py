@@ -10,7 +10,7 @@ concatenated, each header applies to the rows below it.
 
 import csv
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
@@ -19,6 +19,7 @@ from twisted_kv.storage.text_files import first_invalid_byte, not_utf8_message
 
 DELIMITERS: Final = ",;\t|"
 COLUMNS: Final = ("key", "value", "value_base64", "ttl")
+_PAIR: Final = ["key", "value"]
 LINES_ABOVE_HEADER_MAX: Final = 20
 FIELD_CHARACTERS_MAX: Final = 32 * MIB
 """The largest value fits, also in base64."""
@@ -30,8 +31,8 @@ _GROUPED_NUMBER: Final = re.compile(r"\+?[1-9][0-9]{0,2}\.[0-9]{3}")
 """In many countries this point separates thousands."""
 _RULE: Final = re.compile(r"[\s|+:]*+(?:[-=]++[\s|+:]*+)++|(?:[-=]{2,}+[\s,;]*+){2,}")
 """The line below the header of a table in Markdown, or from a client of a database."""
-_NO_KEYS: Final = frozenset(("", *COLUMNS))
-"""A line whose first cell is one of these may be empty, or a header."""
+_KEY_COLUMN: Final = re.compile(rf'[Kk][Ee][Yy][\s"]*+(?:$|[{DELIMITERS}])')
+"""Only a line in which a cell ends like this can be a header."""
 _SPACES_KEPT: Final = "stored with the spaces around its cells; to remove them, put spaces into the header too"
 _FOOTER: Final = re.compile(r"\([0-9]+ [^\W\d]+( [^\W\d]+)?\)|[0-9]+ rows? (selected|in set|fetched)\b.*")
 """The number of rows, as psql, sqlcmd, SQL*Plus and mysql print it."""
@@ -42,6 +43,7 @@ _ESCAPES: Final = dict(zip("ntr0bfvZ", "\n\t\r\0\b\f\v\x1a", strict=True)) | {
 _ESCAPE: Final = re.compile(r"\\(.|\Z)", re.DOTALL)
 _NULL: Final = "\\N"
 _ESCAPES_ADVICE: Final = "if the table is from mysql, psql's \\copy or jq's @tsv, load it with --escapes"
+_NO_ESCAPES_ADVICE: Final = "if the backslashes are plain text, load it with --no-escapes"
 _ESCAPES_KEPT: Final = f"its backslashes were stored as they are; {_ESCAPES_ADVICE}, else with --no-escapes"
 _QUOTES_REMOVED: Final = f"the quotes around a cell were removed; {_ESCAPES_ADVICE}, else with --no-escapes"
 _QUOTE_ADVICE: Final = "a value that begins with a quote must end with one, and have those inside doubled"
@@ -74,16 +76,11 @@ class Header(NamedTuple):
         """The columns that cannot be stored."""
         return [name for name in self.names if name and (name not in COLUMNS or self.names.count(name) > 1)]
 
-    def plain_rows(self) -> re.Pattern[str] | None:
-        """Return a pattern that matches simple rows of a key and a value, for a fast path in the parser.
-
-        Return None unless the header consists of exactly the columns ``key`` and ``value``, without padding.
-        """
-        never = r'"\\\r\n\0\ufeff\ud800-\udfff'
-        quote = "(?!)" if self.may_lack_quoting else '"'
-        cell = rf'(?:{quote}([^{never}]++)"|((?!\s)[^{self.delimiter}{never}]++(?<!\s)))'
-        is_plain = self.names == ["key", "value"] and not self.is_padded
-        return re.compile(rf"{cell}[{self.delimiter}]{cell}?\r?\n?") if is_plain else None
+    def dialect(self, has_escapes: bool | None) -> Any:
+        """Return the options of the ``csv`` module for the rows below this header."""
+        quoting = csv.QUOTE_NONE if has_escapes and self.may_lack_quoting else csv.QUOTE_MINIMAL
+        escape = "\\" if has_escapes else None
+        return csv.reader((), delimiter=self.delimiter, quoting=quoting, escapechar=escape, strict=True).dialect
 
 
 class CsvTable:
@@ -141,30 +138,24 @@ class CsvTable:
         Raises:
             ValueError: a row is invalid; the message says why.
         """
-        is_first, plain = True, None
+        is_first, dialect = True, header.dialect(self._has_escapes)
         for line in self._lines:
             self._begin_row()
-            if plain is not None and (found := plain.fullmatch(line)):  # fast path for the code below
-                key = found[1] or found[2]
-                if key.strip().lower() not in _NO_KEYS:
-                    yield key, found[3] or found[4] or ""
-                    continue
             text = line.removeprefix("\ufeff").strip()
             if is_first and _RULE.fullmatch(text):
                 raise ValueError(PRINTED_TABLE)
-            if (later := self._later_header(header, line)) is not None:
-                header, is_first, plain = later, True, None
+            if _KEY_COLUMN.search(line) and (later := self._later_header(header, line)) is not None:
+                header, is_first, dialect = later, True, later.dialect(self._has_escapes)
             elif text and text in self._above:
                 self._note(self.number, "skipped, since it repeats a line above the header")
             elif text and line[0] == "\ufeff":
                 raise ValueError("another file begins here, but not with a header such as key,value: load it alone")
             elif header.delimiter not in line and _FOOTER.fullmatch(text):
                 self._note(self.number, "skipped, since it is the number of rows")
-            elif text and any(map(str.strip, cells := self._cells_of(header, line))):
-                if is_first and not any(header.delimiter in each for each in self._above):
-                    plain = header.plain_rows()
+            elif text and "".join(cells := self._cells_of(header, dialect, line)).strip():
                 is_first = False
-                yield _fields_of(header, cells)
+                is_pair = len(cells) == 2 and header.names == _PAIR
+                yield (cells[0], cells[1]) if is_pair else _fields_of(header, cells)
 
     def _begin_row(self) -> None:
         self.number = self._next_number
@@ -185,73 +176,66 @@ class CsvTable:
         self._note(self.number, "read as a row; if it is a header, load the rows below it as a file of their own")
         return None
 
-    def _cells_of(self, header: Header, line: str) -> list[str]:
+    def _cells_of(self, header: Header, dialect: Any, line: str) -> list[str]:
         """Return the cells of the row that begins with a line."""
         lines = [line]
-
-        def following() -> Iterator[str]:
-            for further in self._lines:
-                lines.append(further)
-                self._next_number += 1
-                yield further
-
-        delimiter, is_padded = header.delimiter, header.is_padded
-        if self._has_escapes:
-            return self._escaped_cells(header, line, following())
-        rows = csv.reader(
-            chain([line], following()), delimiter=delimiter, skipinitialspace=is_padded, strict=not is_padded
-        )
+        source: Iterable[str] = chain((line,), self._continuation(lines))
         try:
-            cells = next(rows)
+            if self._has_escapes:
+                source = map(_keep_escapes, source)
+            elif header.is_padded:  # the first reader only finds the end of the row
+                next(csv.reader(source, dialect, skipinitialspace=True, strict=False))
+                source = [_without_padding("".join(lines), header.delimiter)]
+            cells = next(csv.reader(source, dialect))
         except csv.Error as error:
+            if self._has_escapes:
+                raise ValueError(f"not CSV ({error}): {_NO_ESCAPES_ADVICE}") from None
             advice = f"; {_ESCAPES_ADVICE}" if header.may_lack_quoting or '\\"' in line else ""
             raise ValueError(f"not CSV ({error}): {_QUOTE_ADVICE}{advice}") from None
         text = "".join(lines)
-        if (byte := first_invalid_byte(text)) is not None:
+        if not text.isascii() and (byte := first_invalid_byte(text)) is not None:
             raise ValueError(not_utf8_message(byte))
-        if self._has_escapes is None and (doubt := _doubt_about(header, text, cells)):
+        if self._has_escapes:
+            return self._unescaped(header, cells)
+        may_have_escapes = "\\" in text or ('"' in text and header.may_lack_quoting)
+        if self._has_escapes is None and may_have_escapes and (doubt := _doubt_about(header, text, cells)):
             self._note(self.number, doubt)
-        if is_padded:
-            return _padded_cells(text, delimiter)
-        if any(cell.strip() not in ("", cell) and '"' + cell.replace('"', '""') not in text for cell in cells):
-            self._note(self.number, _SPACES_KEPT)
+        for cell in () if header.is_padded else cells:
+            if cell.strip() not in ("", cell) and '"' + cell.replace('"', '""') not in text:
+                self._note(self.number, _SPACES_KEPT)
+                break
         return cells
 
-    def _escaped_cells(self, header: Header, text: str, following: Iterator[str]) -> list[str]:
-        """Return the cells of a row that uses backslash escapes.
+    def _continuation(self, lines: list[str]) -> Iterator[str]:
+        """Yield the next lines, as long as a row needs them, and add them to ``lines``."""
+        for line in self._lines:
+            lines.append(line)
+            self._next_number += 1
+            yield line
+
+    def _unescaped(self, header: Header, cells: list[str]) -> list[str]:
+        """Decode the backslash escapes in the cells of a row.
 
         A null becomes an empty cell. A null key or value raises ValueError, unless the table has a ``value_base64``
         column.
         """
-        end = re.escape(header.delimiter)
-        quote = "(?!)" if header.may_lack_quoting else '"'
-        cell = re.compile(
-            rf'(?:{quote}((?:[^"\\]|\\.)*+)"|((?:[^{end}\\\r\n]|\\.|\r(?!\n))*+))({end}|\r?\n?\Z)', re.DOTALL
-        )
-        lines = [text]
-        while re.search(r"(?<!\\)(?:\\\\)*+\\\n", lines[-1]) and (further := next(following, "")):
-            lines.append(further)
-        text = "".join(lines)
-        if (byte := first_invalid_byte(text)) is not None:
-            raise ValueError(not_utf8_message(byte))
-        cells: list[str] = []
-        position = 0
-        while found := cell.match(text, position):
-            name = header.names[len(cells)] if len(cells) < len(header.names) else ""
-            if found[2] == _NULL and name in ("key", "value") and "value_base64" not in header.names:
+        for name, cell in zip(header.names, cells, strict=False):
+            if cell == _NULL and name in _PAIR and "value_base64" not in header.names:
                 raise ValueError(f'"{name}" is null ({_NULL}): leave the row out, or export an empty text')
-            if found[2] == "NULL" and name == "value":
+            if cell == "NULL" and name == "value":
                 self._note(self.number, "NULL was stored as text; mysql also prints a missing value so")
-            cells.append("" if found[2] == _NULL else _ESCAPE.sub(_unescape, found[1] or found[2] or ""))
-            if found[3] != header.delimiter:
-                return cells
-            position = found.end()
-        raise ValueError("the row ends within an escape: if its backslashes are plain text, load it with --no-escapes")
+        return ["" if cell == _NULL else _ESCAPE.sub(_unescape, cell) for cell in cells]
+
+
+def _keep_escapes(line: str) -> str:
+    """Escape each escape again, because the ``csv`` module would read an escaped n as the letter."""
+    escaped = _ESCAPE.sub(r"\\\\\\\1", line)
+    return escaped if line.endswith(("\r", "\n")) else f"{escaped}\n"
 
 
 def _unescape(found: re.Match[str]) -> str:
     if found[1] not in _ESCAPES:
-        raise ValueError(f"{found[0]!r} is no escape: if the backslashes are plain text, load it with --no-escapes")
+        raise ValueError(f"{found[0]!r} is no escape: {_NO_ESCAPES_ADVICE}")
     return _ESCAPES[found[1]]
 
 
@@ -266,19 +250,12 @@ def _doubt_about(header: Header, text: str, cells: list[str]) -> str:
     return _QUOTES_REMOVED if header.may_lack_quoting and any(f'"{cell}"' in text for cell in needless if cell) else ""
 
 
-def _padded_cells(text: str, delimiter: str) -> list[str]:
-    """Return the cells of a row, without the spaces that are outside quotes."""
+def _without_padding(row: str, delimiter: str) -> str:
+    """Remove the spaces around the cells of a row, but not those inside quotes."""
     end = re.escape(delimiter)
-    spaces = rf"[^\S{end}]*+"
-    cell = re.compile(rf'{spaces}(?:"((?:[^"]++|"")*+)"{spaces}|(?!")([^{end}]*+))({end}|\Z)')
-    cells: list[str] = []
-    position = 0
-    while found := cell.match(text, position):
-        cells.append(found[2].strip() if found[1] is None else found[1].replace('""', '"'))
-        if not found[3]:
-            return cells
-        position = found.end()
-    raise ValueError(f"not CSV: {_QUOTE_ADVICE}")
+    space = rf"[^\S{end}]"
+    before_cell, after_cell = rf"(?<![^{end}]){space}*+", rf"(?<!{space}){space}++(?![^{end}])"
+    return re.sub(rf'{before_cell}("(?:[^"]++|"")*+")?|{after_cell}', r"\1", row)
 
 
 def _fields_of(header: Header, cells: list[str]) -> dict[str, Any]:

@@ -11,8 +11,9 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from io import BufferedReader
 from itertools import chain
-from typing import Any, BinaryIO, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -22,7 +23,7 @@ from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.csv_table import CsvTable
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.storage.text_files import CUT_SHORT, first_invalid_byte, not_utf8_message, open_lines
+from twisted_kv.storage.text_files import SAVE_AS_UTF8, first_invalid_byte, not_utf8_message, open_lines
 
 LINE_BYTES_MAX: Final = 128 * MIB
 """Limit for a line, and for JSON that is read as a whole. A value of 16 MiB can take six times as much in JSON."""
@@ -191,7 +192,7 @@ def _unknown_format_text(line: str) -> str:
     return text
 
 
-def read_lines(file: BinaryIO) -> Iterator[str]:
+def read_lines(file: BufferedReader) -> Iterator[str]:
     """Yield the lines of a file or pipe as they arrive. Their encoding is detected.
 
     Raises:
@@ -203,11 +204,11 @@ def read_lines(file: BinaryIO) -> Iterator[str]:
             if len(line) > LINE_BYTES_MAX:
                 raise ValueError(_too_long_text(line))
             yield line
-    except UnicodeDecodeError:
-        raise ValueError(CUT_SHORT) from None
+    except UnicodeDecodeError as error:
+        raise ValueError(f"it is not {error.encoding} ({error.reason}): {SAVE_AS_UTF8}") from None
 
 
-def read_json(file: BinaryIO) -> Any:
+def read_json(file: BufferedReader) -> Any:
     """Return the content of a JSON file. Its encoding is detected.
 
     Raises:
