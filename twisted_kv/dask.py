@@ -1,14 +1,11 @@
 """Reads the store's keys as a Dask bag. See docs/programming/mapreduce.md."""
 
-from typing import TYPE_CHECKING
+lazy from dask.bag import Bag
 
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, MIB
 from twisted_kv.mapreduce import partitions
 from twisted_kv.settings.credentials import Credentials
 from twisted_kv.transport.endpoints import Endpoints
-
-if TYPE_CHECKING:
-    from dask.bag import Bag
 
 __all__ = ["read"]
 

@@ -12,10 +12,12 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from inspect import iscoroutinefunction
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from twisted.internet import defer
 from twisted.python.failure import Failure
+lazy from opentelemetry.metrics import MeterProvider
+lazy from opentelemetry.trace import Span, TracerProvider
 
 import twisted_kv
 import twisted_kv.asyncio
@@ -24,10 +26,6 @@ from twisted_kv._version import __version__
 from twisted_kv.adapters import asyncio_client, blocking_client
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.clerk import router_of
-
-if TYPE_CHECKING:
-    from opentelemetry.metrics import MeterProvider
-    from opentelemetry.trace import Span, TracerProvider
 
 __all__ = ["instrument", "uninstrument"]
 

@@ -35,7 +35,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from twisted_kv.client import controller_clerk
+from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.common.constants import SHARDS_DEFAULT, SHARDS_MAX
 from twisted_kv.simulation.checkers.serializability import NotSerializable, RecordedTransaction, TransactionHistory
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
@@ -176,7 +176,7 @@ class SimulatedCluster:
         endpoints, self._clerk_hosts[name] = cluster.endpoints(CONTROLLERS), host
         return SimulatedClerk(name, self.history, endpoints, host.clock, random, cluster.hub.at(host))
 
-    def controller_clerk(self, name: str = "") -> controller_clerk.ControllerClerk:
+    def controller_clerk(self, name: str = "") -> ControllerClerk:
         """Return a new ControllerClerk on its own simulated host."""
         return self._open_cluster.controller_clerk(self._reserve_name(name))
 
