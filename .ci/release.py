@@ -21,9 +21,9 @@ The steps of a release:
 3. Run ``.ci/run all``, and the endurance run of two hours.
 4. Run ``tox -e release``. A known vulnerability stops it; see .ci/audit.py.
 5. ``git tag vX.Y.Z``, then ``python -m twine upload dist/*.tar.gz dist/*.whl``.
-6. ``python -m tests.upgrades.write_old_directory vX.Y.Z`` writes an archive of the directories that this release
-   creates. Commit it, with a row in tests/support/old_versions.py; the tests of every later version open it.
-   ``python -m tests.upgrades.released_make X.Y.Z`` lists its public names for these tests. Commit that file too.
+6. Add the release to ``RELEASES`` in tests/support/old_versions.py. ``python -m tests.upgrades.write_archive COMMIT``
+   then archives its stored data, which the tests of every later version open, and
+   ``python -m tests.upgrades.write_interface`` records its public names and the examples of its manual. Commit these.
 7. Set the next version, with ``.dev0``.
 
 This writes both files of locked dependencies; add ``--upgrade`` for the newest versions:

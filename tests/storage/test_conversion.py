@@ -25,9 +25,10 @@ from twisted_kv.storage.schema import DATA, LOG
 @pytest.fixture
 def old(tmp_path: Path) -> Path:
     """The directory of a group of the first release that was killed, with write-ahead logs."""
-    with tarfile.open(Path(__file__).parent.parent / "upgrades" / "node.tar.xz") as tar:
-        tar.extractall(tmp_path, filter="tar")
-    return tmp_path / "kv" / "group"
+    member = "cluster/group-2-3"
+    with tarfile.open(Path(__file__).parents[1] / "upgrades" / "archives" / "1e0e027.tar.xz") as tar:
+        tar.extractall(tmp_path, [each for each in tar if each.name.startswith(member)], filter="tar")
+    return (tmp_path / member).rename(tmp_path / "group")
 
 
 def contents(path: Path) -> tuple[Any, ...]:
@@ -51,7 +52,10 @@ def formats(path: Path) -> list[int]:
 def test_keys_get_records_and_commands_are_marked_once(old: Path) -> None:
     first = _, restored, _, rows = contents(old)
     assert formats(old) == [LOG.format, DATA.format]
-    assert {row.name: row.value for row in rows if row.space == "key"}["text/3"] == "1 1 1\nvalue 3"
+    revision = 2 << 40  # the first of configuration 2, in which its shard arrived
+    assert {row.name: row.value for row in rows if row.space == "key"}[
+        "text/3"
+    ] == f"{revision} {revision} 1\nvalue 3 é"
     assert {command[:1] for entry in restored.entries for command in entry.commands} == {OLD_MARK}
     assert contents(old) == first
     assert {file.name for file in old.iterdir()} <= {"lock", "ballast", LOG.file, DATA.file}

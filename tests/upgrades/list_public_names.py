@@ -1,6 +1,6 @@
 """Lists names that users and their programs use: imports, errors, events, metrics, options and exit statuses.
 
-``released_make.py`` lists those of a released version, the tests those of today's.
+``write_interface.py`` lists those of a release, the tests those of today's.
 """
 
 from __future__ import annotations
@@ -21,65 +21,17 @@ from twisted.application.service import IServiceMaker
 from twisted.plugin import getPlugins
 
 import twisted_kv
-from tests.upgrades.renamed_classes import today
 from twisted_kv import errors
+from twisted_kv.cli.all_commands import cli
+from twisted_kv.cli.command_runner import ExitStatus
+from twisted_kv.web.all_metrics import METRICS
 
-CLERK: Final = "get put append delete put_hash scan configuration close"
-CONTROLLER_CLERK: Final = "join leave move readdress query set_user remove_user users audit probe close"
-CLUSTER: Final = """
-    clerk controller_clerk run start pass_time sleep settle now leader kill restart pause resume partition network heal
-    servers controllers groups dead endpoints
-"""
-IMPORTED: Final = {
-    "twisted_kv:Clerk": CLERK,
-    "twisted_kv:ControllerClerk": CONTROLLER_CLERK,
-    "twisted_kv:Credentials": "",
-    "twisted_kv:Configuration": "",
-    "twisted_kv.asyncio:Clerk": CLERK,
-    "twisted_kv.asyncio:ControllerClerk": CONTROLLER_CLERK,
-    "twisted_kv.blocking:Clerk": CLERK,
-    "twisted_kv.blocking:ControllerClerk": CONTROLLER_CLERK,
-    "twisted_kv.client.clerk:Clerk": CLERK,
-    "twisted_kv.client.controller_clerk:ControllerClerk": CONTROLLER_CLERK,
-    "twisted_kv.interfaces:INetwork": "call send close",
-    "twisted_kv.machines.audit:Record": "",
-    "twisted_kv.machines.commands:Audited": "",
-    "twisted_kv.machines.commands:Scanned": "",
-    "twisted_kv.machines.users:User": "",
-    "twisted_kv.machines.users:Users": "",
-    "twisted_kv.testing:SimulatedCluster": CLUSTER,
-    "twisted_kv.testing:SimulatedClerk": CLERK,
-    "twisted_kv.testing:RecordedHistory": "check",
-    "twisted_kv.testing:Misused": "",
-    "twisted_kv.testing:NotLinearizable": "",
-    "twisted_kv.testing:StoreBroken": "",
-    "twisted_kv.testing:Stuck": "",
-    "twisted_kv.transport.scram:verifier_of": "",
-    "twisted_kv.transport.wire:Iam": "",
-    # The twistd plugin of an installed version imports these, also after the package was replaced.
-    "twisted_kv.service.controller:makeService": "",
-    "twisted_kv.service.controller:Options": "",
-    "twisted_kv.service.group:makeService": "",
-    "twisted_kv.service.group:Options": "",
-    "twisted_kv.service.node:makeService": "",
-    "twisted_kv.service.node:Options": "",
-}
-"""Path of an import that version 0.1 documented → its documented methods and properties."""
-FIRST_PATHS: Final = [
-    each for path, methods in IMPORTED.items() for each in (path, *[f"{path}.{method}" for method in methods.split()])
-]
 PRINTED: Final = {
     "status": "twisted_kv.operations.cluster_status.report:ClusterReport",
     "host list": "twisted_kv.operations.hosts.messages:Overview",
 }
 """Command → the class whose fields it prints as JSON."""
 
-NEVER_MADE: Final = (
-    "twisted_kv.interfaces:INetwork",
-    "twisted_kv.testing:SimulatedClerk",
-    "twisted_kv.testing:RecordedHistory",
-)
-"""Classes whose constructors users do not call."""
 KEYWORD: Final = "keyword "
 KINDS: Final = {
     inspect.Parameter.POSITIONAL_ONLY: "",
@@ -95,13 +47,11 @@ def interface() -> dict[str, Any]:
     return {
         "errors": errors_listed(),
         "events": events(),
-        "metrics": {
-            name: [metric.kind, *metric.labels] for name, metric in today("twisted_kv.web.metrics:METRICS").items()
-        },
+        "metrics": {name: [metric.kind, *metric.labels] for name, metric in METRICS.items()},
         "ready": sorted(file.name for file in Path(import_module("twisted_kv.web").__path__[0], "ready").iterdir()),
         "services": services(),
-        "commands": dict(commands(today("twisted_kv.admin.cli:cli"), "twisted-kv")),
-        "exit statuses": {status.name: status.value for status in today("twisted_kv.admin.running:Status")},
+        "commands": dict(commands(cli, "twisted-kv")),
+        "exit statuses": {status.name: status.value for status in ExitStatus},
     }
 
 
@@ -121,20 +71,26 @@ def documented(page: str) -> Iterator[str]:
         yield from (f"{module}:{name}" for name in resolve_name("twisted_kv.adapters.shared_names:__all__"))
 
 
+def shown(page: str) -> Iterator[str]:
+    """Yield the dotted names in a page, and the names that its examples import."""
+    yield from re.findall(r"(?<![\w/])twisted_kv(?:\.\w+)+", page)
+    for module, names in re.findall(r"from (twisted_kv[\w.]*) import (\w+(?:, \w+)*)", page):
+        yield from (f"{module}.{name}" for name in names.split(", "))
+
+
 def imports(paths: Iterable[str]) -> dict[str, Any]:
     """Return the parameters of objects and methods, as far as these exist."""
     found: dict[str, Any] = {}
     for path in paths:
         with suppress(ImportError, AttributeError):
-            thing = resolve_name(path)
-            found[path] = [] if path in NEVER_MADE else parameters(thing)
+            found[path] = parameters(resolve_name(path))
     return found
 
 
 def script_functions() -> dict[str, list[str]]:
     """Return the parameters of each remote name for scripts."""
     functions = [
-        today(f"twisted_kv.listeners.script_api:{server}_functions")(None) for server in ("group", "controller")
+        resolve_name(f"twisted_kv.listeners.script_api:{server}_functions")(None) for server in ("group", "controller")
     ]
     return {name: parameters(function) for table in functions for name, function in table.items()}
 
@@ -150,7 +106,7 @@ def printed_fields() -> dict[str, list[str]]:
         for inner in (*getattr(kind, "types", ()), getattr(kind, "item_type", None), getattr(kind, "value_type", None)):
             yield from fields(inner, outer) if inner else ()
 
-    return {name: [*fields(msgspec.inspect.type_info(today(path)), "")] for name, path in PRINTED.items()}
+    return {name: [*fields(msgspec.inspect.type_info(resolve_name(path)), "")] for name, path in PRINTED.items()}
 
 
 def parameters(thing: Any) -> list[str]:

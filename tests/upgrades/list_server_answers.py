@@ -1,6 +1,6 @@
-"""Lists what a running kv-node answers to commands, to remote calls and at ``/metrics``, and the files that it creates.
+"""Lists what a running kv-node answers to commands, to remote calls and at ``/metrics``.
 
-Used by ``released_make.py`` with the released version, and by the tests with today's. Names and kinds of values are
+Used by ``write_interface.py`` with the released version, and by the tests with today's. Names and kinds of values are
 listed, not the values, which differ from run to run.
 """
 
@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import json
 import re
-import sqlite3
 import urllib.request
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -178,23 +177,3 @@ def series(node: Server) -> dict[str, list[str]]:
         lines = [line for line in answer.read().decode().splitlines() if not line.startswith("#")]
     found = [re.match(r"(\w+)(?:\{(.*)\})?", line) for line in lines]
     return {each[1]: re.findall(r'(\w+)="', each[2] or "") for each in found if each}
-
-
-def files(replica: Path) -> dict[str, Any]:
-    """Return the tables of a replica's SQLite files as they were created, and the columns of their views."""
-    found: dict[str, Any] = {}
-    for file in sorted(replica.glob("*.sqlite3")):
-        with closing(sqlite3.connect(file)) as connection:
-            one = {
-                name: connection.execute(f"PRAGMA {name}").fetchone()[0] for name in ("application_id", "user_version")
-            }
-            made = (
-                "SELECT type, name, sql FROM sqlite_schema WHERE type != 'index' AND name NOT LIKE '\\_%' ESCAPE '\\'"
-            )
-            for kind, name, sql in connection.execute(made).fetchall():
-                columns = [column[1] for column in connection.execute(f'PRAGMA table_info("{name}")')]
-                one[f"{kind} {name}"] = columns if kind == "view" else " ".join(sql.split())
-            if file.name.startswith("log"):
-                one["identity"] = [name for (name,) in connection.execute("SELECT name FROM identity ORDER BY name")]
-        found[file.name] = one
-    return found

@@ -11,13 +11,13 @@ Call = tuple[str, Sequence[Any], Mapping[str, Any]]
 """A remote name with its positional and keyword arguments."""
 
 
-async def call(endpoint: str, calls: Iterable[Call]) -> list[Any]:
+async def call(endpoint: str, calls: Iterable[Call], reactor: Any = None) -> list[Any]:
     """Make calls over one connection, one after the other; return each answer, or its ``RemoteError``."""
-    from twisted.internet import reactor
+    from twisted.internet import reactor as installed
     from twisted.internet.endpoints import clientFromString
 
     factory = pb.PBClientFactory()
-    await clientFromString(reactor, endpoint).connect(factory)
+    await clientFromString(reactor or installed, endpoint).connect(factory)
     root = await factory.getRootObject()
     answers = []
     for name, arguments, keywords in calls:

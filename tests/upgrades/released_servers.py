@@ -1,6 +1,6 @@
 """Runs the services and the command of the installed twisted-kv as their users do: by name, in processes.
 
-``released_make.py`` uses it with the released version, the tests with today's, so it imports nothing of twisted_kv.
+``write_interface.py`` uses it with the released version, the tests with today's, so it imports nothing of twisted_kv.
 """
 
 from __future__ import annotations
@@ -33,10 +33,7 @@ import json, os, sys, tempfile
 from importlib.metadata import entry_points
 [script] = entry_points(group="console_scripts", name="twisted-kv")
 main, ended = script.load(), []
-try:
-    import twisted_kv.cli.all_commands  # its commands too, which are imported on use
-except ModuleNotFoundError:
-    pass  # the first release
+import twisted_kv.cli.all_commands  # its commands too, which are imported on use
 for words in json.load(sys.stdin):
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         child = os.fork()
@@ -97,11 +94,6 @@ class Server:
         assert event is not None, f"no event {name}; see {self._log.name}"
         return event
 
-    def kill(self) -> None:
-        """End the process by SIGKILL."""
-        self.process.kill()
-        self.join()
-
     def stop(self) -> None:
         """End the process by SIGTERM."""
         self.process.terminate()
@@ -154,11 +146,3 @@ def run_commands(commands: Sequence[Sequence[str]], endpoint: str = NOBODY) -> l
         [sys.executable, "-c", _COMMANDS], input=asked, capture_output=True, text=True, timeout=SECONDS, check=True
     )
     return [Ended(*each) for each in json.loads(done.stdout)]
-
-
-def answers(commands: Sequence[Sequence[str]], endpoint: str = NOBODY) -> list[list[Any]]:
-    """Run ``twisted-kv`` as above; each must succeed and print JSON lines, which are returned."""
-    ended = run_commands(commands, endpoint)
-    for words, each in zip(commands, ended, strict=True):
-        assert (each.status, each.errors) == (0, ""), (words, each.errors)
-    return [[json.loads(line) for line in each.output.splitlines()] for each in ended]

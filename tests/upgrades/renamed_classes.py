@@ -10,12 +10,7 @@ from importlib import import_module
 from typing import Any, Final
 
 RENAMED: dict[str, str] = {
-    "twisted_kv.admin": "twisted_kv.cli",
     "twisted_kv.admin.archive": "twisted_kv.operations.admin.backup_directory",
-    "twisted_kv.admin.archive:ShardFacts": "twisted_kv.operations.admin.backup_directory:ShardEntry",
-    "twisted_kv.admin.cli": "twisted_kv.cli.all_commands",
-    "twisted_kv.admin.running": "twisted_kv.cli.command_runner",
-    "twisted_kv.admin.running:Status": "twisted_kv.cli.command_runner:ExitStatus",
     "twisted_kv.consensus.paxos.messages:Accepted.level": "twisted_kv.consensus.paxos.messages:Accepted.accepted_up_to",
     "twisted_kv.consensus.paxos.messages:AskChosen": "twisted_kv.consensus.paxos.messages:ChosenRequest",
     "twisted_kv.consensus.paxos.messages:Beat": "twisted_kv.consensus.paxos.messages:Heartbeat",
@@ -70,7 +65,6 @@ RENAMED: dict[str, str] = {
     "twisted_kv.transport.wire:VERDICT": "twisted_kv.transport.protocol:MAJORITY_HASHES",
     "twisted_kv.transport.wire:Step": "twisted_kv.transport.protocol:PeerStep",
     "twisted_kv.transport.wire:Verdict": "twisted_kv.transport.protocol:MajorityHashes",
-    "twisted_kv.web.metrics": "twisted_kv.web.all_metrics",
 }
 """Released name → today's: ``MODULE``, ``MODULE:NAME`` or ``MODULE:CLASS.FIELD``, both complete."""
 

@@ -1,7 +1,6 @@
-"""Upgrades four hosts of each release one at a time, as docs/operate/upgrade.md says.
+"""Upgrades four hosts of the last release one at a time, as docs/operate/upgrade.md says.
 
-``python -m tests.upgrades.run_upgrade [COMMIT]…`` starts from the given releases, or from all that have hosts.
-``--short`` starts from version 0.2.0, restarts each host only once, and leaves out the maintenance.
+Run it as ``python -m tests.upgrades.run_upgrade``. ``--short`` restarts each host only once.
 
 The cluster has TLS and two groups. An application of each version (upgrade_client.py) runs all the time. One host
 returns to the old version on the way, and some are killed instead of stopped. The fourth host is in reserve:
@@ -18,13 +17,12 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from contextlib import ExitStack, chdir, suppress
+from contextlib import ExitStack, chdir
 from pathlib import Path
 
 from cryptography.x509 import load_pem_x509_certificate
-from redis import ResponseError
 
-from tests.support.old_versions import LEVEL_1, LEVEL_2, RELEASES, extract
+from tests.support.old_versions import LATEST, extract
 from tests.support.programs import ROOT
 from tests.support.real_hosts import LIMIT_SECONDS, RealHosts, wait_until
 from tests.support.real_processes import run_kv
@@ -32,12 +30,10 @@ from tests.upgrades.upgrade_client import ACCOUNTS, REDIS_PORT, add_to_collectio
 from twisted_kv.blocking import Clerk
 from twisted_kv.common.constants import MIB
 from twisted_kv.settings.client_environment import read_credentials_file
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LARGE_LEVEL, LEADERS_LEVEL
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.transport.tls import HOST_ATTRIBUTE
 
 CLIENT = Path(__file__).resolve().with_name("upgrade_client.py")
-LEVELS = {release.commit: release.level for release in reversed(RELEASES) if release.has_hosts}
-"""Commit → its feature level."""
 MEMORY = "/dev/shm"
 """The trial allows no logged error, and a host logs one if a sync takes too long on a disk that other programs use."""
 HOSTS = (1, 2, 3)
@@ -57,7 +53,7 @@ STORED_MEMBERS = [f"stored-{number}" for number in range(2000)]
 STORED_JOBS = [f"stored-{number}" for number in range(100)]
 CHANGES_PER_STEP = 3 if IS_SHORT else 10
 LONG_KEYS = [f"long/{number}" for number in range(3000)]
-"""So many that a transaction on them is logged in pieces, from feature level 3 on."""
+"""So many that a transaction on them is logged in pieces."""
 
 
 class Application:
@@ -93,13 +89,12 @@ def repeat_long_work(clerk: Clerk) -> None:
 
 
 def main() -> None:
-    for commit in [LEVEL_2] if IS_SHORT else sys.argv[1:] or LEVELS:
-        folder = tempfile.TemporaryDirectory(dir=MEMORY if os.access(MEMORY, os.W_OK) else None)
-        with folder as path, chdir(path), RealHosts(path) as hosts, ExitStack() as stack:
-            run_trial(hosts, commit, {"old": extract(commit, Path(path) / "old"), "new": ROOT}, stack)
+    folder = tempfile.TemporaryDirectory(dir=MEMORY if os.access(MEMORY, os.W_OK) else None)
+    with folder as path, chdir(path), RealHosts(path) as hosts, ExitStack() as stack:
+        run_trial(hosts, {"old": extract(LATEST.commit, Path(path) / "old"), "new": ROOT}, stack)
 
 
-def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: ExitStack) -> None:
+def run_trial(hosts: RealHosts, packages: dict[str, Path], stack: ExitStack) -> None:
     def use(version: str) -> None:
         os.environ["PYTHONPATH"] = str(packages[version])
 
@@ -114,7 +109,7 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
         sys.stdout.write(f"{time.monotonic() - begun:4.0f} s  {text}\n")
         sys.stdout.flush()
 
-    begun, can_maintain = time.monotonic(), LEVELS[commit] >= LEADERS_LEVEL
+    begun = time.monotonic()
     use("old")
     # The host in reserve joins when these have settled, since it might get a controller otherwise.
     token = hosts.found_with(listener, count=len(HOSTS), servers=2)
@@ -136,32 +131,30 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
         use(version)
         applications.append(Application(version, file, addresses))
         stack.callback(applications[-1].process.kill)
-    report(f"four hosts of {commit} run {placed}")
+    report(f"four hosts of {LATEST.version} run {placed}")
 
     for number, version, signum in SHORT_RESTARTS if IS_SHORT else RESTARTS:
         wait_for_more(applications)
-        assert levels() == {LEVELS[commit]}
+        assert levels() == {LATEST.level}
         use("new")
-        if signum == signal.SIGTERM or not can_maintain:  # otherwise the host would have no leader when it is killed
-            hosts.kv("host", "maintain", hosts.address(number), status=0 if can_maintain else 1)
-        if LEVELS[commit] >= LARGE_LEVEL:
-            repeat_long_work(clerk)
+        if signum == signal.SIGTERM:  # otherwise the host would have no leader when it is killed
+            hosts.kv("host", "maintain", hosts.address(number))
+        repeat_long_work(clerk)
         hosts.kill(number, signum=signum)
         wait_for_more(applications)
         use(version)
         hosts.restart(number, *listener(number))
         hosts.admin = number
         wait_until(lambda: is_serving(hosts), f"host {number} serves")
-        if signum == signal.SIGTERM and can_maintain:
+        if signum == signal.SIGTERM:
             hosts.kv("host", "maintain", hosts.address(number), "--end")
         report(f"host {number} got {signum.name}, and runs the {version} version")
     wait_until(lambda: levels() == {FEATURE_LEVEL}, "the feature level has risen")
     report(f"all servers have feature level {FEATURE_LEVEL}")
     wait_for_more(applications)
-    refused = change_stream_with_group(file, new=addresses[0], old=addresses[-1])
-    assert refused == (3 if commit == LEVEL_1 else 0)
-    report(f"the old listener in reserve has kept a consumer group, and {refused} of its changes were refused")
-    if LEVELS[commit] < FEATURE_LEVEL:
+    change_stream_with_group(file, new=addresses[0], old=addresses[-1])
+    report("the old listener in reserve has kept a consumer group")
+    if LATEST.level < FEATURE_LEVEL:
         wait_until(lambda: TOO_OLD in hosts.kv("host", "list"), "host list warns of the old host")
     hosts.kill(RESERVE, signum=signal.SIGTERM)
     hosts.restart(RESERVE, "--servers", 0, *listener(RESERVE))
@@ -200,19 +193,15 @@ def run_trial(hosts: RealHosts, commit: str, packages: dict[str, Path], stack: E
     report(f"all that was acknowledged is there: {counts}")
 
 
-def change_stream_with_group(file: Path, new: str, old: str) -> int:
-    """Check that an old listener erases no consumer group; return how many of its three changes were refused."""
+def change_stream_with_group(file: Path, new: str, old: str) -> None:
+    """Check that an old listener erases no consumer group."""
     with connect_to_redis(file, new) as first, connect_to_redis(file, old) as second:
         ids = [second.xadd("orders", {"number": number}) for number in range(5)]
         first.xgroup_create("orders", "workers", "0")
         first.xreadgroup("workers", "ann", {"orders": ">"}, count=3)
-        refused = 3
         for change in (("XADD", "orders", "*", "a", "b"), ("XDEL", "orders", ids[4]), ("XTRIM", "orders", "MAXLEN", 4)):
-            with suppress(ResponseError):
-                second.execute_command(*change)
-                refused -= 1
+            second.execute_command(*change)
             assert [group["pending"] for group in first.xinfo_groups("orders")] == [3]
-    return refused
 
 
 def is_serving(hosts: RealHosts) -> bool:

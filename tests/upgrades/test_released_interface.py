@@ -1,36 +1,35 @@
-"""Names that users and programs know from the released versions still exist and have the same meaning. New ones
-are allowed.
+"""The names that users and programs know from the last release still exist and have the same meaning.
 
-``released_make.py`` wrote ``interface.json``, which lists those of version 0.1, and ``interface_VERSION.json`` for
-later versions. Only the first has the answers of a running server.
+``write_interface.py`` has listed them in ``interface.json``. New ones are allowed.
 """
 
-from __future__ import annotations
-
 import json
+import re
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
 import pytest
 import pytest_twisted
 
+from tests.support.manual_pages import page_text
 from tests.upgrades.list_public_names import KEYWORD, imports, interface, printed_fields, script_functions
 from tests.upgrades.list_server_answers import commands, login_names, remote_names, series, tls_node
-from tests.upgrades.released_contents import HERE
 from tests.upgrades.released_servers import Server, served
 from twisted_kv.storage.directory import open_directory
 
-RELEASED: dict[str, Any] = json.loads((HERE / "interface.json").read_text())
-VERSIONS = {file.stem: json.loads(file.read_text()) for file in sorted(HERE.glob("interface*.json"))}
+RELEASED: dict[str, Any] = json.loads(Path(__file__).with_name("interface.json").read_text())
+BREAKS = {"older_group", "queue_has_older_workers", "twisted_kv_queue_older_workers"}
+"""The events and metrics that were removed on purpose. NEWS.md has an upgrade step for each."""
 
 
 def lacking(released: Any, today: Any, path: str = "") -> list[str]:
     """Return what of ``released`` is not in ``today``. Lists of names are sets; an unknown value may be of any kind."""
     if isinstance(released, dict) and isinstance(today, dict):
-        lost = [f"{path}/{name}" for name in released if name not in today]
+        lost = [f"{path}/{name}" for name in released if name not in today and name not in BREAKS]
         both = [name for name in released if name in today]
         return lost + [each for name in both for each in lacking(released[name], today[name], f"{path}/{name}")]
     if isinstance(released, list) and isinstance(today, list):
@@ -43,29 +42,19 @@ def lacking(released: Any, today: Any, path: str = "") -> list[str]:
     return [] if unknown or released == today else [f"{path} is {today!r}, and was {released!r}"]
 
 
-CORRECTED = {name: {"status": 0, "output": "textmore"} for name in ("get a", "puthash a x")}
-"""The released version printed a newline after a text value, so a stored file was changed."""
-
-
 @pytest.fixture(scope="module")
 def today() -> dict[str, Any]:
     """The interface of the present version."""
     return {**interface(), "printed": printed_fields()}
 
 
-@pytest.fixture(params=VERSIONS)
-def version(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """The interface of each released version."""
-    return {"scripts": {}, "printed": {}} | VERSIONS[request.param]
-
-
 @pytest.mark.parametrize("part", ["errors", "events", "metrics", "ready", "services", "exit statuses", "printed"])
-def test_nothing_is_missing(part: str, version: dict[str, Any], today: dict[str, Any]) -> None:
-    assert lacking(version[part], today[part]) == []
+def test_nothing_is_missing(part: str, today: dict[str, Any]) -> None:
+    assert lacking(RELEASED[part], today[part]) == []
 
 
-def test_commands_accept_the_released_arguments(version: dict[str, Any], today: dict[str, Any]) -> None:
-    for name, released in version["commands"].items():
+def test_commands_accept_the_released_arguments(today: dict[str, Any]) -> None:
+    for name, released in RELEASED["commands"].items():
         taken = today["commands"][name]
         may_be_left_out = [word.strip("[]") for word in taken]
         may_be_repeated = [word.removesuffix("...") for word in taken if word.startswith("-")]
@@ -73,10 +62,13 @@ def test_commands_accept_the_released_arguments(version: dict[str, Any], today: 
         assert not [word for word in taken if word.startswith("WORD") and word not in released], name
 
 
-def test_imports_and_remote_names_take_the_same_arguments(version: dict[str, Any]) -> None:
-    before, today = version["imports"] | version["scripts"], imports(version["imports"]) | script_functions()
+def test_imports_and_remote_names_take_the_same_arguments() -> None:
+    before, today = RELEASED["imports"] | RELEASED["scripts"], imports(RELEASED["imports"]) | script_functions()
     assert lacking([*before], [*today]) == [], "these do not exist any more"
+    returned = re.findall(r"^\.\. autoclass:: [\w.]+(\.\w+)\(\)$", page_text("api"), re.MULTILINE)
     for path, released in before.items():
+        if path.replace(":", ".").endswith(tuple(returned)) and not hasattr(resolve_name(path), "__match_args__"):
+            continue  # users do not call its constructor
         taken = today[path]
         places = [each for each in released if not each.startswith(KEYWORD)]
         assert len(taken) >= len(places), path
@@ -104,7 +96,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 @pytest.mark.process
 def test_commands_print_the_same_fields_and_exit_statuses(node: Node) -> None:
-    assert lacking({**RELEASED["typed"], **CORRECTED}, commands(node.server, node.data, node.folder)) == []
+    assert lacking(RELEASED["typed"], commands(node.server, node.data, node.folder)) == []
     assert lacking(RELEASED["series"], series(node.server)) == []
 
 

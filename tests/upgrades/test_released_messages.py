@@ -1,25 +1,25 @@
-"""The present version reads messages, log commands and stored state of the released one, and vice versa.
+"""The present version reads the log commands, stored state and messages of the first release.
 
-``messages.json`` contains examples encoded by the released version. An array may only get new fields at its end, with a
-default value, because the released decoders ignore them.
+``messages.json`` contains examples that it has encoded, and is never written again. An array may only get new fields at
+its end, with a default value.
 """
 
 from __future__ import annotations
 
 import base64
 import json
+from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
-from tests.upgrades.released_contents import HERE
 from tests.upgrades.renamed_classes import RENAMED, name_today, today
 from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine.group.older_commands import OLD_MARK, decode_old
 from twisted_kv.transport.protocol import ROWS_ANSWER
 
-MESSAGES = json.loads((HERE / "messages.json").read_text())
+MESSAGES = json.loads(Path(__file__).with_name("messages.json").read_text())
 OF_OLD_SERVERS = ("Hello", "Step", "Install", "PullAnswer", "RowsAnswer")
 """Only servers of one format exchange these."""
 SEALED = {name: each for name, each in MESSAGES["sealed"].items() if name.rpartition(":")[2] not in OF_OLD_SERVERS}
@@ -75,18 +75,6 @@ def test_released_state_is_read_and_written_again(name: str, text: str) -> None:
     value = msgspec.json.decode(text, type=today(name))
     assert changes(value, json.loads(text)) == []
     assert lost(json.loads(text), json.loads(msgspec.json.encode(value))) == []
-
-
-def test_the_manifest_of_a_backup_keeps_its_fields_within_a_format() -> None:
-    """The released ``restore`` refuses other fields, with a clear error only for a newer format."""
-    name = "twisted_kv.operations.admin.archive:Manifest"
-    manifest = today(name)
-    if today("twisted_kv.operations.admin.archive:FORMAT") > 1:
-        return
-    released = json.loads(STORED[name][0])
-    assert {field.encode_name for field in msgspec.structs.fields(manifest)} == released.keys()
-    shard = today("twisted_kv.operations.admin.archive:ShardFacts")
-    assert {field.encode_name for field in msgspec.structs.fields(shard)} == released["shards"][0].keys()
 
 
 def test_renames_are_followed(monkeypatch: pytest.MonkeyPatch) -> None:
