@@ -1,18 +1,11 @@
 """Delayed and failed jobs, their ids, and the calls that count, list, cancel, retry and clear them."""
 
-import ast
-import subprocess
-import sys
-from collections import ChainMap
 from collections.abc import Iterator
 from contextlib import suppress
 from math import inf
-from textwrap import indent
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from twisted.internet.defer import CancelledError
 
 from twisted_kv import BadRequest, Enqueue, Get, Increment, Is, JobCounts, LeaseLost, Put, StoredJob, WrongType
 from twisted_kv.client.calls.new_jobs import ID_SECONDS
@@ -28,13 +21,10 @@ def cluster() -> Iterator[SimulatedCluster]:
         yield cluster
 
 
-@pytest.fixture(params=["one request", "transactions"])
-def clerk(request: pytest.FixtureRequest, cluster: SimulatedCluster) -> Iterator[Any]:
-    """With "transactions", the Clerk takes jobs as it does from a group of a lower feature level."""
+@pytest.fixture
+def clerk(cluster: SimulatedCluster) -> Iterator[Any]:
     clerk = cluster.clerk()
     cluster.run(clerk.delete_prefix("", everything=True))
-    if request.param == "transactions":
-        clerk.router.has_old_group_until = inf
     yield clerk
     cluster.run(clerk.close())
 
@@ -174,7 +164,7 @@ def test_a_list_has_pages_and_a_limit(cluster: SimulatedCluster, clerk: Any, mon
     cluster.run(clerk.transact(then=[Enqueue("q", "job", id=id) for id in ids] + [Enqueue("q", "late", delay=100)]))
     assert [job.id for job in cluster.run(queue.jobs("waiting"))] == ids
     assert [len(cluster.run(queue.jobs(limit=limit))) for limit in (0, 3, 6, 7)] == [0, 3, 6, 6]
-    assert clerk.router.has_old_group_until == inf or [cluster.run(queue.next()).id for _ in ids] == ids
+    assert [cluster.run(queue.next()).id for _ in ids] == ids
 
 
 def test_a_transaction_leaves_out_a_job_whose_id_is_in_use(cluster: SimulatedCluster, clerk: Any) -> None:
@@ -232,161 +222,6 @@ def test_a_worker_with_a_limit_finds_a_job_although_the_idle_one_is_dead(cluster
     cluster.pass_time(1)
     cluster.run(clerk.queue("q").put("job"))
     assert cluster.run(waiting).value == "job"
-
-
-@pytest.mark.parametrize("use", ["skip", "keep", "wrap", "by hand"])
-def test_a_loop_gives_back_only_the_job_that_it_has_skipped(cluster: SimulatedCluster, clerk: Any, use: str) -> None:
-    queue, kept, attempts = clerk.queue("q", ttl=2), [], []
-
-    async def work() -> None:
-        if use == "by hand":
-            jobs = aiter(queue)
-            first = await anext(jobs)
-            attempts.append(first.attempt)
-            await anext(jobs)
-        async for job in queue:
-            attempts.append(job.attempt)
-            if use == "keep":
-                kept.append(job)
-            elif use == "wrap":
-                job = [job]
-
-    cluster.run(queue.put("job"))
-    worker = cluster.start(work())
-    cluster.pass_time(3)
-    worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
-    assert attempts[:2] == ([1, 2] if use == "skip" else [1])
-
-
-LOOP = """
-def do():
-    job.finish()
-
-async for job in queue:
-    attempts.append(job.attempt)
-    {use}
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("place", ["module", "function", "mapping"])
-@pytest.mark.parametrize(
-    ("use", "expected"),
-    [
-        ("continue", [1, 2]),
-        ("(lambda: job.value)()", [1, 2]),
-        ("later.append(do)", [1]),
-        ("later.append(lambda: do())", [1]),
-        ("later.append(lambda: job.finish())", [1]),
-        ("later.append((lambda: lambda: job.finish())())", [1]),
-    ],
-)
-def test_a_loop_keeps_a_job_that_another_function_can_read(
-    cluster: SimulatedCluster, clerk: Any, place: str, use: str, expected: list[int]
-) -> None:
-    names: dict[str, Any] = {"queue": clerk.queue("q", ttl=2), "attempts": [], "later": []}
-    source = LOOP.format(use=use)
-    if place == "function":
-        source = f"async def work():{indent(source, '    ')}\nawait work()"
-    cluster.run(names["queue"].put("job"))
-    code = compile(source, "loop", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-    worker = cluster.start(eval(code, names, ChainMap(names) if place == "mapping" else None))
-    cluster.pass_time(3)
-    worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
-    assert names["attempts"][:2] == expected
-
-
-@pytest.mark.parametrize("closures", ["[(lambda job: lambda: job)(0)]", "[lambda: job for job in range(2)]"])
-@pytest.mark.parametrize(
-    "loop",
-    [LOOP.format(use="continue"), "[attempts.append(job.attempt) for each in [queue] async for job in each]"],
-    ids=["statement", "comprehension"],
-)
-def test_a_loop_in_a_module_releases_a_job_although_a_closure_has_a_variable_of_the_same_name(
-    cluster: SimulatedCluster, clerk: Any, closures: str, loop: str
-) -> None:
-    names: dict[str, Any] = {"queue": clerk.queue("q", ttl=2), "attempts": []}
-    source = f"unrelated = {closures}\n{loop}"
-    cluster.run(names["queue"].put("job"))
-    worker = cluster.start(eval(compile(source, "loop", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names))
-    cluster.pass_time(3)
-    worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
-    assert names["attempts"][:2] == [1, 2]
-
-
-def test_a_comprehension_in_a_module_keeps_a_job_that_a_function_can_read(cluster: SimulatedCluster, clerk: Any):
-    names: dict[str, Any] = {"queue": clerk.queue("q", ttl=2), "attempts": []}
-    source = "[(attempts.append(job.attempt), lambda: job) async for job in queue]"
-    cluster.run(names["queue"].put("job"))
-    worker = cluster.start(eval(compile(source, "loop", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names))
-    cluster.pass_time(3)
-    worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
-    assert names["attempts"] == [1]
-
-
-@pytest.mark.parametrize(("is_captured", "expected"), [(False, [1, 2]), (True, [1])])
-def test_a_generator_expression_releases_a_job_that_it_filters_out(cluster, clerk, is_captured, expected):
-    queue, attempts, later = clerk.queue("q", ttl=2), [], []
-
-    def is_wanted(get_job):
-        attempts.append(get_job().attempt)
-        if is_captured:
-            later.append(get_job)
-
-    async def work():
-        async for job in (job async for job in queue if is_wanted(lambda: job)):  # noqa: B023
-            await job.finish()
-
-    cluster.run(queue.put("job"))
-    worker = cluster.start(work())
-    cluster.pass_time(3)
-    worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
-    assert attempts[:2] == expected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("options", [[], ["-X", "no_debug_ranges"]], ids=["columns", "no columns"])
-def test_a_call_is_not_mistaken_for_a_generator_expression_on_the_same_line(options):
-    program = """
-from twisted_kv.client.coordination.job_loops import job_iterator
-class Queue:
-    def __iter__(self): return job_iterator(self)
-    def __next__(self): raise StopIteration
-queue = Queue()
-print(queue.__iter__() is queue, iter(queue) is queue, *(job for job in []))
-"""
-    assert subprocess.check_output([sys.executable, *options, "-c", program], text=True) == "True True\n"
-
-
-def test_a_loop_over_an_attribute_keeps_a_job_that_a_function_can_read(cluster, clerk):
-    queue, attempts, later, state = clerk.queue("q", ttl=2), [], [], SimpleNamespace()
-
-    async def work():
-        async for state.job in queue:
-            job, state.job = state.job, None
-            attempts.append(job.attempt)
-            later.append(lambda: job.finish())  # noqa: B023
-
-    cluster.run(queue.put("job"))
-    worker = cluster.start(work())
-    cluster.pass_time(3)
-    worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
-    assert attempts == [1]
-
-
-def test_a_loop_leaves_the_result_of_locals_to_the_program(cluster: SimulatedCluster, clerk: Any) -> None:
-    queue, lines = clerk.queue("q", ttl=2), []
-
-    async def work(name: str) -> None:
-        arguments = locals()
-        async for job in queue:
-            lines.append((arguments["name"], job.attempt))
-
-    cluster.run(queue.put("job"))
-    worker = cluster.start(work("mail"))
-    cluster.pass_time(3)
-    worker.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
-    assert lines[:2] == [("mail", 1), ("mail", 2)]
 
 
 @pytest.mark.parametrize("delay", [0, 2])

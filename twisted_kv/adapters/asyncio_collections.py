@@ -11,7 +11,7 @@ from twisted_kv.adapters.signatures import copied_from, copy_signature
 from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.calls.value_codecs import PlainCodec, V, W
 from twisted_kv.client.coordination import job_queue, live_dict
-from twisted_kv.client.coordination.job_loops import job_iterator
+from twisted_kv.client.coordination.job_loops import JobLoop
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -107,6 +107,7 @@ class Job(Generic[V, W]):
         await to_future(self.wrapped.fail(error, value=value))
 
     async def __aenter__(self) -> Self:
+        self.wrapped.use.is_started = True
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
@@ -172,7 +173,7 @@ class JobQueue(AsyncIterator[Job[V, W]]):
             raise
 
     def __aiter__(self) -> AsyncIterator[Job[V, W]]:
-        return job_iterator(self)  # type: ignore[no-any-return]
+        return JobLoop(self.next)
 
     async def __anext__(self) -> Job[V, W]:
         return await self.next()

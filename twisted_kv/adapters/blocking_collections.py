@@ -17,7 +17,7 @@ from twisted_kv.client.calls.leases import Seconds
 from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.value_codecs import PlainCodec, V, W
 from twisted_kv.client.coordination import job_queue, live_dict
-from twisted_kv.client.coordination.job_loops import job_iterator
+from twisted_kv.client.coordination.job_loops import JobLoop
 from twisted_kv.client.coordination.stored_jobs import describe_error
 from twisted_kv.errors import KVError, OutcomeUnknown
 
@@ -133,6 +133,7 @@ class Job(OfClient, Generic[V, W]):
         return self._background._start(partial(self._in_own_process, step))
 
     def __enter__(self) -> Self:
+        self.wrapped.use.is_started = True
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
@@ -259,7 +260,7 @@ class JobQueue(Iterator[Job[V, W]]):
         self._background._start(lambda _: succeed([job.return_unused() for job in found]))
 
     def __iter__(self) -> Iterator[Job[V, W]]:
-        return job_iterator(self)  # type: ignore[no-any-return]
+        return JobLoop(self.next)
 
     def __next__(self) -> Job[V, W]:
         return self.next()

@@ -1,146 +1,92 @@
-"""Requeues a job that the loop ``for job in queue`` has skipped with ``continue``.
+"""The iterator of ``for job in queue``, which warns about a job that the loop may have skipped.
 
-A job is normally requeued when the program drops its last reference to the job. However, the loop variable keeps a
-skipped job alive until the next job arrives, which can take days. Requeuing every unfinished job at the next iteration
-would break programs that pass their jobs to other threads or tasks.
-
-While the loop waits for the next job, the previous job therefore counts as dropped if two conditions hold: the loop
-variable is the only reference to the job, and no other function can read that variable. This relies on CPython's
-reference counts.
+A job is requeued when the program discards it, but the loop variable keeps a skipped job alive until the next job
+arrives, which can take days. The loop cannot requeue the job itself, because the program may have passed it to another
+thread or task.
 """
 
-import sys
-from collections.abc import Awaitable, Callable
-from dis import get_instructions, opname
-from inspect import isfunction
-from itertools import islice
-from types import CodeType, FrameType
-from typing import Any, Final, NamedTuple
+import warnings
+from collections.abc import Callable
+from math import inf
+from typing import Any, Final, Self
 from weakref import ref
 
-_UNUSED_CODE: Final = ((lambda: None).__code__.replace(),)
-"""A code object that no function uses, as a baseline for reference counts."""
+from twisted.internet.interfaces import IReactorTime
+
+_SKIPPED: Final = (
+    "the job {id!r} of the queue {queue!r} stays claimed while its loop waits for the next job: call give_back() "
+    "before skipping a job, or do its work in a with block"
+)
 
 
-class _Variable(NamedTuple):
-    """A loop variable, and the name of the instruction that stores it, which shows its scope."""
+class JobUse:
+    """What the program has done with a job, as far as that is visible.
 
-    name: str
-    store: str
+    Args:
+        job: only a weak reference to it is kept.
 
-
-def job_iterator(queue: Any) -> Any:
-    """Return the iterator for a queue's ``__iter__`` or ``__aiter__``, which must call this function directly."""
-    caller = sys._getframe(1).f_back
-    variable = None if caller is None else _loop_variable(caller.f_code, caller.f_lasti)
-    return queue if variable is None else _JobLoop(queue, variable)
-
-
-def _loop_variable(code: CodeType, offset: int) -> _Variable | None:
-    """Return the variable of the ``for`` loop that starts at this bytecode offset.
-
-    Return None if no loop starts there, or if its target is nonlocal or an attribute.
+    Attributes:
+        is_started: whether its ``with`` block was entered.
+        is_passed: whether the loop that has yielded it is waiting for the next job.
     """
-    if opname[code.co_code[offset]] not in ("GET_ITER", "GET_AITER"):
-        # A generator expression gets its iterator before its own frame is visible, so the caller appears instead.
-        if (generator := _generator_at(code, offset)) is None:
-            return None
-        code, offset = generator, 0
-    for each in get_instructions(code):
-        if each.offset > offset and each.opname.startswith("STORE_"):
-            name = each.argval[0] if isinstance(each.argval, tuple) else each.argval
-            return None if name in code.co_freevars or each.opname == "STORE_ATTR" else _Variable(name, each.opname)
-    return None
 
+    def __init__(self, job: Any, queue: str, clock: IReactorTime) -> None:
+        self.is_started = self.is_passed = False
+        self._job, self._queue, self._clock = ref(job), queue, clock
+        self._warns_at = clock.seconds() + job.lease.ttl
 
-def _generator_at(code: CodeType, offset: int) -> CodeType | None:
-    """Return the code of the generator expression that is created at this bytecode offset, if there is one."""
-    if opname[code.co_code[offset]] != "CALL" or code.co_code[offset + 1] != 0:
-        return None
-    position = next(islice(code.co_positions(), offset // 2, None), None)
-    if position is None or position[2] is None:  # without columns, expressions on the same line look the same
-        return None
-    constants = [each.argval for each in get_instructions(code) if each.positions == position]
-    return next((each for each in constants if isinstance(each, CodeType) and each.co_name == "<genexpr>"), None)
-
-
-def _only_holds(frame: FrameType, variable: _Variable, job: ref[Any]) -> bool:
-    """Return whether ``variable`` in a waiting frame refers to the job, and no other function can read the variable."""
-    code, values = frame.f_code, dict(frame.f_locals)
-    if values.get(variable.name) is not job():
+    def check(self) -> bool:
+        """Return whether the program has discarded the job. If it only seems to be skipped, warn once."""
+        if (job := self._job()) is None:
+            return True
+        if self.is_passed and not self.is_started and self._clock.seconds() >= self._warns_at and job.claim.is_held:
+            self._warns_at = inf
+            # In a call of its own, because a filter can make it raise, which must not stop the lease's renewal.
+            self._clock.callLater(0, _warn, _SKIPPED.format(id=job.id, queue=self._queue))
         return False
-    if variable.store.startswith("STORE_FAST"):  # a local variable that no closure captures
-        return True
-    is_global = variable.store != "STORE_DEREF"
-    # If a function's only references are its variable, ``values`` and the argument, only the waiting frame can call it.
-    idle = [
-        id(values[name].__code__)
-        for name in values
-        if isfunction(values[name])
-        and sys.getrefcount(values[name]) == 3
-        and not _has_reader(code, name, is_global, [])
-    ]
-    return not _has_reader(code, variable.name, is_global, idle)
 
 
-def _has_reader(code: CodeType, name: str, is_global: bool, idle: list[int]) -> bool:
-    """Return whether a live function that was defined inside ``code`` may read the variable ``name``.
+def _warn(text: str) -> None:
+    """Unlike a log event, a warning is printed by default. Without a registry, its text is not kept."""
+    warnings.warn_explicit(text, RuntimeWarning, __name__, 0, module=__name__)
 
-    A function counts as live if the reference count of its code object shows that it exists. ``idle`` contains the
-    ``id`` of the code object of each function to ignore.
+
+class JobLoop:
+    """The iterator of one ``for`` or ``async for`` statement.
+
+    Args:
+        take: the ``next`` method of a queue of any kind of Clerk.
     """
-    constants = code.co_consts
-    for index in [index for index, each in enumerate(constants) if isinstance(each, CodeType)]:
-        functions = sys.getrefcount(constants[index]) - sys.getrefcount(_UNUSED_CODE[0])
-        reads = name in (constants[index].co_names if is_global else constants[index].co_freevars)
-        if reads and functions > idle.count(id(constants[index])):
-            return True
-        if _has_reader(constants[index], name, is_global, idle):
-            return True
-    return False
 
+    def __init__(self, take: Callable[[], Any]) -> None:
+        self._take = take
+        self._last: JobUse | None = None
 
-class _JobLoop:
-    """The iterator of one ``for`` statement, for the queue of any kind of Clerk."""
-
-    def __init__(self, queue: Any, variable: _Variable) -> None:
-        self._queue = queue
-        self._variable = variable
-        self._last: ref[Any] | None = None
-        self._waiting_frame: FrameType | None = None
-
-    def __iter__(self) -> _JobLoop:
+    def __iter__(self) -> Self:
         return self
 
     __aiter__ = __iter__
 
     def __next__(self) -> Any:
-        self._waiting_frame = sys._getframe().f_back
+        self._set_passed(True)
         try:
-            return self._observe(next(self._queue))
+            job = self._take()
         finally:
-            self._waiting_frame = None
+            self._set_passed(False)
+        return self._remember(job)
 
-    def __anext__(self) -> Awaitable[Any]:
-        return self._await_next(sys._getframe().f_back)
-
-    async def _await_next(self, frame: FrameType | None) -> Any:
-        self._waiting_frame = frame
+    async def __anext__(self) -> Any:
+        self._set_passed(True)
         try:
-            return self._observe(await anext(self._queue))
+            job = await self._take()
         finally:
-            self._waiting_frame = None
+            self._set_passed(False)
+        return self._remember(job)
 
-    def _observe(self, job: Any) -> Any:
-        last = self._last = ref(job)
-        lease = getattr(job, "wrapped", job).lease
-        is_dropped: Callable[[], bool] = lease.is_dropped
-        lease.is_dropped = lambda: is_dropped() or self._has_skipped(last)
+    def _set_passed(self, is_passed: bool) -> None:
+        if self._last is not None:
+            self._last.is_passed = is_passed
+
+    def _remember(self, job: Any) -> Any:
+        self._last = getattr(job, "wrapped", job).use
         return job
-
-    def _has_skipped(self, job: ref[Any]) -> bool:
-        frame = self._waiting_frame
-        # The argument is one of the references.
-        if frame is None or job is not self._last or sys.getrefcount(job()) != 2:
-            return False
-        return _only_holds(frame, self._variable, job)

@@ -11,7 +11,6 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, Generic, Self, overload
-from weakref import ref
 
 from msgspec.structs import replace
 from twisted.internet.defer import CancelledError, Deferred, TimeoutError, ensureDeferred, fail, succeed
@@ -28,7 +27,7 @@ from twisted_kv.client.calls.transactions import Enqueue, Get, Is, queue_prefix
 from twisted_kv.client.calls.value_codecs import PLAIN, PlainCodec, V, W
 from twisted_kv.client.coordination.idle_workers import IdleWorker
 from twisted_kv.client.coordination.job_claim import LOST, JobClaim
-from twisted_kv.client.coordination.job_loops import job_iterator
+from twisted_kv.client.coordination.job_loops import JobLoop, JobUse
 from twisted_kv.client.coordination.locks import GUARD_AFTER_SECONDS, REPEAT_SECONDS, Lock, first_of
 from twisted_kv.client.coordination.partition_search import PartitionSearch
 from twisted_kv.client.coordination.partition_worker import PartitionWorker
@@ -81,9 +80,8 @@ def reason_to_give_back(error: BaseException | str | JobError | None) -> JobErro
 class Job(Generic[V, W]):
     """A job claimed by this worker. ``async with job`` finishes it on success and requeues it on an error.
 
-    If the program discards an unfinished job, or skips it with ``continue`` in ``for job in queue``, the job is
-    requeued within a quarter of the queue's ``ttl``, which counts as an attempt. This works only if the program keeps
-    no other reference to the job, so call ``give_back`` instead of relying on it.
+    A job stays with its worker until it is finished, given back or garbage-collected. To skip a job in a loop, call
+    ``give_back``, because the loop variable keeps it alive until the next job arrives.
 
     Attributes:
         id: the job's ID, as returned by ``put``.
@@ -103,8 +101,8 @@ class Job(Generic[V, W]):
         self._queue = queue
         self._may_be_removed = False  # whether this worker may have removed the job
         self._is_settled = False  # whether exiting its block has nothing left to do
-        job = ref(self)
-        self.lease.is_dropped = lambda: job() is None
+        self.use = JobUse(self, queue._name, queue._clock)
+        self.lease.is_dropped = self.use.check
 
     @property
     def is_lost(self) -> bool:
@@ -254,6 +252,7 @@ class Job(Generic[V, W]):
             raise LeaseLost(LOST)
 
     async def __aenter__(self) -> Self:
+        self.use.is_started = True
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
@@ -392,7 +391,7 @@ class JobQueue(Generic[V, W]):
         return ensureDeferred(self._next(wait))
 
     def __aiter__(self) -> AsyncIterator[Job[V, W]]:
-        return job_iterator(self)  # type: ignore[no-any-return]
+        return JobLoop(self.next)
 
     async def __anext__(self) -> Job[V, W]:
         return await self.next()
