@@ -44,7 +44,7 @@ RELEASES = (
     Release("faf125e4", data_format=3, level=4, has_hosts=True, version="0.4.0"),
     Release("27922103", data_format=3, level=5, has_hosts=True, version="0.5.0"),
 )
-FIRST_RELEASE, LEVEL_4, LEVEL_5, FORMAT_3, LEVEL_1, LEVEL_2 = (release.commit for release in RELEASES[:6])
+FIRST_RELEASE, LEVEL_4, LEVEL_5 = (release.commit for release in RELEASES[:3])
 RELEASE_OF = {release.commit: release for release in RELEASES}
 LATEST = RELEASES[-1]
 """The only release whose programs and running servers work together with this version."""
