@@ -29,7 +29,7 @@ from twisted_kv.transport.protocol import (
     QuotaFigures,
     Unsettled,
 )
-from twisted_kv.web.metric_types import Counter, Gauge, Histogram, Metrics, Sample, read_samples
+from twisted_kv.web.metric_types import Counter, Gauge, HistogramMetric, Metrics, Sample, read_samples
 from twisted_kv.web.peer_probes import Probes
 from twisted_kv.web.queue_counts import QueueCounts
 from twisted_kv.web.server_view import MemberView
@@ -186,13 +186,13 @@ _OF_MEMBER: Final[Metrics[_Member]] = (
         ("verb", "outcome"),
         act_when="`busy` grows: overload; `error` grows: a bug",
     ),
-    Histogram(
+    HistogramMetric(
         "twisted_kv_log_fsync_seconds",
         "Time to make log entries durable.",
         lambda member: member.stats.saves,
         act_when="above 0.1: every write takes that long",
     ),
-    Histogram(
+    HistogramMetric(
         "twisted_kv_apply_seconds",
         "Time to apply one batch of committed entries.",
         lambda member: member.stats.applies,
@@ -214,7 +214,7 @@ _OF_MEMBER: Final[Metrics[_Member]] = (
         lambda member: _free_bytes(member.view.data),
         act_when="below twice the database size",
     ),
-    Histogram(
+    HistogramMetric(
         "twisted_kv_checkpoint_seconds",
         "Duration of a background checkpoint (a local snapshot).",
         lambda member: member.stats.checkpoints,
@@ -248,7 +248,7 @@ _OF_MEMBER: Final[Metrics[_Member]] = (
         ("peer",),
         act_when="0 on one side only: an asymmetric network partition",
     ),
-    Histogram(
+    HistogramMetric(
         "twisted_kv_peer_round_trip_seconds",
         "Round-trip time of a probe, including queuing.",
         lambda member: {peer: member.probes.round_trips(at) for peer, at in member.view.peers.items()},
@@ -362,7 +362,7 @@ _OF_GROUP: Final[Metrics[_Member]] = (
         lambda member: sum(member.probes.answers(at) is True for at in member.view.controllers),
         act_when="0: the group serves requests, but gets no new configuration",
     ),
-    Histogram(
+    HistogramMetric(
         "twisted_kv_request_seconds",
         "Latency of client calls, including lock waits and two-phase commit.",
         lambda member: member.stats.latencies,
@@ -473,7 +473,7 @@ _OF_GROUP: Final[Metrics[_Member]] = (
         lambda member: {"taken": member.stats.shard_bytes_received, "given": member.stats.shard_bytes_sent},
         ("direction",),
     ),
-    Histogram(
+    HistogramMetric(
         "twisted_kv_migration_pause_seconds",
         "How long each incoming shard was unavailable during its move.",
         lambda member: member.stats.move_pauses,

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
 
-from twisted_kv.replica import stats
+from twisted_kv.replica.stats import Histogram
 
-type Value = float | stats.Histogram
+type Value = float | Histogram
 type Reading = Value | Mapping[Any, Value] | None
 """One value, or the value for each label (a tuple if there are several labels).
 
@@ -48,7 +48,7 @@ class Counter[S](Metric[S]):
     kind = "counter"
 
 
-class Histogram[S](Metric[S]):
+class HistogramMetric[S](Metric[S]):
     """A distribution of durations."""
 
     kind = "histogram"
