@@ -52,6 +52,7 @@ from twisted_kv.transport.protocol import (
     FIND_LEADER,
     FIND_LEADERS,
     IAM,
+    KV_CLOSE,
     KV_CONTROLLERS,
     KV_OPEN,
     KV_READ,
@@ -362,7 +363,7 @@ class FakeNetwork:
         return answer
 
     def send(self, endpoint: str, verb: str, body: bytes) -> None:
-        raise AssertionError("clients send nothing one-way")
+        assert verb == KV_CLOSE, "clients send nothing else one-way"
 
     def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
         if verb == CTL_QUERY and CONFIGURATION_QUERIES.decode(body).cluster == NO_CLUSTER:

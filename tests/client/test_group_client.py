@@ -58,16 +58,12 @@ def test_after_close_nothing_is_sent(env: Env):
     assert cluster.network.calls == []
 
 
-def test_sessions_are_closed_only_at_groups_that_know_the_command(env: Env):
-    """An older server would stop at it in its log."""
+def test_sessions_are_closed_with_a_one_way_message(env: Env):
     cluster, _, client = env
     sent = []
     cluster.network.send = lambda *message: sent.append(message)
     session = Session(3, bytes(16), lambda call: None)
     session.number = 7
-    client.close_sessions([session], "", "ours")
-    assert sent == []
-    client.writes.level = 1
     client.close_sessions([session], "", "ours")
     [(endpoint, verb, body)] = sent
     assert (endpoint in cluster.groups[1].endpoints, verb) == (True, KV_CLOSE)

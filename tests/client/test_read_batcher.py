@@ -4,7 +4,6 @@ import pytest
 
 from tests.client import fake_cluster as fake
 from tests.client.fake_cluster import FakeCluster, warm
-from twisted_kv.errors import Unavailable
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.transport.protocol import KV_READ, Outcomes
 
@@ -24,9 +23,3 @@ def test_values_and_entries_are_read_in_one_batch(cluster: FakeCluster):
     entry = cluster.result(reading)
     assert (entry.value, entry.revision) == ("v", 5)
     assert cluster.network.count(KV_READ) == 1
-
-
-def test_an_entry_is_unavailable_from_servers_that_return_only_values(cluster: FakeCluster):
-    clerk = warm(cluster)
-    with pytest.raises(Unavailable):
-        cluster.result(clerk.entry("k"))

@@ -6,11 +6,9 @@ from typing import Any
 from weakref import ref
 
 import pytest
-from twisted.internet.defer import fail
 
 from tests.client.sent_requests import requests_of
 from twisted_kv import BadRequest, KeyTooLong, Unavailable, WrongType
-from twisted_kv.client.calls import prefix_deletion
 from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_SCAN, KV_WRITE
 
@@ -23,15 +21,12 @@ def cluster() -> Iterator[SimulatedCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_prefix_is_deleted_in_all_shards(cluster: SimulatedCluster, monkeypatch: Any, is_old: bool) -> None:
-    if is_old:
-        monkeypatch.setattr(prefix_deletion, "delete_ranges", lambda *_: fail(BadRequest("in different shards")))
+def test_a_prefix_is_deleted_in_all_shards(cluster: SimulatedCluster) -> None:
     clerk, others = cluster.clerk(), ["a", "a0", "a.", *EXTREME_KEYS]
     cluster.run(clerk.put_many(dict.fromkeys([*others, "a/", "a/{tag}", *[f"a/{n}" for n in range(20)]], "")))
     with requests_of(clerk) as verbs:
         assert cluster.run(clerk.delete_prefix("a/")) == 22
-    assert is_old or sorted(verbs) == sorted([KV_SCAN, KV_WRITE] * 2), "one read and one write for each group"
+    assert sorted(verbs) == sorted([KV_SCAN, KV_WRITE] * 2), "one read and one write for each group"
     assert cluster.run(clerk.delete_prefix("a/")) == 0
     for refused in ("", None, b"a"):
         with pytest.raises(BadRequest):

@@ -22,7 +22,7 @@ from twisted_kv.common.constants import TICK_SECONDS
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.member import Member
-from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.server import factory
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.state_machine.configuration import Configuration
@@ -79,7 +79,11 @@ def boot(path: str, member_config: MemberConfig, directory_state: DirectoryState
     """
     clock = Clock()
     failures: list[str] = []
-    with _collect_errors(failures), patch.object(factory, "fresh_random", lambda: Random(1)):
+    with (
+        _collect_errors(failures),
+        patch.object(factory, "fresh_random", lambda: Random(1)),
+        patch.object(LevelRaiser, "start"),
+    ):
         try:
             member = _assemble(path, member_config, clock, failures)
         except StartRefused as error:
@@ -128,7 +132,6 @@ def _assemble(path: str, member_config: MemberConfig, clock: Clock, failures: li
     with (
         patch.object(factory, "GroupMachine", lambda *args: _IdleMachine(GroupMachine(*args))),
         patch.object(factory, "ControllerMachine", lambda *args: _IdleMachine(ControllerMachine(*args))),
-        patch.object(factory, "MemberParts", lambda **parts: MemberParts(**parts | {"raises_level": False})),
     ):
         return assemble(settings, clock, network, lambda failure: failures.append(_first_line(failure)))
 

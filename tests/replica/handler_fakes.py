@@ -6,7 +6,7 @@ from twisted_kv.consensus.types import Role, SoftState
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Operation, Write, WrongGroup
-from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.configuration import Configuration, ShardOwner
 from twisted_kv.state_machine.group.group_state import Controllers
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.move_commands import PullAnswer
@@ -94,6 +94,9 @@ class Machine:
 
     def is_frozen(self, shard, num):
         return shard == 9
+
+    def destination_of(self, shard, num):
+        return ShardOwner(9, 1, 5)
 
 
 def decoded(answer):

@@ -113,14 +113,12 @@ class Group:
         size=3,
         log_bytes_max=-1,
         consensus="raft",
-        raises_level=False,
-        earlier=(),
+        levels=(),
         started=None,
         seed=0,
     ):
-        self.raises_level = raises_level
-        self.earlier = set(earlier)
-        """Nodes that run a release with feature level 0."""
+        self.levels = dict(levels)
+        """The feature level of each node that runs an earlier release."""
         self.path = path
         self.consensus = consensus
         self.clock = Clock()
@@ -160,8 +158,7 @@ class Group:
             consensus=self.consensus,
             machine=machine,
             log_bytes_max=self.log_bytes_max,
-            raises_level=self.raises_level,
-            feature_level=0 if node in self.earlier else FEATURE_LEVEL,
+            feature_level=self.levels.get(node, FEATURE_LEVEL),
             joins=joins,
             ask_controllers=ask_controllers,
         )

@@ -6,6 +6,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.consensus.types import CoreStatus, NotLeader, Ready, Role, SoftState, Ticket
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.slices import returning
 
 LEADING = Ready(soft_state=SoftState(Role.LEADER, 1, 1))
@@ -69,6 +70,8 @@ class ScriptedCore:
 
 class RecordingMachine:
     """Records the applied commands. The result of ``x`` is ``did x``; ``break`` raises an exception."""
+
+    level = FEATURE_LEVEL
 
     def __init__(self):
         self.applied = []

@@ -24,6 +24,7 @@ from twisted_kv.state_machine.members import Members, Recoveries
 from twisted_kv.state_machine.move_commands import Install, PullAnswer
 from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.rows import Cursor
+from twisted_kv.transport.protocol import CTL_CLAIM
 
 
 class FakeLeader(WorksAtOnce):
@@ -76,9 +77,10 @@ class FakeMachine:
         self.recoveries = Recoveries()
         self.controllers = Controllers()
         self.applied = AppliedConfiguration()
-        self.configuration = Configuration(holders=(ShardOwner(7, 1, 5),) * 128)
+        self.configuration = Configuration(8, members=(GroupEntry(7, 1, ("e",)),), holders=(ShardOwner(7, 1, 5),) * 128)
         self.queries = []
         self.level = 0
+        self.shard_table = Mock(serving={0: None})
         self.cross_shard = None
         self.quotas = QuotaIndex()
 
@@ -115,7 +117,7 @@ class FakeMachine:
 class Env:
     def __init__(self, tasks, **answers):
         self.clock = Clock()
-        self.client = FakeClient(**answers)
+        self.client = FakeClient(**{CTL_CLAIM: Done("me"), **answers})
         self.tasks = list(tasks)
         self.cluster = ""
         self.refusals = []

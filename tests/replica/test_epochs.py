@@ -98,7 +98,7 @@ def test_commands_before_the_present_epoch_have_no_effect(make_group):
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 def test_a_later_epoch_begins_with_the_entries_on_disk(make_group, consensus):
     """Messages that arrived during the last save have changed the log in memory, and no save follows."""
-    group = ChangingGroup(make_group(consensus=consensus, raises_level=True)).group
+    group = ChangingGroup(make_group(consensus=consensus)).group
     node = next(node for node in group.members if node != group.leader())
     other = next(each for each in group.members if each not in (node, group.leader()))
     group.network.cut.add(f"e{node}")
@@ -122,7 +122,7 @@ def test_a_later_epoch_begins_with_the_entries_on_disk(make_group, consensus):
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 def test_a_leader_that_missed_the_end_of_its_epoch_keeps_only_saved_entries(make_group, consensus):
     """It was paused, and still takes itself for the leader. Only who has ended an epoch tells the others of it."""
-    group = ChangingGroup(make_group(consensus=consensus, raises_level=True)).group
+    group = ChangingGroup(make_group(consensus=consensus)).group
     node = group.leader()
     group.network.cut |= set(group.peers.values())
     member = group.members[node]

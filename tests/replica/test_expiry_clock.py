@@ -10,7 +10,7 @@ from twisted_kv.consensus.types import NotLeader
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.tasks.expiry_clock import CHECK_SECONDS, LOGGED_MS_MAX, ExpiryClock
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdvanceClock, Done
-from twisted_kv.state_machine.feature_level import PIECES_LEVEL
+from twisted_kv.state_machine.feature_level import LEVEL_MIN
 
 
 class FakeGroup:
@@ -19,7 +19,7 @@ class FakeGroup:
     def __init__(self, *deadlines: int) -> None:
         self.is_leader = True
         self.clock = 0
-        self.level, self.serving, self.held = PIECES_LEVEL, frozenset([0]), frozenset()
+        self.level, self.serving, self.held = LEVEL_MIN, frozenset([0]), frozenset()
         self.deadlines = list(deadlines)
         self.ends_of_periods: list[int] = []
         self.logged: list[AdvanceClock] = []

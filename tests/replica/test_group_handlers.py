@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
@@ -31,10 +32,8 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
-from twisted_kv.state_machine.controller_commands import CommitMove
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL
-from twisted_kv.state_machine.move_commands import OTHER_FORMAT, PULLS, Drop, Freeze, PullAnswer, PullRows
-from twisted_kv.state_machine.operations import LEVELS
+from twisted_kv.state_machine.feature_level import LEVEL_MIN
+from twisted_kv.state_machine.move_commands import PULLS, Drop, Freeze, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 from twisted_kv.transport.protocol import (
@@ -62,7 +61,7 @@ def replica():
 
 @pytest.fixture
 def group(replica):
-    return GroupHandlers(context_of(lambda: replica), Machine(), {}).handlers
+    return GroupHandlers(context_of(lambda: replica), Machine(), {}, commit=lambda *_: succeed(True)).handlers
 
 
 def test_the_request_body_is_logged_unchanged(group, replica):
@@ -87,17 +86,6 @@ def test_invalid_operations_are_rejected_before_they_are_logged(group, replica, 
     assert isinstance(answer, ErrorAnswer)
     assert answer.error == error
     assert replica.submitted == []
-
-
-def test_only_the_leader_rejects_requests_that_need_a_higher_level(group, replica, monkeypatch):
-    """An empty member has level 0. Clients would stay with it for ever."""
-    monkeypatch.setitem(LEVELS, "i", 99)
-    body = GROUP_COMMANDS.encode(Write((Operation("i", "k", "1", 1, 1, 1),)))
-    replica.is_leader = True
-    answer = decoded(group["kv_write"](body))
-    assert isinstance(answer, ErrorAnswer) and answer.error == "Unavailable"
-    replica.is_leader = False
-    assert decoded(group["kv_write"](body)) == NotLeading(1, 2)
 
 
 def test_only_the_leader_judges_a_write(group, replica):
@@ -141,52 +129,32 @@ def test_open_needs_a_nonce_of_16_bytes(group, replica):
     assert decoded(group["kv_open"](GROUP_COMMANDS.encode(Open((1,), bytes(16))))) == Outcomes(1, (Done(1),), 5)
 
 
-PULL = PULLS.encode(PullRows(3, 4, BEGINNING, 1000, False, destination=9))
+PULL = PULLS.encode(PullRows(3, 4, BEGINNING, 1000, False, destination=9, level=LEVEL_MIN))
 
 
-@pytest.mark.parametrize("newer_fields", [(), ("", 5)], ids=["first release", "level 5"])
-def test_a_group_of_an_older_version_gets_no_rows(group, replica, newer_fields):
+def test_a_group_below_the_lowest_level_gets_no_rows(group, replica):
     replica.is_leader, replica.held = True, PullAnswer("rows", last=True)
-    request = PULLS.encode(("pl", 3, 4, (None, False, -1, True), 1000, False, 0, 9, *newer_fields))
-    assert decoded(group["shard_pull"](request)) == ErrorAnswer(1, "BadRequest", OTHER_FORMAT.format(9))
+    old = PullRows(3, 4, BEGINNING, 1000, False, destination=9, level=LEVEL_MIN - 1)
+    refusal = ErrorAnswer(1, "BadRequest", "group 9 is below feature level 5: upgrade its servers")
+    assert decoded(group["shard_pull"](PULLS.encode(old))) == refusal
+    # A group of version 0.5 sends no level when it only asks whether a shard has arrived.
+    assert decoded(group["shard_pull"](PULLS.encode(replace(old, bytes_max=0, level=0)))) == replica.held
 
 
 def test_followers_serve_rows_of_a_frozen_shard(group, replica):
     replica.is_leader = False
     replica.held = PullAnswer("rows", last=True)
-    frozen = PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False))
+    frozen = PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False, level=LEVEL_MIN))
     assert decoded(group["shard_pull"](frozen)) == PullAnswer("rows", last=True)
-
-
-@pytest.mark.parametrize("is_committed", [True, False])
-def test_an_old_destination_gets_frozen_rows_only_if_its_move_cannot_be_a_cancelled_one(replica, is_committed):
-    destination, asked = ShardOwner(8, 1, 6), []
-
-    class Upgraded(Machine):
-        level = MOVES_LEVEL
-
-        def destination_of(self, shard, num):
-            return destination
-
-    def commit(move, identity):
-        asked.append(move)
-        return succeed(is_committed)
-
-    group = GroupHandlers(context_of(lambda: replica, Clock()), Upgraded(), {}, commit=commit).handlers
-    replica.held = rows = PullAnswer("rows", last=True)
-    assert (
-        decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False, holder=destination)))) == rows
-    )
-    answer = decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False))))
-    assert answer == (rows if is_committed else PullAnswer("wait"))
-    assert asked == [CommitMove(9, 4, destination, is_unconfirmed=True)]
 
 
 def test_no_rows_are_served_while_a_snapshot_is_loaded(group, replica):
     """The destination would take a part of the shard for the whole."""
     replica.is_leader, replica.is_replacing_state = False, True
     replica.held = PullAnswer("rows", last=True)
-    assert isinstance(decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False)))), NotLeading)
+    assert isinstance(
+        decoded(group["shard_pull"](PULLS.encode(PullRows(9, 4, BEGINNING, 1000, False, level=LEVEL_MIN)))), NotLeading
+    )
 
 
 def test_only_the_leader_answers_for_a_shard_that_is_not_frozen(group, replica):
@@ -202,7 +170,7 @@ def test_only_the_leader_answers_for_a_shard_that_is_not_frozen(group, replica):
     assert replica.submitted == []
     replica.held = PullAnswer("handing")
     group["shard_pull"](PULL)
-    assert GROUP_COMMANDS.decode(replica.submitted[0]) == Freeze(3, 4, spares_transactions=True)
+    assert GROUP_COMMANDS.decode(replica.submitted[0]) == Freeze(3, 4, destination=ShardOwner(9, 1, 5))
 
 
 def test_a_large_shard_is_sorted_over_several_turns(replica):
@@ -238,7 +206,7 @@ def test_the_last_request_of_the_new_owner_is_recorded(replica):
     replica.is_leader, replica.held = True, PullAnswer("ahead")
     group = GroupHandlers(context_of(lambda: replica, clock), Machine(), asked_at).handlers
     group["shard_pull"](PULL)
-    group["shard_pull"](PULLS.encode(PullRows(3, 5, BEGINNING, 1000, False, destination=7)))
+    group["shard_pull"](PULLS.encode(PullRows(3, 5, BEGINNING, 1000, False, destination=7, level=LEVEL_MIN)))
     assert asked_at == {8: 0.0, 9: 5.0}
 
 
@@ -269,7 +237,7 @@ def test_drop_returns_the_result_of_the_state_machine(group, replica):
 def test_requests_for_another_group_are_refused(group, replica, gid, carried_out):
     """A group that never had the shard would answer that it is dropped, which is not true of the other group."""
     replica.answer, replica.held = Done(True), PullAnswer("gone")
-    pulled = decoded(group["shard_pull"](PULLS.encode(PullRows(3, 4, BEGINNING, 1000, False, gid))))
+    pulled = decoded(group["shard_pull"](PULLS.encode(PullRows(3, 4, BEGINNING, 1000, False, gid, level=LEVEL_MIN))))
     dropped = decoded(group["shard_drop"](GROUP_COMMANDS.encode(Drop(3, 4, gid))))
     assert len(replica.submitted) == carried_out
     if carried_out:
@@ -285,7 +253,7 @@ def test_requests_for_another_group_are_refused(group, replica, gid, carried_out
         ("kv_read", lambda cluster: Read(("k",), "", cluster)),
         ("kv_open", lambda cluster: Open((1,), bytes(16), "", cluster)),
         ("kv_scan", lambda cluster: Scan(1, None, 100, "", cluster)),
-        ("shard_pull", lambda cluster: PullRows(9, 4, BEGINNING, 1000, False, 7, 8, cluster)),
+        ("shard_pull", lambda cluster: PullRows(9, 4, BEGINNING, 1000, False, 7, 8, cluster, level=LEVEL_MIN)),
         ("shard_drop", lambda cluster: Drop(3, 4, 7, 8, cluster)),
     ],
 )

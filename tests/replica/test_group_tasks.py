@@ -30,7 +30,6 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, FollowUsers, HandOver, NextConfiguration
@@ -279,13 +278,14 @@ def test_a_pull_is_retried(state, logged_lines):
     assert env.logged() == []
     verbs = [verb for _, verb, _ in env.client.requests]
     assert 8 <= verbs.count(SHARD_PULL) <= 30
-    assert 1 <= verbs.count(CTL_QUERY) <= 8, "the controllers are not queried each time"
+    # A missing shard needs the newest configuration each time, which may have canceled the move.
+    assert state == "gone" or 1 <= verbs.count(CTL_QUERY) <= 8, "the controllers are not queried each time"
     assert logged_lines == ["Shard {shard} is gone from group {gid}"] * (state == "gone"), "logged once"
 
 
 def test_a_shard_is_not_missing_if_a_later_configuration_cancels_its_move(logged_lines):
     env = Env([PULL], **{SHARD_PULL: PullAnswer("gone"), CTL_QUERY: old_owner_at("g")})
-    env.machine.level = MOVES_LEVEL
+    env.machine.configuration = msgspec.structs.replace(env.machine.configuration, num=6)
     env.reconciler.poke()
     assert logged_lines == []
     env.machine.configuration = msgspec.structs.replace(env.machine.configuration, num=8)
@@ -312,7 +312,7 @@ def test_a_missing_shard_is_logged_only_after_the_log_is_applied(logged_lines):
 def test_a_drop_is_retried_until_the_old_owner_confirms():
     """Scenario 30."""
     task = AskDrop(3, 4, ShardOwner(9, 1, 4), ("g",))
-    env = Env([task], **{SHARD_DROP: Done(False)})
+    env = Env([task], **{SHARD_DROP: Done(False), CTL_QUERY: old_owner_at("g")})
     env.reconciler.poke()
     assert env.logged() == []
     env.client.answers[SHARD_DROP] = Done(True)
@@ -340,7 +340,7 @@ def test_shards_are_served_for_a_silent_new_owner_until_a_later_configuration_wa
     assert env.logged() == []
     env.client.answers[CTL_QUERY] = later
     env.clock.advance(1)
-    assert env.logged() == [Freeze(3, 4)]
+    assert env.logged() == [Freeze(3, 4, destination=ShardOwner(9, 1, 5))]
 
 
 def test_shards_are_frozen_when_their_new_owner_sends_no_request():
@@ -353,7 +353,7 @@ def test_shards_are_frozen_when_their_new_owner_sends_no_request():
     assert env.logged() == []
     env.asked_at[8] = env.clock.seconds()
     env.clock.advance(0.2)
-    assert env.logged() == [Freeze(shard, 4) for shard in range(4 * TASKS_AT_ONCE)]
+    assert env.logged() == [Freeze(shard, 4, destination=ShardOwner(9, 1, 5)) for shard in range(4 * TASKS_AT_ONCE)]
 
 
 def test_many_silent_new_owners_do_not_delay_a_pull():
@@ -372,7 +372,7 @@ def test_a_shard_is_not_frozen_while_its_new_owner_copies_it():
         env.asked_at[9] = env.clock.seconds()
     assert env.logged() == []
     env.clock.advance(NEW_OWNER_TIMEOUT_SECONDS)
-    assert env.logged() == [Freeze(3, 4)]
+    assert env.logged() == [Freeze(3, 4, destination=ShardOwner(9, 1, 5))]
     assert env.asked_at == {}
 
 

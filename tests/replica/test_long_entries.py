@@ -65,7 +65,7 @@ class Deleting(ChangingGroup):
 
 @pytest.fixture(params=["raft", "paxos"])
 def deleting(make_group, request, monkeypatch):
-    made = Deleting(make_group(consensus=request.param, raises_level=True, log_bytes_max=100_000))
+    made = Deleting(make_group(consensus=request.param, log_bytes_max=100_000))
     made.begin(monkeypatch)
     return made
 

@@ -17,7 +17,7 @@ from twisted_kv.transport.protocol import PEER_STEP
 
 @pytest.fixture(params=["raft", "paxos"])
 def changing(make_group, request):
-    return ChangingGroup(make_group(consensus=request.param, raises_level=True))
+    return ChangingGroup(make_group(consensus=request.param))
 
 
 @pytest.mark.slow
@@ -284,7 +284,7 @@ def test_the_directory_with_the_claim_does_not_yield_to_other_groups(make_group,
 
 def test_only_voters_can_show_that_a_directory_is_of_another_group(make_group):
     """The group has one voter, and a server of another group is at the address of its learner."""
-    changing, other = ChangingGroup(make_group(size=1, raises_level=True)), make_group(seed=1)
+    changing, other = ChangingGroup(make_group(size=1)), make_group(seed=1)
     group = changing.group
     group.start(2, joins=True)
     changing.change(changing.admin.add_learner(2, "e2"))

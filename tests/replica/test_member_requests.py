@@ -32,7 +32,7 @@ from twisted_kv.transport.protocol import (
 
 @pytest.fixture(params=["raft", "paxos"])
 def changing(make_group, request):
-    return ChangingGroup(make_group(consensus=request.param, raises_level=True))
+    return ChangingGroup(make_group(consensus=request.param))
 
 
 def test_changes_that_are_impossible_are_refused(changing):

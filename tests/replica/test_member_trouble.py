@@ -151,7 +151,7 @@ def test_a_save_on_a_full_disk_abandons_an_installation(make_group, consensus):
 @pytest.mark.parametrize("cut_off", [False, True])
 def test_a_member_with_a_full_disk_enters_the_next_epoch_when_it_has_room(make_group, cut_off):
     """Whether it applies the change of the voters, or learns of it from the others."""
-    group = make_group(raises_level=True)
+    group = make_group()
     changing = ChangingGroup(group)
     node = follower(group)
     member = group.members[node]

@@ -12,8 +12,8 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
 )
 from twisted_kv.state_machine.leader_tasks import AskDrop
-from twisted_kv.state_machine.move_commands import OTHER_FORMAT, Dropped, PullAnswer
-from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, SHARD_DROP, SHARD_PULL
+from twisted_kv.state_machine.move_commands import Dropped, PullAnswer
+from twisted_kv.transport.protocol import CTL_QUERY, SHARD_DROP, SHARD_PULL
 
 ASK_DROP = AskDrop(3, 4, ShardOwner(9, 1, 4), ("g",))
 REFUSED = BadRequest("this is a server of group 7, not of group 9")
@@ -109,15 +109,3 @@ def test_the_new_endpoints_of_the_old_owner_are_found_only_once():
     asked = [endpoints for endpoints, verb, _ in env.client.requests if verb == SHARD_PULL]
     assert asked[4:] == [("g",), ("moved",), ("moved",)], "after a failure it begins with those of the configuration"
     assert env.logged()[-1].last
-
-
-def test_an_old_owner_of_an_older_version_is_named_once_in_the_log(events):
-    """Its rows have another form."""
-    answer = ANSWERS.decode(ANSWERS.encode(("pa", "rows", (), (None, True, 0, True), True, True, 10, ())))
-    env = Env([PULL], **{SHARD_PULL: answer})
-    env.reconciler.start()
-    env.clock.pump([0.1] * 5)
-    assert len(env.client.requests) > 1 and env.logged() == []
-    assert [event["reason"] for event in events if event.get("event") == "older_group"] == [
-        OTHER_FORMAT.format(PULL.source.gid)
-    ]

@@ -13,7 +13,7 @@ from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, 
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration
 from twisted_kv.state_machine.leader_tasks import DropTaken, TakenCopy
 from twisted_kv.state_machine.members import Recoveries
-from twisted_kv.state_machine.move_commands import Drop, PullAnswer
+from twisted_kv.state_machine.move_commands import Drop, Freeze, PullAnswer
 from twisted_kv.state_machine.rows import Batch
 from twisted_kv.state_machine.runs import decode_run, encode_batch
 from twisted_kv.state_machine.session_rows import COUNTERS
@@ -99,6 +99,7 @@ def test_a_shard_that_was_given_up_has_new_sessions():
 
 
 TAKEN = DropTaken((TakenCopy(3, 4, ShardOwner(9, 1, 5)),))
+DELETION = [Freeze(3, 4, destination=ShardOwner(9, 1, 5)), Drop(3, 4, 7, 9, "")]
 
 
 def destination_in(num):
@@ -123,7 +124,7 @@ def test_a_copy_that_another_group_has_received_is_deleted(answer, is_deleted):
     env = Env([TAKEN], **{SHARD_PULL: answer, CTL_QUERY: destination_in(0)})
     env.machine.may_be_lost = lambda num: True
     env.reconciler.poke()
-    assert env.logged() == [Drop(3, 4, 7, 9, "")] * is_deleted
+    assert env.logged() == DELETION * is_deleted
 
 
 def test_copies_are_kept_until_the_newest_configuration_is_applied():
@@ -135,7 +136,7 @@ def test_copies_are_kept_until_the_newest_configuration_is_applied():
     env.machine.applied = AppliedConfiguration("C", True, configuration(1))
     env.clock.pump([TAKEN_SECONDS, PAUSE_SECONDS])
     env.reconciler.poke()
-    assert env.logged() == [Drop(3, 4, 7, 9, "")]
+    assert env.logged() == DELETION
 
 
 def test_new_servers_with_the_gid_are_not_believed():

@@ -21,7 +21,7 @@ FOUNDED = formed_members(VOTERS, {}, "founded")
 
 @pytest.fixture(params=["raft", "paxos"])
 def changing(make_group, request):
-    return ChangingGroup(make_group(consensus=request.param, raises_level=True))
+    return ChangingGroup(make_group(consensus=request.param))
 
 
 def recover_from(group, *nodes):
@@ -305,7 +305,7 @@ def applied_keys(machine):
 def test_nothing_that_a_directory_had_applied_is_lost(tmp_path, consensus, seed):
     """Two of five are left. Before, others were disconnected in turn, so that each of them lacks something."""
     random = Random(seed)
-    group = Group(tmp_path, size=5, consensus=consensus, log_bytes_max=random.choice([-1, 1]), raises_level=True)
+    group = Group(tmp_path, size=5, consensus=consensus, log_bytes_max=random.choice([-1, 1]))
     group.initialize(2)
     for _ in range(6):
         group.network.cut = {f"e{node}" for node in random.sample(range(1, 6), random.randint(0, 2))}

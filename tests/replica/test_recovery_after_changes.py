@@ -40,7 +40,7 @@ def restarted(group, node):
 @pytest.mark.parametrize("log_bytes_max", [-1, 1])
 def test_a_server_that_only_heard_of_the_next_voters_counts_by_its_log(make_group, consensus, log_bytes_max):
     """One that was off since the beginning knows nothing of them, and has nothing else."""
-    group = make_group(size=5, consensus=consensus, log_bytes_max=log_bytes_max, raises_level=True)
+    group = make_group(size=5, consensus=consensus, log_bytes_max=log_bytes_max)
     changing = ChangingGroup(group)
     group.stop(4)
     group.put(30)
@@ -62,7 +62,7 @@ def test_a_server_that_only_heard_of_the_next_voters_counts_by_its_log(make_grou
 @pytest.mark.slow
 def test_a_paxos_server_that_still_copies_the_data_is_not_the_most_advanced(make_group):
     """It has the last slots, but those before are only in the data of the other one."""
-    group = make_group(size=5, consensus="paxos", log_bytes_max=1, raises_level=True)
+    group = make_group(size=5, consensus="paxos", log_bytes_max=1)
     changing = ChangingGroup(group)
     group.stop(5)
     group.put(30)
@@ -85,7 +85,7 @@ def test_a_paxos_server_that_still_copies_the_data_is_not_the_most_advanced(make
 @pytest.mark.slow
 def test_a_recovered_paxos_server_leads_although_it_knew_of_later_voters(make_group):
     """It would wait for slots that only the lost servers had."""
-    group = make_group(consensus="paxos", log_bytes_max=1, raises_level=True)
+    group = make_group(consensus="paxos", log_bytes_max=1)
     changing = ChangingGroup(group)
     group.put(30)
     group.advance(1)

@@ -12,7 +12,7 @@ from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS, HELLO, PE
 
 @pytest.fixture(params=["raft", "paxos"])
 def changing(make_group, request):
-    return ChangingGroup(make_group(consensus=request.param, raises_level=True))
+    return ChangingGroup(make_group(consensus=request.param))
 
 
 def test_a_removed_learner_stops(changing):

@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 import pytest
 
+from twisted_kv.state_machine import feature_level
+
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "twisted_kv"
 
@@ -235,6 +237,8 @@ def test_the_contracts_order_every_subpackage() -> None:
         "django/management",
         "mapreduce/examples",
         "server/process",
+        "state_machine/replay",
+        "storage/migrations",
     }
 
 
@@ -330,11 +334,13 @@ def test_no_package_uses_a_private_name_of_another_one() -> None:
     assert {module: names for module, names in foreign.items() if names} == OF_LIBRARIES
 
 
-def test_the_code_for_older_versions_is_listed() -> None:
-    described = ast.get_docstring(ast.parse((PACKAGE / "state_machine" / "feature_level.py").read_text())) or ""
-    names = re.findall(r"``(.+?)``", described.partition("the code for older versions")[2])
-    listed = {f"twisted_kv.{name.replace('/', '.')}" for name in names}
-    assert listed == {"twisted_kv.storage.conversion", *(name for name in MODULES if ".older_" in name)}
+def test_only_replay_deals_with_old_feature_levels() -> None:
+    """Other code may compare a level only with a named constant, and the lowest of these is LEVEL_MIN."""
+    comparing = re.compile(r"\blevel [<>]=? \d")
+    found = {name for name, path in MODULES.items() if comparing.search(path.read_text())}
+    assert found == {"twisted_kv.state_machine.replay.old_levels"}
+    levels = [value for name, value in vars(feature_level).items() if name.endswith("_LEVEL")]
+    assert min(levels) > feature_level.LEVEL_MIN
 
 
 def test_administration_is_a_library() -> None:

@@ -8,7 +8,6 @@ from twisted.internet.defer import fail, succeed
 
 from tests.scenarios.joining_groups import joining_groups
 from twisted_kv import Increment, LockHeld, OutcomeUnknown
-from twisted_kv.client.controller_clerk import query_group
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.interfaces import NotSent
 from twisted_kv.operations.admin.lost_groups import find_loss, overflow_warning
@@ -17,8 +16,6 @@ from twisted_kv.operations.cluster_status.collector import StatusCollector
 from twisted_kv.operations.cluster_status.member_status import controller_status, server_status, to_wire
 from twisted_kv.operations.cluster_status.problems import warning_lines
 from twisted_kv.operations.cluster_status.report import ClusterReport, ConfigurationStatus, MemberStatus
-from twisted_kv.replica import running_member
-from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.state_machine.controller.moves import Moves
 
 pytestmark = pytest.mark.slow
@@ -110,22 +107,6 @@ def test_a_shard_that_is_rescued_twice_after_one_loss_repeats_no_revision(store,
     store.cluster.hub.heal()
     store.wait_until(lambda: shard in store.machine(HEALTHY).serving)
     assert store.machine(HEALTHY).revisions([shard]) > before
-
-
-def test_revisions_continue_under_older_controllers(tmp_path, monkeypatch):
-    def make_raiser(replica, **named):
-        return LevelRaiser(replica, **named | ({} if named["log_fields"]["gid"] else {"understood": 4}))
-
-    monkeypatch.setattr(running_member, "LevelRaiser", make_raiser)
-    with joining_groups(tmp_path, [SOURCE, HEALTHY, LOST]) as store:
-        store.clerk = store.cluster.clerk("clerk")
-        shard = store.join(SOURCE, HEALTHY, LOST).shards.index(SOURCE)
-        restore(store)
-        serve_beside_the_frozen_copy(store, shard)
-        before = write(store, store.key(shard))
-        lose(store)
-        assert write(store, store.key(shard)) > before > RESTORED
-        assert store.run(query_group(store.admin, -1, 0, 10)).revision_floor == 0
 
 
 @pytest.mark.parametrize("begins", ["before the move", "after the move"])

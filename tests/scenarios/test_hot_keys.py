@@ -7,14 +7,11 @@ from twisted.internet.defer import DeferredList, gatherResults
 
 from tests.scenarios.bank_cluster import opened_bank
 from twisted_kv import Enqueue, Increment, Is, Put
-from twisted_kv.client.batching import write_batcher
 from twisted_kv.client.calls import router
 from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, KVError
-from twisted_kv.replica import running_member
 from twisted_kv.replica.contention_settings import ContentionSettings, CoordinatorSettings
-from twisted_kv.replica.tasks.level_raiser import LevelRaiser
-from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN, ReadDecisions
+from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN
 from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
@@ -68,18 +65,14 @@ def test_a_shared_counter_does_not_slow_purchases(bank, gid, place):
     assert len(shared) > 0.7 * len(apart) > 30 and not errors
 
 
-@pytest.mark.parametrize("older", [None, "client", "servers"])
-def test_the_returned_sums_are_exact(monkeypatch, older):
-    if older == "client":
+@pytest.mark.parametrize("follows_redirects", [True, False])
+def test_the_returned_sums_are_exact(monkeypatch, follows_redirects):
+    if not follows_redirects:
         monkeypatch.setattr(router, "with_redirects", lambda encoded, _: encoded)
-    elif older == "servers":
-        monkeypatch.setattr(
-            running_member, "LevelRaiser", lambda r, **named: LevelRaiser(r, **named | {"understood": 3})
-        )
     with opened_bank() as bank:
         sums = bank.cluster.run(gatherResults([purchase(bank, bank.ann, number) for number in range(30)]))
         assert sorted(sums) == [*range(11, 41)] and bank.balances() == [40, 10, 10]
-        assert bank.clerk.router.aborts.find_coordinator_key([bank.ann]) == (None if older else bank.ann)
+        assert bank.clerk.router.aborts.find_coordinator_key([bank.ann]) == (bank.ann if follows_redirects else None)
 
 
 def test_only_the_purchases_that_overflow_the_counter_fail(bank):
@@ -380,15 +373,6 @@ def test_a_few_rivals_on_a_slow_link_get_definite_errors(bank):
     bank.cluster.network(delay=(0.05, 0.055))
     done, errors = run_callers(bank, lambda _: bank.transfer(bank.ann, bank.bob, timeout=1.0), 8, 6.0)
     assert done and errors and all(error.definite for error in errors)
-
-
-def test_an_older_client_learns_of_the_abort_before_its_timeout(bank, monkeypatch):
-    monkeypatch.setattr(write_batcher, "ReadDecisions", lambda *fields: ReadDecisions(*fields[:3]))
-    bank.withheld.update([SHARD_FINISH, SHARD_ASK])
-    bank.cluster.run(bank.transfer(bank.ann, bank.bob))
-    with pytest.raises(KVError) as raised:
-        bank.cluster.run(bank.transfer(bank.ann, bank.bob, timeout=1.0))
-    assert raised.value.definite
 
 
 @pytest.mark.parametrize(("turns_ahead", "contenders"), [(1, 0), (4, OVERLOAD_MIN), (19, OVERLOAD_MIN)])

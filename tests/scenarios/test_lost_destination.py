@@ -14,11 +14,9 @@ from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.lost_groups import find_loss
 from twisted_kv.operations.cluster_status.collector import StatusCollector
 from twisted_kv.operations.cluster_status.report import ClusterReport, ConfigurationStatus, MemberStatus
-from twisted_kv.replica import running_member
 from twisted_kv.replica.tasks import group_tasks
 from twisted_kv.replica.tasks.freeze_barrier import STALLED_SECONDS
 from twisted_kv.replica.tasks.group_tasks import GroupTasks
-from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.replica.tasks.reconciler import NotReady
 from twisted_kv.replica.tasks.shard_pulls import ShardPulls
 from twisted_kv.state_machine.controller.moves import Moves
@@ -119,34 +117,6 @@ def test_a_move_is_cancelled_without_a_failed_call(change, phase, consensus):
         cluster.settle()
         assert store.phases(DESTINATION) == []
         store.transfer()
-
-
-@pytest.mark.parametrize("starts_late", [False, True])
-def test_an_older_group_gets_its_shards_after_its_join_was_undone(monkeypatch, starts_late):
-    def make_raiser(replica, **named):
-        is_older = named["log_fields"]["gid"] == DESTINATION
-        return LevelRaiser(replica, **named | ({"understood": 3} if is_older else {}))
-
-    monkeypatch.setattr(running_member, "LevelRaiser", make_raiser)
-    with opened() as store:
-        cluster, admin, servers = store.cluster, store.admin, store.cluster.groups[DESTINATION]
-        endpoints = cluster.run(admin.query()).groups[DESTINATION]
-        cluster.run(admin.leave([DESTINATION]))
-        cluster.settle()
-        if starts_late:
-            cluster.kill(*servers)
-            cluster.pass_time(1)
-        cluster.run(admin.join({DESTINATION: endpoints}))
-        cluster.run(admin.move(0, DESTINATION))
-        store.wait_until(lambda: starts_late or store.phases(DESTINATION) == ["pulling"])
-        cluster.run(admin.leave([DESTINATION]))
-        cluster.run(admin.join({DESTINATION: endpoints}))
-        cluster.run(admin.move(0, DESTINATION))
-        if starts_late:
-            cluster.restart(*servers)
-        cluster.settle()
-        assert store.phases(DESTINATION) == ["serving"]
-        store.check_values()
 
 
 def test_a_dead_destination_delays_no_other_move():

@@ -9,12 +9,11 @@ import pytest
 
 from tests.support.limited_cluster import CAPACITY, VALUE, limited_cluster
 from tests.support.real_processes import wait_until
-from twisted_kv import BadRequest, Delete, GroupFull, Put, QuotaExceeded, Unavailable, WrongType, blocking, errors
+from twisted_kv import BadRequest, Delete, GroupFull, Put, QuotaExceeded, WrongType, blocking, errors
 from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.replica.tasks import cache_eviction, quota_watch
 from twisted_kv.simulation.checkers.model_quotas import stored_items, usage_of
 from twisted_kv.state_machine.audit import parse_record
-from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.quotas import EvictKeys
 from twisted_kv.testing import RealStore, SimulatedCluster
 from twisted_kv.transport.protocol import SHARD_USAGE
@@ -368,10 +367,3 @@ def test_a_node_without_users_keeps_its_quotas():
         with pytest.raises(QuotaExceeded):
             clerk.put("shop/b", "v")
         clerk.put("api/b", "v")
-
-
-def test_a_quota_waits_for_an_older_group(cluster, monkeypatch):
-    monkeypatch.setattr(GroupMachine, "level", property(lambda self: min(4, self.group_state.levels.level)))
-    cluster.pass_time(5)
-    with pytest.raises(Unavailable, match="group 100 would ignore the quota: not every server"):
-        set_quota(cluster)

@@ -7,13 +7,12 @@ from typing import Any
 import pytest
 from twisted.internet.defer import DeferredList
 
+from tests.support.old_user_tables import old_user_tables
 from twisted_kv import Clerk, Get, LeaseLost, Put
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Closed, Overloaded
-from twisted_kv.replica.handlers import controller_handlers, rate_limits
-from twisted_kv.replica.tasks.level_raiser import LevelRaiser
+from twisted_kv.replica.handlers import rate_limits
 from twisted_kv.simulation.cluster.authenticated_clients import authenticated_user
-from twisted_kv.state_machine.controller_commands import EditUser
 from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
 from twisted_kv.testing import SimulatedCluster
@@ -267,12 +266,7 @@ def test_each_group_has_its_own_allowance(two_groups: Shared) -> None:
 
 
 def test_a_group_enforces_a_limit_that_was_set_before_its_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as older:
-        older.setattr(LevelRaiser, "_check", LevelRaiser.start)
-        older.setitem(controller_handlers._LEVELS, EditUser, 0)
-        older.setattr(
-            Clerk, "put_many", lambda self, values: DeferredList([self.put(*each) for each in values.items()])
-        )
+    with old_user_tables(monkeypatch) as older:
         for shared in start():
             assert shared.seconds(lambda shared=shared: LOADS["puts"](shared.shop), 4) < 1
             older.undo()

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
-from msgspec.structs import replace
 from twisted.internet.defer import DeferredList, fail, gatherResults
 
 from tests.scenarios.bank_cluster import SHARDS, opened_bank
@@ -34,7 +33,6 @@ from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, AskHome, CommitSteps
 from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.state_machine.move_commands import PULLS
 from twisted_kv.state_machine.slices import returning
 from twisted_kv.state_machine.transactions import STEPS_MAX
 from twisted_kv.testing import SimulatedCluster
@@ -47,7 +45,6 @@ from twisted_kv.transport.protocol import (
     SHARD_ASK,
     SHARD_FINISH,
     SHARD_LOCK,
-    SHARD_PULL,
     Outcomes,
 )
 
@@ -255,24 +252,6 @@ def test_a_transaction_without_any_vote_is_aborted(bank):
         bank.cluster.run(bank.transfer(bank.bob, bank.ann, timeout=0.5))
     bank.cluster.pass_time(2.0)
     assert not bank.state_of(101).coordinated()
-
-
-def test_a_shard_with_a_lock_is_served_while_it_waits_for_a_group_of_level_0(bank):
-    """If it were frozen, its lock could not be finished, and so it could not move before that group is upgraded."""
-    send = bank.cluster._open_cluster.hub.send_request
-
-    def send_at_level_0(request):
-        if request.verb == SHARD_PULL:
-            request.body = PULLS.encode(replace(PULLS.decode(request.body), level=0))
-        send(request)
-
-    bank.cluster._open_cluster.hub.send_request = send_at_level_0
-    bank.withheld |= {SHARD_FINISH, SHARD_ASK}
-    bank.cluster.run(bank.transfer(bank.ann, bank.bob))
-    bank.cluster.run(bank.cluster.controller_clerk().move(shard_of(bank.bob, SHARDS), 102))
-    bank.cluster.pass_time(2.0)
-    bank.deliver()
-    assert bank.cluster.run(bank.clerk.get(bank.bob)) == "11" and bank.balances() == [9, 11, 10]
 
 
 # ── contention ─────────────────────────────────────────────────────────────────────────────────────

@@ -5,9 +5,7 @@ from twisted.internet.defer import ensureDeferred
 
 from tests.scenarios.joining_groups import joining_groups
 from twisted_kv.client.coordination import shard_changes
-from twisted_kv.replica import running_member
 from twisted_kv.replica.handlers.watch_handlers import HISTORY_KEPT_SECONDS
-from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ReadChanges, ShardPosition
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.job_partitions import partition_prefix
@@ -82,14 +80,7 @@ def test_a_range_is_no_longer_recorded_some_time_after_its_last_watch(cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("level", "expected"), [(5, "config/1"), (4, "resync")])
-def test_a_watch_follows_its_shard_to_a_new_group(tmp_path, monkeypatch, level, expected):
-    """A group below level 5 would take a selective history for a complete one, so it gets none."""
-
-    def raiser(replica, **named):
-        return LevelRaiser(replica, **named | {"understood": level if named["log_fields"]["gid"] == 101 else 5})
-
-    monkeypatch.setattr(running_member, "LevelRaiser", raiser)
+def test_a_watch_follows_its_shard_to_a_new_group(tmp_path):
     with joining_groups(tmp_path, [100, 101], shards=1, members=3) as store:
         store.join(100)
         store.wait(2)
@@ -101,7 +92,7 @@ def test_a_watch_follows_its_shard_to_a_new_group(tmp_path, monkeypatch, level, 
         store.join(101)
         store.leave(100)
         store.wait(3)
-        assert next_change(store, start(store, clerk, "config/", after=position)) == expected
+        assert next_change(store, start(store, clerk, "config/", after=position)) == "config/1"
         assert next_change(store, start(store, clerk, "other/", after=position)) == "resync"
 
 

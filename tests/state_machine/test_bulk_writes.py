@@ -5,12 +5,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from twisted_kv.errors import Reason
 from twisted_kv.state_machine.bulk_writes import BULK_KEYS_MAX, BULK_WRITES, BulkWrite, check_bulk_write
 from twisted_kv.state_machine.commands import LOCKED, Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.commit_commands import LockedPart
 from twisted_kv.state_machine.group.client_requests import _keys_to_check
-from twisted_kv.state_machine.keys.transaction_checks import check_request
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction, keys_written
@@ -86,8 +84,3 @@ def test_it_needs_the_right_for_each_of_its_keys() -> None:
 def test_an_invalid_one_is_not_logged(operation: Operation, error: str) -> None:
     refused = check_bulk_write(operation, LIMIT, 16)
     assert isinstance(refused, ErrorOutcome) and refused.error == error
-
-
-def test_it_waits_for_its_feature_level() -> None:
-    assert check_request(bulk({"a": ""}), LIMIT, 16, 2) == ErrorOutcome("Unavailable", Reason.OLD_SERVERS.value)
-    assert check_request(bulk({"a": ""}), LIMIT, 16, 3) is None

@@ -25,12 +25,14 @@ from twisted_kv.state_machine.controller_commands import (
     QueryConfiguration,
     Readdress,
 )
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.state_machine.move_commands import Drop, Freeze, PullRows
 from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.shards.shard import CHANGE_LOG_SPACE
 
 KEY = key_in(0, 1)
+
+
+MOVES_LEVEL = 4
 
 
 class Controllers:
@@ -77,6 +79,7 @@ def join(*gids):
     return Join(tuple([(gid, (f"ep:{gid}",)) for gid in gids]), tuple([(gid, f"group {gid}") for gid in gids]))
 
 
+MOVES_LEVEL = 4
 FIRST, SECOND = ShardOwner(1, 1, 1), ShardOwner(2, 1, 2)
 
 

@@ -500,7 +500,8 @@ def test_changes_are_refused_before_the_cluster_is_created() -> None:
     early = CONTROLLER_COMMANDS.encode(AdminCommand(session.value, 1, 1, join(1)))
     answer = machine.apply(2, early)
     assert isinstance(answer, ErrorOutcome) and answer.error == "Unavailable"
-    assert machine.query(QueryConfiguration(-1)) == ConfigurationAnswer("", empty_configuration(), "")
+    answer = machine.query(QueryConfiguration(-1))
+    assert (answer.cluster, answer.configuration) == ("", empty_configuration())
     machine.apply(3, CONTROLLER_COMMANDS.encode(CreateCluster("id", 4, 100)))
     assert machine.tasks() == ()
     assert isinstance(machine.apply(4, early), Configured), "this refusal is not stored, so a retry is executed"

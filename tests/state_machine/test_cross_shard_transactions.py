@@ -47,8 +47,6 @@ from twisted_kv.state_machine.commit_commands import (
 from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
-from twisted_kv.state_machine.move_commands import PullRows
-from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Condition, Step, Transaction
 from twisted_kv.state_machine.users import User, Users
@@ -335,11 +333,3 @@ def test_locks_and_rows_move_with_their_shards_and_survive_restarts(store):
     assert type(store.groups[2].apply(CommitSteps((FinishPart(ID, tokens, "then"),)))[0]) is WrongGroup
     store.finish()
     assert store.other.get(BOB) == Done("v+")
-
-
-def test_a_group_of_level_0_does_not_get_a_shard_with_a_lock(store):
-    store.lock()
-    num = store.other.machine.shards_status()[0]["num"]
-    store.other.configure(store.history.assign(1, 3))
-    assert store.other.ask(1, num, bytes_max=1 << 20).state == "rows"
-    assert store.other.machine.query(PullRows(1, num, BEGINNING, 1 << 20, False, level=0)).state == "wait"

@@ -6,14 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from twisted_kv.errors import Reason
 from twisted_kv.simulation.checkers import independent_rules
 from twisted_kv.state_machine.commands import Done, Operation
 from twisted_kv.state_machine.edits import EDITED_BYTES_MAX, make_edit
-from twisted_kv.state_machine.keys.transaction_checks import check_request, check_steps
+from twisted_kv.state_machine.keys.transaction_checks import check_request
 from twisted_kv.state_machine.operations import EDIT, edit
-from twisted_kv.state_machine.slices import finish
-from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction, keys_read
+from twisted_kv.state_machine.transactions import keys_read
 
 VALUES = st.builds(bytes.__mul__, st.binary(max_size=30), st.sampled_from([1, 20, 1000]))
 
@@ -38,9 +36,7 @@ def test_an_edit_adds_at_most_its_own_size() -> None:
     assert edit(b"old", made.ljust(997), 10_000)[0] == bytes(1000)
 
 
-def test_an_edit_needs_level_2_and_the_right_to_read() -> None:
-    operation, steps = Operation(EDIT, "k", b"", 1, 1, 1), Transaction((), (Step(EDIT, "k", data=b""),))
-    assert check_request(operation, 10, 4, 1).text == Reason.OLD_SERVERS.value
-    assert check_request(operation, 10, 4, 2) is None
-    assert finish(check_steps("k", TRANSACTIONS.encode(steps), 10, 4, level=1)).text == Reason.OLD_SERVERS.value
+def test_an_edit_needs_the_right_to_read() -> None:
+    operation = Operation(EDIT, "k", b"", 1, 1, 1)
+    assert check_request(operation, 10) is None
     assert keys_read(operation) == ["k"]

@@ -14,7 +14,7 @@ from twisted_kv.simulation.checkers.model_keys import ModelKeys
 from twisted_kv.state_machine.commands import AdvanceClock, Done, ErrorOutcome, Read
 from twisted_kv.state_machine.keys.expiry import EXPIRED_AT_ONCE, ExpiryTable
 from twisted_kv.state_machine.slices import finish
-from twisted_kv.state_machine.transactions import LEVEL_1_STEPS_MAX, Step
+from twisted_kv.state_machine.transactions import Step
 
 
 def ready() -> tuple[History, dict[int, Group]]:
@@ -74,10 +74,8 @@ def test_a_put_replaces_the_time_to_live_and_an_append_keeps_it() -> None:
 def test_a_large_number_of_keys_expires_in_parts() -> None:
     _, groups = ready()
     group = groups[1]
-    for sequence, first in enumerate(range(0, EXPIRED_AT_ONCE + 1, LEVEL_1_STEPS_MAX), 2):
-        steps = tuple(
-            Step("p", f"{{{K0}}}{number}", "x", None, 10) for number in range(first, first + LEVEL_1_STEPS_MAX)
-        )
+    for sequence, first in enumerate(range(0, EXPIRED_AT_ONCE + 1, 1000), 2):
+        steps = tuple(Step("p", f"{{{K0}}}{number}", "x", None, 10) for number in range(first, first + 1000))
         group.write(put_steps(f"{{{K0}}}", steps, sequence))
     group.apply(AdvanceClock(0, 1))
     count = sum(shard["keys"] for shard in group.machine.shards_status())
@@ -186,7 +184,7 @@ def test_a_restarted_replica_numbers_the_changes_alike() -> None:
 @pytest.mark.parametrize(("verb", "ttl_ms"), [("p", -1), ("p", 10**15), ("a", 5), ("g", 5)])
 def test_wrong_times_to_live_are_refused(verb: str, ttl_ms: int) -> None:
     steps = (Step(verb, K0, None if verb == "g" else "x", None, ttl_ms),)
-    refused = check_whole(put_steps(K0, steps, 1), VALUE_BYTES_MAX, 2, 0)
+    refused = check_whole(put_steps(K0, steps, 1), VALUE_BYTES_MAX, 2)
     assert isinstance(refused, ErrorOutcome) and "time to live" in refused.text
 
 

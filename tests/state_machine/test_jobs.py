@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from twisted_kv.errors import Reason
 from twisted_kv.simulation.checkers.model_keys import ModelKeys, ModelLock
 from twisted_kv.state_machine.commands import LOCKED, ErrorOutcome, Operation, SetFull
 from twisted_kv.state_machine.commit_commands import LockedPart
@@ -151,11 +150,10 @@ def test_keys_that_no_worker_has_written_do_not_stop_a_server() -> None:
     ],
 )
 def test_an_invalid_change_is_not_logged(key: str, value: Any) -> None:
-    assert check_request(Operation("j", key, value, 1, 1, 1), LIMIT, 4, 2).error == "BadRequest"
+    assert check_request(Operation("j", key, value, 1, 1, 1), LIMIT).error == "BadRequest"
 
 
-def test_the_operation_needs_level_2_and_all_rights_on_the_queue() -> None:
+def test_the_operation_needs_all_rights_on_the_queue() -> None:
     operation = Operation("j", QUEUE, JOB_CHANGES.encode(TakeJob(1, 1000)), 1, 1, 1)
-    assert check_request(operation, LIMIT, 4, 2) is None
-    assert check_request(operation, LIMIT, 4, 1) == ErrorOutcome("Unavailable", Reason.OLD_SERVERS.value)
+    assert check_request(operation, LIMIT) is None
     assert [*keys_read(operation)] == [*keys_written(operation)] == [QUEUE]

@@ -198,5 +198,5 @@ def test_wrong_changes_are_refused(value: Any) -> None:
 
 def test_only_a_put_without_a_time_to_live_can_have_a_lease() -> None:
     for step in (Step("p", K0, "a", None, 5, 7), Step("a", K0, "a", lease=7), Step("p", K0, "a", lease=-1)):
-        refused = check_whole(steps(1, step), LIMIT, 2, 0)
+        refused = check_whole(steps(1, step), LIMIT, 2)
         assert refused is not None and "lease" in refused.text

@@ -32,10 +32,10 @@ from twisted_kv.state_machine.controller_commands import (
     QueryAudit,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.group.older_commands import OLD_MARK, OldCursor, OldInstall
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, NextConfiguration, Pull
 from twisted_kv.state_machine.move_commands import PullRows
+from twisted_kv.state_machine.replay.old_commands import OLD_MARK, OldCursor, OldInstall
 from twisted_kv.state_machine.rows import BEGINNING, Row
 from twisted_kv.storage.directory import open_directory
 

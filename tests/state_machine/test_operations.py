@@ -7,8 +7,7 @@ from hypothesis import strategies as st
 from twisted_kv.common.constants import KEY_BYTES_MAX
 from twisted_kv.simulation.checkers import independent_rules
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Operation
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
-from twisted_kv.state_machine.operations import LEVELS, OPERATIONS, check_key, check_operation, fnv1a, size_of
+from twisted_kv.state_machine.operations import OPERATIONS, check_key, check_operation, fnv1a, size_of
 from twisted_kv.state_machine.sessions import request_digest
 
 LIMIT = 12
@@ -51,10 +50,6 @@ def test_the_table_says_what_a_result_reveals(verb):
         assert rules.reveals == "computed"
     else:
         assert rules.reveals == ("nothing" if absent == first else "existence")
-
-
-def test_every_operation_has_a_level_of_this_version():
-    assert max(LEVELS.values()) <= FEATURE_LEVEL
 
 
 def test_put_hash_chain_item_49():

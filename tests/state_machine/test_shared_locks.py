@@ -10,8 +10,6 @@ from twisted_kv.state_machine.commands import LOCKED, UNDECIDED, Done, Operation
 from twisted_kv.state_machine.commit_commands import FinishPart
 from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
-from twisted_kv.state_machine.move_commands import PullRows
-from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS, Condition, Step, Transaction
 
 THIRD_ID = (0, 1, 4)
@@ -75,17 +73,6 @@ def test_an_overdue_key_expires_with_its_last_reader_and_gets_no_new_one(store, 
     assert store.other.get(BOB) == Done("v")
     release(store, OTHER_ID)
     assert store.other.get(BOB) == Done(None)
-
-
-@pytest.mark.parametrize(("level", "state"), [(1, "rows"), (2, "wait")])
-def test_a_group_of_level_1_gets_no_lock_from_one_of_level_2(level, state):
-    """Its servers could not decode a large part."""
-    store = store_of(level)
-    store.lock()
-    num = store.other.machine.shards_status()[0]["num"]
-    store.other.configure(store.history.assign(1, 3))
-    store.other.ask(1, num, bytes_max=1 << 20)
-    assert store.other.machine.query(PullRows(1, num, BEGINNING, 1 << 20, False, level=1)).state == state
 
 
 def test_the_bytes_of_large_open_transactions_are_limited(store, monkeypatch):

@@ -6,7 +6,6 @@ from tests.support.request_checks import check_transaction, check_whole
 from twisted_kv.state_machine.commands import Operation
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys import transaction_checks
-from twisted_kv.state_machine.operations import LEVELS
 from twisted_kv.state_machine.slices import SLICE_WORK
 from twisted_kv.state_machine.transactions import (
     DEPTH_MAX,
@@ -55,24 +54,11 @@ def operation(transaction: Transaction, key: str = "{t}a") -> Operation:
     return Operation("t", key, TRANSACTIONS.encode(transaction), 1, 1, 1)
 
 
-@pytest.mark.pure
-def test_every_replica_must_know_the_operations_in_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that does not would stop at the command."""
-    monkeypatch.setattr(transaction_checks, "FEATURE_LEVEL", 1)
-    monkeypatch.setitem(LEVELS, "i", 1)
-    refused = check_whole(Operation("i", "k", "1", 1, 1, 1), LIMIT, 1, 0)
-    assert refused is not None and refused.error == "Unavailable"
-    for verb, known in (("p", True), ("i", False)):
-        encoded = TRANSACTIONS.encode(Transaction((), (Step(verb, "k", "1"),)))
-        refused = check_transaction("k", encoded, LIMIT, 1, level=LEVELS["i"] - 1)
-        assert (refused is None) == known
-
-
 def test_invalid_requests_are_refused_before_they_are_logged() -> None:
     shards = 128
     assert shard_of("x", shards) != shard_of("{t}a", shards)
     right = Transaction((Condition("{t}c", "value", "=", 0, ""),), (Step("p", "{t}b", "1"), Step("g", "{t}b")))
-    assert check_whole(operation(right), LIMIT, shards, 0) is None
+    assert check_whole(operation(right), LIMIT, shards) is None
     refused = {
         "WrongType": [
             operation(Transaction((), (Step("i", "{t}b", "1.5"),))),
@@ -91,24 +77,8 @@ def test_invalid_requests_are_refused_before_they_are_logged() -> None:
     }
     for error, requests in refused.items():
         for request in requests:
-            answer = check_whole(request, LIMIT, shards, 0)
+            answer = check_whole(request, LIMIT, shards)
             assert answer is not None and answer.error == error, (request, answer)
-
-
-@pytest.mark.parametrize(
-    ("transaction", "level"),
-    [
-        (Transaction((), (Step("g", "k"),) * 129), 1),
-        (Transaction((), (Step("g", "k"),) * 1001), 2),
-        (Transaction((Condition("k", "count", "=", 1, end="l"),)), 2),
-        (Transaction((), (Step("p", "k", data=bytes(4 << 20)),)), 2),
-    ],
-    ids=["129 steps", "1001 steps", "a count", "4 MiB"],
-)
-def test_what_older_members_cannot_execute_waits_for_its_level(transaction: Transaction, level: int) -> None:
-    encoded = TRANSACTIONS.encode(transaction)
-    assert check_transaction(None, encoded, 8 << 20, 1, level=level) is None
-    assert check_transaction(None, encoded, 8 << 20, 1, level=level - 1).error == "Unavailable"
 
 
 @pytest.mark.pure

@@ -18,7 +18,6 @@ from twisted_kv.state_machine.controller_commands import (
     RotateSecret,
     SetUser,
 )
-from twisted_kv.state_machine.feature_level import RATES_LEVEL, ROTATION_LEVEL
 from twisted_kv.state_machine.users import PreviousSecret, User, Users, Verifier
 
 
@@ -26,6 +25,7 @@ def verifier(number: int, salt: bytes = b"s") -> Verifier:
     return Verifier(salt, 2, bytes([number]), bytes([number]))
 
 
+ROTATION_LEVEL, RATES_LEVEL = 4, 5
 BOB = User("bob", reads=("a/",), writes=("b/",), verifier=verifier(0))
 
 

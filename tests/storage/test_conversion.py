@@ -15,10 +15,10 @@ import pytest
 
 from tests.support.row_helpers import read_rows
 from twisted_kv.errors import StartRefused
-from twisted_kv.state_machine.group.older_commands import OLD_MARK
-from twisted_kv.storage import conversion
+from twisted_kv.state_machine.replay.old_commands import OLD_MARK
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.errors import Damaged
+from twisted_kv.storage.migrations import conversion
 from twisted_kv.storage.schema import DATA, LOG
 
 

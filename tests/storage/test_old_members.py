@@ -9,7 +9,7 @@ import pytest
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.state_machine.members import REMOVED_FACT, GroupMember, formed_members, read_membership
 from twisted_kv.storage.directory import open_directory
-from twisted_kv.storage.older_members import convert_members, has_old_members
+from twisted_kv.storage.migrations.old_members import convert_members, has_old_members
 
 FACTS = {"node": "2", "incarnation": "b", "consensus": "paxos", "voters": "1=a,2=b,3=c", "formed": "yes"}
 IDENTITY = hashlib.sha256(b"1=a,2=b,3=c").hexdigest()[:32]

@@ -11,10 +11,11 @@ from tests.support.row_helpers import key_row, read_rows, write_checkpoint
 from twisted_kv.common.constants import KIB, MIB
 from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.state_machine.rows import KEY_SPACE, Batch
-from twisted_kv.storage import conversion, sqlite_file
+from twisted_kv.storage import sqlite_file
 from twisted_kv.storage.data_store import DataStore
 from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.errors import Damaged
+from twisted_kv.storage.migrations import conversion
 from twisted_kv.storage.schema import DATA, LOG
 
 NAMES = [f"k{number:03}" for number in range(200)]

@@ -11,7 +11,7 @@ def check_transaction(*arguments, **options):
     return checked if isinstance(checked, ErrorOutcome) else None
 
 
-def check_whole(operation, value_bytes_max, shards, level):
+def check_whole(operation, value_bytes_max, shards):
     """Return why a transaction within one shard is refused, or None."""
-    refused = check_request(operation, value_bytes_max, shards, level)
-    return refused or check_transaction(operation.key, operation.value, value_bytes_max, shards, level=level)
+    refused = check_request(operation, value_bytes_max)
+    return refused or check_transaction(operation.key, operation.value, value_bytes_max, shards)

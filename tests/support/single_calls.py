@@ -1,11 +1,11 @@
-"""The router of a fake Clerk, which passes every key to the Clerk's own ``put``, as for servers of an old version."""
+"""The router of a fake Clerk, which passes every key to the Clerk's own ``put``."""
 
-from twisted.internet.defer import succeed
+from twisted.internet.defer import fail, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.client.batching.pending_calls import ENTRY
 from twisted_kv.client.calls.transactions import Transacted
-from twisted_kv.errors import Unavailable
+from twisted_kv.errors import BadRequest, Unavailable
 
 
 class SingleCalls:
@@ -23,8 +23,8 @@ class SingleCalls:
     async def count_shards(self, deadline):
         return 1
 
-    def leader_of(self, shard):
-        return None
+    def write_bulk(self, key, encoded, count, timeout):
+        return fail(BadRequest("write the keys one by one"))
 
     def begin(self, verb, key, value, default, timeout):
         if verb == ENTRY:  # a dump reads the revisions of job keys

@@ -10,7 +10,7 @@ from twisted_kv.common.constants import LOCK_POLL_SECONDS
 from twisted_kv.common.scheduling.budget import lock_wait_seconds, turn_wait_seconds
 from twisted_kv.replica.handlers.long_poll import POLLS_MAX
 from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN
-from twisted_kv.state_machine.group.cross_shard_transactions import LEVEL_3_OPEN_MAX, OPEN_MAX
+from twisted_kv.state_machine.group.cross_shard_transactions import OPEN_MAX
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,7 @@ class CoordinatorSettings:
     in_order_seconds_max: float = 1.5
     suspect_seconds: float = 30.0
     probe_seconds: float = 0.1
-    suspect_waiters_max: int = LEVEL_3_OPEN_MAX // 2
+    suspect_waiters_max: int = 128
     queued_max: int = OPEN_MAX // 2
     active_max: int = 4
     hot_factor: int = 3
@@ -88,7 +88,7 @@ class CoordinatorSettings:
     def __post_init__(self) -> None:
         assert self.check_seconds < self.unordered_seconds_min < self.other_votes_seconds <= self.first_vote_seconds
         assert self.retry_seconds < lock_wait_seconds(self.other_votes_seconds, 0), "a later part must be able to wait"
-        assert self.suspect_waiters_max < LEVEL_3_OPEN_MAX and self.queued_max < OPEN_MAX, "others need capacity too"
+        assert self.suspect_waiters_max < OPEN_MAX and self.queued_max < OPEN_MAX, "others need capacity too"
         assert 1 < self.active_max < OVERLOAD_MIN, "the lock must never be idle, nor overloaded by one coordinator"
 
     def limit_unordered_wait(self, vote_seconds: float) -> float:

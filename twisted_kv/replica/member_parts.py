@@ -82,7 +82,6 @@ class MemberParts:
         consensus: name of the core, fixed when the directory is created.
         log_bytes_max: bytes applied between two checkpoints; -1: never write one.
         stats: the statistics of the member, including its handlers and tasks.
-        raises_level: whether it raises the feature level of the group as leader.
         joins: whether a new directory waits until it is added to an existing group.
         feature_level: the highest level that this program supports (state_machine/feature_level).
         ask_controllers: sends a request to the leading controller; None: this is a controller. Set by replica/assembly.
@@ -112,7 +111,6 @@ class MemberParts:
     machine: IStateMachine
     log_bytes_max: int
     stats: Stats = field(default_factory=Stats)
-    raises_level: bool = False
     joins: bool = False
     feature_level: int = FEATURE_LEVEL
     ask_controllers: AskControllers | None = None

@@ -40,6 +40,7 @@ from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.replica.tasks.expiry_clock import ExpiryClock
 from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.replica.tasks.reconciler import ClaimState, Reconciler, Tasks
+from twisted_kv.state_machine.feature_level import LEVEL_MIN
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.members import PAIR, Members
 from twisted_kv.transport.protocol import Hello
@@ -98,7 +99,6 @@ class RunningMember:
         self._role_since = 0.0
         self._committed = (reported.index, reported.term)
         self._stopped = False
-        self._is_new = not restored.entries and not applied  # an old log also has level 0 until it is applied
         self.retention = retention = LogRetention(parts, lambda: self.replica.status().peers)
         group = self._group
         pressure = [] if group is None else [DiskPressure(parts, group, retention, lambda: self.checkpoints)]
@@ -121,21 +121,19 @@ class RunningMember:
             self._background.append(self._expiry_clock)
             self._background.append(SpaceReclaimer(parts, self._group, self.checkpoints))
             self._background += pressure
-        self._raiser: LevelRaiser | None = None
-        if parts.raises_level:
-            self._raiser = LevelRaiser(
-                replica,
-                level=lambda: replica.level,
-                peer_levels=lambda: epochs.levels,
-                others=lambda: parts.peers.keys() - {parts.node},
-                clock=parts.clock,
-                log_fields=parts.log_fields,
-                understood=parts.feature_level,
-            )
-            self._background.append(self._raiser)
+        self._raiser = LevelRaiser(
+            replica,
+            level=lambda: replica.level,
+            peer_levels=lambda: epochs.levels,
+            others=lambda: parts.peers.keys() - {parts.node},
+            clock=parts.clock,
+            log_fields=parts.log_fields,
+            understood=parts.feature_level,
+        )
+        self._background.append(self._raiser)
 
     def _due_tasks(self) -> Sequence[Any]:
-        return () if self._raiser is not None and self._raiser.delays_tasks else self._parts.machine.tasks()
+        return () if self.replica.level < LEVEL_MIN else self._parts.machine.tasks()
 
     def start(self) -> None:
         """Start the replica and the background tasks."""
@@ -171,9 +169,11 @@ class RunningMember:
 
         A recovered group must not serve until the controllers have registered it as the owner of its gid. A group that
         has just started may have been recovered elsewhere, so its leader waits up to CLAIM_SECONDS for the controllers
-        to confirm that it is still the owner.
+        to confirm that it is still the owner. A leader also waits until the group has reached LEVEL_MIN.
         """
         claim, replica = self._tasks.claim, self.replica
+        if replica.level < LEVEL_MIN and replica.is_leader:
+            return None
         if claim is ClaimState.ASSUMED and replica.is_leader and self._led_since is not None:
             return None if self._parts.clock.seconds() - self._led_since < CLAIM_SECONDS else replica
         return None if claim is ClaimState.MISSING else replica
@@ -256,8 +256,7 @@ class RunningMember:
         self._role_since = self._parts.clock.seconds()
         if self._led_since is None and soft_state.leader != NOBODY:
             self._led_since = self._role_since
-        if self._raiser is not None and self._is_new:
-            self._raiser.on_role_change()
+        self._raiser.on_role_change()
         self._reconciler.poke()
         self._tasks.on_role_change()
         self._server.long_polls.check()

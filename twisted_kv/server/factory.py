@@ -216,7 +216,6 @@ def _open_parts(
             consensus=settings.consensus,
             machine=machine,
             log_bytes_max=_fit(settings.log_bytes_max, LOG_BYTES_MAX_DEFAULT, memory, LOG_DIVISOR),
-            raises_level=True,
             joins=settings.joins,
             election_ticks=core_settings.election_ticks,
             is_spare=settings.is_spare,

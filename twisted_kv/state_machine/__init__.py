@@ -1,8 +1,9 @@
 """The replicated state machines: what a committed command does to keys, sessions, configurations and users.
 
 The state machine of a replica group is in ``group``, and is built from ``shards`` and ``keys``. The controllers' state
-machine is in ``controller``. All of them are deterministic: they use no clock, network or disk. Start with
-``commands``, then read ``group.shard_group``. This package also has three kinds of modules:
+machine is in ``controller``, and the rules of earlier releases are in ``replay``. All of them are deterministic: they
+use no clock, network or disk. Start with ``commands``, then read ``group.shard_group``. This package also has three
+kinds of modules:
 
 - Messages, which travel on the wire or are stored, and so must never change: ``commands``, ``commit_commands``,
   ``controller_commands``, ``move_commands``, ``outcomes``, ``revisions``, ``transactions``, ``configuration``,
@@ -14,5 +15,5 @@ machine is in ``controller``. All of them are deterministic: they use no clock, 
 
 There are no Redis commands here, but some modules depend on how Redis data is stored: ``keys.database_counts``,
 ``key_prefixes``, ``quota_index``, ``controller.quota_changes``, ``group.range_sizes`` and ``group.evictions`` use the
-key layout, and ``keys.older_listeners`` parses streams.
+key layout, and ``replay.old_listeners`` parses streams.
 """

@@ -25,7 +25,7 @@ from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.fragments import Fragment
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install
-from twisted_kv.state_machine.operations import LEVELS
+from twisted_kv.state_machine.operations import VERBS
 from twisted_kv.state_machine.outcomes import LOCKED as LOCKED
 from twisted_kv.state_machine.outcomes import UNDECIDED as UNDECIDED
 from twisted_kv.state_machine.outcomes import Done as Done
@@ -50,14 +50,14 @@ LOGGED_PREFIXES_MAX: Final = 20
 if TYPE_CHECKING:
     Verb = str
 else:
-    Verb = Literal[tuple(LEVELS)]
+    Verb = Literal[VERBS]
 
 
 class Operation(msgspec.Struct, frozen=True, array_like=True):
     """One write to one key.
 
     Attributes:
-        verb: one of ``operations.LEVELS``.
+        verb: one of ``operations.VERBS``.
         key: 1 to KEY_BYTES_MAX bytes of UTF-8.
         value: str or bytes; None for delete.
         session: the client's session in the shard of the key, as returned by Open.
@@ -120,10 +120,9 @@ class Configure(msgspec.Struct, frozen=True, array_like=True, tag="c"):
         is_outdated: whether this group was recovered, and newer configurations already existed when it was registered
             as the gid's owner. The group then serves nothing under this configuration, because other groups may have
             taken over its shards.
-        revision_floor: the number from which a recovered group continues its revisions and session numbers. Needs
-            LOSSES_LEVEL.
+        revision_floor: the number from which a recovered group continues its revisions and session numbers.
         skips: whether the configuration is applied even if it is not the next one, because no group has had this gid
-            until then. Needs SKIPPING_LEVEL.
+            until then.
     """
 
     cluster: str
@@ -182,8 +181,7 @@ class AdvanceClock(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
 
     Result: Done(True), or Done(False) if the clock is not at ``since``.
 
-    If ``shards`` is not empty, only those shards advance now, and the remaining shards catch up in a later log entry
-    (PIECES_LEVEL).
+    If ``shards`` is not empty, only those shards advance now, and the remaining shards catch up in a later log entry.
     """
 
     since: int
@@ -196,7 +194,7 @@ class KeepHistory(msgspec.Struct, frozen=True, array_like=True, tag="h"):
 
     Result: Done(True). Shards that are not served here are left out.
 
-    If ``ranges`` is given, recording starts for these ranges, or stops for all other keys (RANGES_LEVEL). A shard
+    If ``ranges`` is given, recording starts for these ranges, or stops for all other keys. A shard
     starts to record only the ranges that can contain its keys.
     """
 

@@ -80,7 +80,7 @@ class Decide(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, t
         tokens: the lock tokens from the votes.
         result: the encoded TransactionResult, unless there is a ``refusal``.
         finishes_later: whether the coordinating group's own part is too large to execute in this command, and is left
-            to a later FinishPart (PIECES_LEVEL).
+            to a later FinishPart.
     """
 
     id: TransactionId
@@ -111,7 +111,7 @@ class Vote(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Conclude(msgspec.Struct, frozen=True, array_like=True, tag="c"):
-    """Execute the last part of an open transaction without locking it, and decide the transaction (CONCLUDE_LEVEL).
+    """Execute the last part of an open transaction without locking it, and decide the transaction.
 
     Outcome: Done(whether it was open), or WrongGroup if a shard is not served here or a key is locked.
 

@@ -53,7 +53,7 @@ class Move(msgspec.Struct, frozen=True, array_like=True, tag="M"):
 
 
 class Exchange(msgspec.Struct, frozen=True, array_like=True, tag="W"):
-    """Swap the owners of two shards. Needs the feature level HOSTS_LEVEL.
+    """Swap the owners of two shards.
 
     ``num`` is the number of the configuration from which the shards were chosen. The result is an ErrorOutcome if that
     configuration is no longer the newest.
@@ -79,7 +79,7 @@ class SetUser(msgspec.Struct, frozen=True, array_like=True, tag="U"):
 
 
 class EditUser(msgspec.Struct, frozen=True, array_like=True, tag="D"):
-    """Change some of an existing user's settings, and keep the others. Needs the feature level RATES_LEVEL.
+    """Change some of an existing user's settings, and keep the others.
 
     Attributes:
         add_reads, add_writes: the prefixes to grant.
@@ -98,8 +98,8 @@ class EditUser(msgspec.Struct, frozen=True, array_like=True, tag="D"):
 class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     """Replace a user's password, and accept the earlier ones for at most ``grace_seconds`` more.
 
-    The verifier must have the salt and cost of the current one. Needs the feature level ROTATION_LEVEL, in the
-    controllers and in all groups.
+    The verifier must have the salt and cost of the current one. It is rejected until every group has reported
+    that it has reached feature level 4.
     """
 
     name: str
@@ -114,7 +114,7 @@ class RemoveUser(msgspec.Struct, frozen=True, array_like=True, tag="X"):
 
 
 class RecordRestore(msgspec.Struct, frozen=True, array_like=True, tag="B"):
-    """Record that a backup of the cluster ``origin`` was restored into this cluster. Needs RESTORES_LEVEL.
+    """Record that a backup of the cluster ``origin`` was restored into this cluster.
 
     Running clients of the original cluster then switch to this cluster.
     """
@@ -123,13 +123,13 @@ class RecordRestore(msgspec.Struct, frozen=True, array_like=True, tag="B"):
 
 
 class ReserveRevisions(msgspec.Struct, frozen=True, array_like=True, tag="N"):
-    """Record that a restore is about to raise revisions to this number. Needs the feature level LOSSES_LEVEL."""
+    """Record that a restore is about to raise revisions to this number."""
 
     revision: Annotated[int, msgspec.Meta(ge=1, le=REVISION_MAX)]
 
 
 class Abandon(msgspec.Struct, frozen=True, array_like=True, tag="O"):
-    """Give up on a lost group, which joined as ``gid`` in configuration ``joined``. Needs MOVES_LEVEL.
+    """Give up on a lost group, which joined as ``gid`` in configuration ``joined``.
 
     The group leaves the cluster and no longer owns its gid. The new owners of its shards copy them from the groups that
     stored them before the lost group did.
@@ -214,13 +214,13 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
         voters: the group's voters, if they have changed. They are stored only if the group owns the gid.
         committed: the (term, index) of an entry that the group has committed. It is stored only if the group owns the
             gid.
-        asks_after: the number of a configuration that the group had applied when it was at MOVES_LEVEL. For later
+        asks_after: the number of a configuration that the group had applied when it reported. For later
             moves, the group asks the controllers before it freezes a shard.
         move: a move to commit. The result is an ErrorOutcome if it was canceled. This field and ``asks_after`` are
-            ignored below MOVES_LEVEL.
+            ignored below feature level 4.
         revision: the highest revision in the group's shards, or 0 if it is not reported.
         finished: the shards that this group has received and whose sources have deleted their copies, as (shard,
-            configuration number) pairs. This field and ``revision`` are ignored below LOSSES_LEVEL.
+            configuration number) pairs. This field and ``revision`` are ignored below feature level 5.
     """
 
     gid: int
@@ -238,7 +238,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
 class Arrive(msgspec.Struct, frozen=True, array_like=True, tag="I"):
     """Record that a group is fetching the configuration in which it joined (state_machine/controller/moves).
 
-    From MOVES_LEVEL on, the controllers' leader logs this command before it responds to the group. Only the first such
+    The controllers' leader logs this command before it responds to the group. Only the first such
     command for each group has an effect. Result: Done.
 
     Attributes:
@@ -271,7 +271,7 @@ class EndEpoch(msgspec.Struct, frozen=True, array_like=True, tag="V"):
 
 
 class ChangeHosts(msgspec.Struct, frozen=True, array_like=True, tag="H"):
-    """Change the table of hosts, and with it perhaps the configuration. Needs the feature level HOSTS_LEVEL.
+    """Change the table of hosts, and with it perhaps the configuration.
 
     Result: Done(True) if the change was made; Done(False) if the table or the configuration has changed since it was
     computed; or an ErrorOutcome if the configuration change is invalid.
@@ -342,7 +342,7 @@ class ConfigurationAnswer(msgspec.Struct, frozen=True, array_like=True, tag="qa"
         lacks_level: whether the requesting group owns its gid and should report ``Claim.asks_after`` as soon as it can.
         is_abandoned: whether an administrator has abandoned the group that asks.
         lacks_arrival: whether an Arrive must be logged before the group may have this configuration.
-        revision_floor: a revision above all that abandoned or recovered groups had used; 0 below LOSSES_LEVEL.
+        revision_floor: a revision above all that abandoned or recovered groups had used.
         finished: the requested gid's shards whose sources have deleted their copies. It is empty in a group's poll.
         leaders: (gid, index into the group's endpoints) for each group whose leader has polled recently. These hints
             are not replicated and may be wrong. Only a query for the newest configuration without a gid gets them.

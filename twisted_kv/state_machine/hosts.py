@@ -87,7 +87,7 @@ class HostRow(msgspec.Struct, frozen=True):
         version: the version of the table in which this row last changed.
         no_leaders: whether the host's servers should become leaders only if no other server can.
         maintenance_ends_at: the Unix time until which it runs no leaders and is not replaced. This field and
-            ``no_leaders`` need LEADERS_LEVEL, and are stored only while they are set.
+            ``no_leaders`` are stored only while they are set.
     """
 
     id: str
@@ -132,8 +132,8 @@ class PlacementSettings(msgspec.Struct, frozen=True):
         replace_seconds: a host or server that is unresponsive for this long is replaced; -1: never.
         balance_seconds: shards are exchanged when the load has been uneven for this long; -1: never.
         consensus: the consensus algorithm for new groups.
-        leader_zone: the zone in which leaders should run. It needs LEADERS_LEVEL, and is stored only while it is set.
-        groups: the number of groups. It needs GROUPS_LEVEL. Until it is set, the cluster fills all replica slots, and a
+        leader_zone: the zone in which leaders should run. It is stored only while it is set.
+        groups: the number of groups. Until it is set, the cluster fills all replica slots, and a
             host's members get equal shares of its memory.
     """
 
@@ -184,9 +184,9 @@ class HostsHeader(msgspec.Struct, frozen=True):
         dropped: the certificate owner name and Unix deletion time of each recently deleted host, so that its
             certificates stay revoked. The field is omitted until the first deletion, so that older versions store the
             same text.
-        backups, last_backup: the backup schedule and its last result. They need LEADERS_LEVEL, and are stored only
-            while they are set.
-        used_slots: set when the cluster first grows. It needs GROUPS_LEVEL.
+        backups, last_backup: the backup schedule and its last result. They are stored only while
+            they are set.
+        used_slots: set when the cluster first grows.
     """
 
     version: int = 0

@@ -10,11 +10,7 @@ from twisted_kv.state_machine.rows import BEGINNING, Cursor
 from twisted_kv.state_machine.runs import Run
 
 PULL_FORMAT: Final = 6
-"""The format of the rows in a move.
-
-Older versions store keys differently, and send their feature level (up to 5) or nothing in this field.
-"""
-OTHER_FORMAT: Final = "group {} runs an older version of twisted-kv: shards move when both groups run the new one"
+"""The format of the rows in a move. A server of version 0.5 checks it."""
 
 
 class Rescue(msgspec.Struct, frozen=True, array_like=True):
@@ -31,7 +27,7 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag="i", omit_defaul
         shard, num: the shard, and the number of the configuration that assigned it to this group.
         chunk: number of the chunk, from 0.
         runs, cursor, caught_up, last, total_bytes: as in PullAnswer.
-        rescue: if given, discard all earlier chunks and continue with this source. Needs the feature level MOVES_LEVEL.
+        rescue: if given, discard all earlier chunks and continue with this source.
     """
 
     shard: int
@@ -52,7 +48,7 @@ class Freeze(msgspec.Struct, frozen=True, array_like=True, tag="f", omit_default
     A destination at a lower feature level cannot accept the rows for those, and they could never be deleted once the
     shard is frozen.
 
-    From MOVES_LEVEL on, ``destination`` is the destination of the move that the controllers have committed.
+    From feature level 4 on, ``destination`` is the destination of the move that the controllers have committed.
     """
 
     shard: int
@@ -98,8 +94,9 @@ class PullRows(msgspec.Struct, frozen=True, array_like=True, tag="pl"):
         gid: the source group. If the address belonged to another group by mistake, that group would answer "gone" for
             a copy that it never had. 0: not checked.
         destination: the destination group; 0: not given, which servers with authentication refuse.
-        level: the destination's feature level. Its members would stop if they received rows of a higher level.
-        holder: the destination group, with the configuration that assigned the shard to it. None from an older server.
+        level: the destination's feature level. It gets no rows below LEVEL_MIN, because its members could not store
+            them.
+        holder: the destination group, with the configuration that assigned the shard to it.
         is_rescue: whether the destination replaces an abandoned group, for which the copy was frozen.
         is_early: whether the destination is still copying other shards. If so, even a small shard is not frozen yet.
     """
@@ -141,7 +138,7 @@ class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
         total_bytes: size of all keys and values of the copy.
         identity: with "gone", the identity of the responding group. Another group with the same gid would also respond
             "gone", although it never had the copy.
-        need_bytes: the estimated memory of the copy; 0 from an older server.
+        need_bytes: the estimated memory of the copy.
     """
 
     state: Literal["rows", "ahead", "sorting", "handing", "wait", "gone"]
@@ -154,16 +151,5 @@ class PullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pb"):
     need_bytes: int = 0
 
 
-class OldPullAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pa"):
-    """The answer of an older version to PullRows. Its content is not read."""
-
-
-class ReceivedPull(PullRows, frozen=True):
-    """A PullRows that may come from an older version."""
-
-    format: int = 0
-
-
-RECEIVED_PULLS: Codec[ReceivedPull] = Codec(ReceivedPull, 1 << 16)
 DROPS: Codec[Drop] = Codec(Drop, 1 << 12)
 PULLS: Codec[PullRows] = Codec(PullRows, 1 << 16)

@@ -10,7 +10,6 @@ from typing import Any, Final, Literal, NamedTuple
 
 from twisted_kv.common.constants import KEY_BYTES_MAX
 from twisted_kv.state_machine.edits import apply_edit
-from twisted_kv.state_machine.feature_level import BULK_LEVEL, CROSS_SHARD_LEVEL, EDITS_LEVEL, JOBS_LEVEL
 from twisted_kv.state_machine.outcomes import Done, ErrorOutcome, Outcome
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import Work, finish
@@ -109,7 +108,6 @@ class Rules(NamedTuple):
         reveals: what the operation's result reveals about the old value. "value" and "computed" require read
             permission. A "value" can be large, so it counts toward the limit on stored results.
         ends_ttl: whether the key loses its time to live or lease.
-        level: the lowest feature level at which a log may contain it (state_machine/feature_level).
         in_slices: a version of ``execute`` that can pause (state_machine/slices). It is used for operations that do
             much more work than copying the value.
     """
@@ -118,18 +116,17 @@ class Rules(NamedTuple):
     argument: Literal["value", "number", "nothing"]
     reveals: Literal["value", "computed", "existence", "nothing"]
     ends_ttl: bool
-    level: int
     in_slices: Callable[[Value | None, Value | None], Work[Result]] | None = None
 
 
 PUT: Final = "p"
 DELETE: Final = "d"
 OPERATIONS: Final[Mapping[str, Rules]] = {
-    PUT: Rules(put, argument="value", reveals="nothing", ends_ttl=True, level=0),
-    "a": Rules(append, argument="value", reveals="nothing", ends_ttl=False, level=0),
-    DELETE: Rules(delete, argument="nothing", reveals="existence", ends_ttl=True, level=0),
-    "h": Rules(put_hash, argument="value", reveals="value", ends_ttl=False, level=0, in_slices=_put_hash_in_slices),
-    "i": Rules(increment, argument="number", reveals="computed", ends_ttl=False, level=0),
+    PUT: Rules(put, argument="value", reveals="nothing", ends_ttl=True),
+    "a": Rules(append, argument="value", reveals="nothing", ends_ttl=False),
+    DELETE: Rules(delete, argument="nothing", reveals="existence", ends_ttl=True),
+    "h": Rules(put_hash, argument="value", reveals="value", ends_ttl=False, in_slices=_put_hash_in_slices),
+    "i": Rules(increment, argument="number", reveals="computed", ends_ttl=False),
 }
 """The operations that clients can call, by verb."""
 
@@ -139,7 +136,7 @@ OPERATION_NAMES: Final = {verb: rules.execute.__name__ for verb, rules in OPERAT
 EDIT: Final = "z"
 RULES: Final[Mapping[str, Rules]] = {
     **OPERATIONS,
-    EDIT: Rules(edit, argument="value", reveals="computed", ends_ttl=False, level=EDITS_LEVEL),
+    EDIT: Rules(edit, argument="value", reveals="computed", ends_ttl=False),
 }
 """All operations, including the edit, which clients cannot call. The Redis listener uses it to change collections."""
 
@@ -154,15 +151,8 @@ CHANGE_JOB: Final = "j"
 WRITE_BULK: Final = "b"
 """The verb of a BulkWrite (state_machine/bulk_writes)."""
 
-LEVELS: Final[Mapping[str, int]] = {
-    **{verb: rules.level for verb, rules in RULES.items()},
-    TRANSACT: 0,
-    TRANSACT_CROSS_SHARD: CROSS_SHARD_LEVEL,
-    CHANGE_LEASE: 0,
-    CHANGE_JOB: JOBS_LEVEL,
-    WRITE_BULK: BULK_LEVEL,
-}
-"""All verbs of a log, each with the feature level that it needs."""
+VERBS: Final = (*RULES, TRANSACT, TRANSACT_CROSS_SHARD, CHANGE_LEASE, CHANGE_JOB, WRITE_BULK)
+"""All verbs of a log."""
 
 
 def to_number(value: Value | None) -> int | None:

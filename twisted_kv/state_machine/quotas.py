@@ -28,13 +28,13 @@ class Quota(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SetQuota(msgspec.Struct, frozen=True, array_like=True, tag="Q"):
-    """A change in the controllers that adds or replaces a quota. Needs QUOTAS_LEVEL."""
+    """A change in the controllers that adds or replaces a quota."""
 
     quota: Quota
 
 
 class RemoveQuota(msgspec.Struct, frozen=True, array_like=True, tag="Y"):
-    """A change in the controllers that removes a quota, if there is one of this name. Needs QUOTAS_LEVEL."""
+    """A change in the controllers that removes a quota, if there is one of this name."""
 
     name: str
 
@@ -70,7 +70,7 @@ class Exhausted(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SetQuotaUsage(msgspec.Struct, frozen=True, array_like=True, tag="q"):
-    """Replace the set of exhausted quotas, and store usage reports for later leaders. Needs QUOTAS_LEVEL.
+    """Replace the set of exhausted quotas, and store usage reports for later leaders.
 
     ``gid`` is this group's, for error messages. Result: Done(True).
     """
@@ -81,7 +81,7 @@ class SetQuotaUsage(msgspec.Struct, frozen=True, array_like=True, tag="q"):
 
 
 class EvictKeys(msgspec.Struct, frozen=True, array_like=True, tag="y"):
-    """Delete keys from caches (group/evictions). Needs QUOTAS_LEVEL. Result: Done(the keys that were deleted).
+    """Delete keys from caches (group/evictions). Result: Done(the keys that were deleted).
 
     ``keys`` maps each shard to keys with their revisions. A key that has been written again is kept.
     """

@@ -27,7 +27,7 @@ from twisted_kv.common.codec import Malformed
 from twisted_kv.common.constants import SESSION_RESULT_BYTES_MAX, SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired, Operation, Outcome
 from twisted_kv.state_machine.object_sizes import memory_size, shrink
-from twisted_kv.state_machine.operations import LEVELS
+from twisted_kv.state_machine.operations import VERBS
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
 from twisted_kv.state_machine.session_rows import COUNTERS, HEADS, RESULTS, Head, Result
 
@@ -48,7 +48,7 @@ _TOTAL_BYTES_FACTOR: Final = 4
 
 Beyond that, the user with the largest results loses a session.
 """
-_VERB_HASHES: Final = {verb: crc32(verb.encode()) for verb in LEVELS}
+_VERB_HASHES: Final = {verb: crc32(verb.encode()) for verb in VERBS}
 
 
 class Sessions:

@@ -14,15 +14,13 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from twisted_kv.common.codec import Codec, Malformed
-from twisted_kv.common.constants import COMMAND_BYTES_MAX, MIB, VALUE_BYTES_CEILING
+from twisted_kv.common.constants import COMMAND_BYTES_MAX, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import Operation
-from twisted_kv.state_machine.feature_level import CROSS_SHARD_LEVEL, LARGE_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.operations import (
     CHANGE_JOB,
     DELETE,
-    LEVELS,
     RULES,
     WRITE_BULK,
 )
@@ -36,9 +34,6 @@ READ_LEASE: Final = "q"
 TRANSACTION_VERBS: Final = frozenset({TRANSACT, TRANSACT_CROSS_SHARD})
 STEPS_MAX: Final = 50_000
 """The limit on the steps of each branch, and on the conditions."""
-LEVEL_0_STEPS_MAX: Final = 128
-LEVEL_1_STEPS_MAX: Final = 1000
-LEVEL_1_CROSS_SHARD_BYTES_MAX: Final = 4 * MIB
 PARTS_MAX: Final = 4 * STEPS_MAX
 """The limit on all conditions and steps together, including the contents of nested transactions."""
 DEPTH_MAX: Final = 8
@@ -48,18 +43,6 @@ _TELLING_VERBS: Final = frozenset(
 )
 """The verbs whose results require read permission."""
 READ_VERBS: Final = frozenset({READ_STEP, READ_LEASE})
-NEW_VERBS: Final = frozenset(LEVELS.keys() - {*"padh"})
-"""Verbs that the first release does not know."""
-
-
-def steps_max(level: int) -> int:
-    """Return how many conditions, and how many steps of each branch, a group of this feature level can decode."""
-    return STEPS_MAX if level >= LARGE_LEVEL else LEVEL_1_STEPS_MAX if level >= CROSS_SHARD_LEVEL else LEVEL_0_STEPS_MAX
-
-
-def cross_shard_bytes_max(level: int) -> int:
-    """Return the size limit at this feature level for an encoded cross-shard transaction, and for its results."""
-    return VALUE_BYTES_CEILING if level >= LARGE_LEVEL else LEVEL_1_CROSS_SHARD_BYTES_MAX
 
 
 class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):

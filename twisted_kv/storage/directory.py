@@ -27,13 +27,13 @@ from twisted_kv.errors import MOVE_AWAY_ADVICE, REPLACE_DIRECTORY_ADVICE, StartR
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
 from twisted_kv.storage.ballast import Ballast
-from twisted_kv.storage.conversion import convert_directory, enable_shrinking
 from twisted_kv.storage.data_store import DataStore
 from twisted_kv.storage.disk_executor import PROBE_FILE
 from twisted_kv.storage.disk_quota import BtrfsQuota
 from twisted_kv.storage.log_store import LogStore
+from twisted_kv.storage.migrations.conversion import convert_directory, enable_shrinking
+from twisted_kv.storage.migrations.old_members import convert_members, has_old_members
 from twisted_kv.storage.nested_stores import NODE_PARTS, holds_replica
-from twisted_kv.storage.older_members import convert_members, has_old_members
 from twisted_kv.storage.schema import DATA, LOG, empty_file
 from twisted_kv.storage.sqlite_file import DURABLE, UNFINISHED, check_sqlite, disk_bytes
 

@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from twisted_kv.consensus.types import Position
-from twisted_kv.storage.conversion import convert_in_memory
 from twisted_kv.storage.data_store import check_rows
 from twisted_kv.storage.log_store import LogReader
+from twisted_kv.storage.migrations.conversion import convert_in_memory
 from twisted_kv.storage.schema import DATA, LOG, Kind
 from twisted_kv.storage.sqlite_file import check_pages, check_sqlite, damaged, reading, use_no_temporary_files
 

@@ -1,8 +1,9 @@
 """Schemas of the two SQLite files, as one migration per format version.
 
 A new file is a copy of an in-memory database, so it exists completely or not at all. An existing file with an older
-format is migrated in place, unless storage/conversion has to replace it. A file with a newer format is rejected. The
-views for manual inspection (storage/sql_views) are not part of the format, and are updated at every start.
+format is migrated in place, unless storage/migrations/conversion has to replace it. A file with a newer format is
+rejected. The views for manual inspection (storage/sql_views) are not part of the format, and are updated at every
+start.
 
 In the log file:
 

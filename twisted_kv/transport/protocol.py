@@ -109,7 +109,7 @@ from twisted_kv.state_machine.controller_commands import (
     OpenAdminSession,
 )
 from twisted_kv.state_machine.members import Membership
-from twisted_kv.state_machine.move_commands import OldPullAnswer, PullAnswer
+from twisted_kv.state_machine.move_commands import PullAnswer
 from twisted_kv.state_machine.quotas import ShardUsage
 from twisted_kv.state_machine.rows import Row, RowKey
 from twisted_kv.state_machine.runs import Run
@@ -775,7 +775,6 @@ Answer = (
     | ErrorOutcome
     | Expired
     | PullAnswer
-    | OldPullAnswer
     | Scanned
     | RangePage
     | PageAt

@@ -18,7 +18,7 @@ from twisted_kv.cli import all_commands, command_runner
 from twisted_kv.operations.cluster_status.activity import collect_activity
 from twisted_kv.operations.cluster_status.collector import StatusCollector
 from twisted_kv.settings.credentials import load_security
-from twisted_kv.state_machine.feature_level import RATES_LEVEL
+from twisted_kv.state_machine.feature_level import LEVEL_MIN
 from twisted_kv.transport import scram
 from twisted_kv.transport.network import PBNetwork
 
@@ -53,7 +53,7 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any) -> A
     made = Operated(tmp_path)
     made.monkeypatch, made.capture = monkeypatch, capfd
     await made.start()
-    await until(lambda: all(member.machine.level >= RATES_LEVEL for member in made.server._parts.members))
+    await until(lambda: all(member.machine.level >= LEVEL_MIN for member in made.server._parts.members))
     verifier = scram.make_verifier("old", bytes(16), scram.COST)
     await made.admin.set_user("shop", reads=[ETCD], writes=[ETCD], verifier=verifier)
     yield made

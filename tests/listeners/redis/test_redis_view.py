@@ -19,7 +19,7 @@ from twisted_kv.state_machine.transactions import STEPS_MAX, TRANSACTIONS, Step
 def test_nothing_is_written_if_any_used_key_has_changed(count: int, changed: int) -> None:
     keys, table = [*map(str, range(count))], KeyTable()
     commit = Commit(dict.fromkeys(keys, 0), [Step("p", key, "new") for key in keys], 1)
-    assert check_transaction("0", commit._argument, 100, 1, level=0) is None
+    assert check_transaction("0", commit._argument, 100, 1) is None
     for succeeds in (True, False):
         effect = finish(execute_transaction(TRANSACTIONS.decode(commit._argument), table, 100))
         assert (commit._has_succeeded(effect.outcome.value), len(effect.changed)) == (succeeds, count * succeeds)

@@ -88,7 +88,7 @@ def test_the_memory_of_a_backup_does_not_grow_with_jobs_and_times_to_live(tmp_pa
         [*part.copy_to(final)]
         size = tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
-        assert final.keys == 500 * pages and final.has_ttl
+        assert final.keys == 500 * pages
         part.discard()
         final.discard()
         return size

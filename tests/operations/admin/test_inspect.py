@@ -26,8 +26,8 @@ from twisted_kv.operations.admin.inspect import decode_command, find_replicas, i
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Operation, Write
 from twisted_kv.state_machine.commit_commands import CommitSteps, LockPart
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, OpenAdminSession
-from twisted_kv.state_machine.group.older_commands import OLD_MARK, OldCursor, OldInstall
 from twisted_kv.state_machine.move_commands import Drop, Install
+from twisted_kv.state_machine.replay.old_commands import OLD_MARK, OldCursor, OldInstall
 from twisted_kv.state_machine.rows import BEGINNING, Batch, Row
 from twisted_kv.state_machine.runs import encode_batch
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction

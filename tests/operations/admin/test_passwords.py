@@ -6,15 +6,12 @@ import pytest
 from twisted.internet.defer import ensureDeferred, fail, succeed
 from twisted.internet.task import Clock
 
+from tests.support.old_user_tables import old_user_tables
 from twisted_kv.client.controller_clerk import find_user
-from twisted_kv.errors import BadRequest, Reason, Unavailable
+from twisted_kv.errors import BadRequest, Reason
 from twisted_kv.interfaces import NotSent
 from twisted_kv.operations.admin import passwords
-from twisted_kv.replica.handlers import controller_handlers
-from twisted_kv.replica.tasks.level_raiser import LevelRaiser
-from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.controller_commands import RotateSecret
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.users import User, Users, Verifier
 from twisted_kv.testing import SimulatedCluster
@@ -24,15 +21,11 @@ CHANGE = RotateSecret("bob", NEW, 60)
 
 
 @pytest.mark.slow
-def test_a_rotation_needs_the_feature_level_of_the_controllers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_found_user_has_only_the_salt_and_cost_of_its_verifier() -> None:
     with SimulatedCluster(groups=2, members=1, controllers=1, shards=2) as cluster:
         admin = cluster.controller_clerk()
         cluster.run(admin.set_user("bob", verifier=OLD))
         assert cluster.run(find_user(admin, "bob", 10)).verifier == Verifier(b"salt", 2, b"", b"")
-        assert controller_handlers._LEVELS[RotateSecret] == 4
-        monkeypatch.setitem(controller_handlers._LEVELS, RotateSecret, FEATURE_LEVEL + 1)
-        with pytest.raises(Unavailable, match="when all are upgraded"):
-            cluster.run(passwords.rotate(admin, CHANGE, admin._clock, 3))
 
 
 class Servers:
@@ -91,25 +84,23 @@ def test_a_rotation_waits_for_groups_that_have_just_started(learns_at: float, ex
 
 
 @pytest.mark.slow
-def test_a_group_that_starts_in_a_grace_period_gets_the_old_password(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A new group adopts the user table at level 0, without the previous passwords."""
+def test_a_group_that_is_upgraded_in_a_grace_period_gets_the_old_password(monkeypatch: pytest.MonkeyPatch) -> None:
     tables, set_users = [], GroupState.set_users
     monkeypatch.setattr(
         GroupState, "set_users", lambda self, users: (set_users(self, users), tables.append(self.users))
     )
-    with monkeypatch.context() as at_level_0:
-        at_level_0.setattr(LevelRaiser, "_check", LevelRaiser.start)
-        at_level_0.setattr(ControllerMachine, "_find_older_group", lambda _: 0)
-        at_level_0.setitem(controller_handlers._LEVELS, RotateSecret, 0)
-        with SimulatedCluster(groups=1, members=1, controllers=1, shards=2) as cluster:
-            admin = cluster.controller_clerk()
-            cluster.run(admin.set_user("bob", verifier=OLD))
-            cluster.run(passwords.rotate(admin, CHANGE, admin._clock, 3))
-            cluster.pass_time(2)
-            assert (tables[-1].version, tables[-1].previous) == (2, ())
-            at_level_0.undo()
-            cluster.pass_time(10)
-            assert [each.verifier for each in tables[-1].previous] == [OLD]
+    with (
+        old_user_tables(monkeypatch) as older,
+        SimulatedCluster(groups=1, members=1, controllers=1, shards=2) as cluster,
+    ):
+        admin = cluster.controller_clerk()
+        cluster.run(admin.set_user("bob", verifier=OLD))
+        cluster.run(passwords.rotate(admin, CHANGE, admin._clock, 3))
+        cluster.pass_time(2)
+        assert (tables[-1].version, tables[-1].previous) == (2, ())
+        older.undo()
+        cluster.pass_time(10)
+        assert [each.verifier for each in tables[-1].previous] == [OLD]
 
 
 @pytest.mark.slow

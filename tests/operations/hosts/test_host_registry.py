@@ -23,7 +23,6 @@ from twisted_kv.operations.hosts.messages import (
 )
 from twisted_kv.operations.hosts.observer import ClusterObserver
 from twisted_kv.operations.hosts.registry import HostRegistry
-from twisted_kv.operations.placement.layout import HostProgram, HostTimings
 from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.stats import Stats
@@ -38,7 +37,6 @@ from twisted_kv.state_machine.hosts import (
     HostsChange,
     HostsHeader,
     HostTable,
-    PlacementSettings,
     ServerRow,
 )
 from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, HOST_REPORT, HOSTS_REQUESTS, Busy, HostsRequest
@@ -251,24 +249,6 @@ def test_a_maintenance_delays_the_replacement_of_one_host_for_a_bounded_time():
     assert lost_after(1) == ["a", "b"]
 
 
-@pytest.mark.parametrize(
-    ("fields", "version"),
-    [
-        ({}, "0.2.0.dev0"),
-        ({"revoked_count": 0}, "0.2.0"),
-        ({"revoked_count": 0, "timings": HostTimings()}, "0.3.0.dev0"),
-        ({"revoked_count": 0, "timings": HostTimings(), "program": HostProgram("9.1", 9)}, "9.1"),
-    ],
-)
-def test_the_version_of_a_host_is_known_also_if_it_does_not_name_it(fields, version):
-    leader, facts = Leader(HostRow("a", "", ADDRESS)), ("a", "", ADDRESS, "", 1, 0, ())
-    shown = []
-    for report in (TimedReport(*facts), TimedReport(*facts, users=0, **fields), TimedReport(*facts)):
-        leader.observer.add_report(report)  # the first and the last one have come through another host
-        shown.append(leader.overview().hosts[0].version)
-    assert shown == ["", version, version]
-
-
 def test_a_failing_server_is_not_replaced_if_no_server_is_to_be():
     leader = Leader(HostRow("a", "", ADDRESS))
     leader.observer.add_report(TimedReport("a", "", ADDRESS, "", 1, 0, (), failing=((1, 2),)))
@@ -291,15 +271,3 @@ def test_the_number_of_groups_is_checked_and_stored():
     overview = leader.ask("set", groups=4)
     assert (overview.settings.groups, overview.history[-1].text) == (4, "set groups to 4")
     assert leader._assignment(leader.machine.hosts.hosts["a"]).pools_memory
-
-
-def test_a_cluster_with_groups_is_founded_only_when_its_controllers_can_store_them():
-    leader = Leader()
-    initial_settings = PlacementSettings(groups="auto")
-    report = HOST_REPORTS.encode(
-        SupervisorReport("a", "secret", ADDRESS, "", 15, 0, (), initial_settings=initial_settings)
-    )
-    leader.handlers[HOST_REPORT](report)
-    assert not leader.machine.hosts.hosts
-    leader.handlers[HOST_REPORT](report)
-    assert leader.machine.hosts.header.settings == initial_settings

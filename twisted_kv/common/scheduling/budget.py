@@ -43,10 +43,8 @@ RETRY_SHARE: Final = 1 / 4
 """A backoff lasts for at most this share of the remaining time, unless the key is overloaded."""
 VOTE_SECONDS: Final = 0.2
 """A transaction stops waiting for a lock this long before its coordinator would abort it, so that its vote arrives."""
-OLD_CLERK_SECONDS: Final = 0.1
-"""The time that a response needs to reach a Clerk before version 0.4, which does not allow for the network."""
 
-assert SEND_SECONDS < JITTER_SECONDS <= OLD_CLERK_SECONDS
+assert SEND_SECONDS < JITTER_SECONDS
 assert QUEUE_SHARE + ESTIMATE_SHARE_MAX < 1, "a queued call must still have time when it is sent"
 assert ANSWER_SHARE_MAX < COMMIT_SHARE_MAX < ESTIMATE_SHARE_MAX, "a call that has come further reserves less"
 assert ADMISSION_SHARE + ANSWER_SHARE_MAX < 1, "a large request must learn that it was not admitted"
@@ -159,11 +157,6 @@ def lock_wait_seconds(abort_at: float, now: float) -> float:
 def can_be_served(calls_ahead: int, seconds_each: float, seconds_left: float) -> bool:
     """Return whether a call can pass through a queue and respond in time, at the queue's recent rate."""
     return (calls_ahead + 2) * seconds_each < seconds_left
-
-
-def old_clerk_seconds(seconds_left: float) -> float:
-    """Return the time in which a coordinator must decide for a Clerk before version 0.4."""
-    return seconds_left - min(OLD_CLERK_SECONDS, ESTIMATE_SHARE_MAX * seconds_left)
 
 
 def seconds_left_of_poll(seconds: float) -> float:

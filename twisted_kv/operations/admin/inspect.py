@@ -28,7 +28,6 @@ from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.controller.config_controller import CLUSTER_SPACE, CONFIGURATION_SPACE
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration
-from twisted_kv.state_machine.group.older_commands import OLD_MARK, decode_old, unmarked
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
@@ -42,6 +41,7 @@ from twisted_kv.state_machine.operations import (
     WRITE_BULK,
     size_of,
 )
+from twisted_kv.state_machine.replay.old_commands import OLD_MARK, decode_old, unmarked
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, RowKey
 from twisted_kv.state_machine.sessions import COUNTER_ROW, describe_row
 from twisted_kv.state_machine.shards.migration import COPY_ROWS

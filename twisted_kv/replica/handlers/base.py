@@ -18,7 +18,7 @@ from twisted_kv.common.constants import OUTCOMES_CHARACTERS_MAX, VALUE_BYTES_CEI
 from twisted_kv.common.entry import Entry
 from twisted_kv.common.scheduling.callers import CALLER, Caller
 from twisted_kv.consensus.types import CoreStatus, NotLeader, SoftState
-from twisted_kv.errors import Overloaded, Reason
+from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
@@ -289,10 +289,6 @@ class Handlers:
         if replica is None:
             return self._answer(Busy(self._node, NOT_READY_SECONDS))
         return None if replica.is_leader else self._answer(NotLeading(self._node, replica.soft_state.leader))
-
-    def _reject_level(self) -> Deferred[Any]:
-        """Answer a request that needs a higher feature level."""
-        return self._refer_to_leader() or self._reject(Reason.OLD_SERVERS.value, "Unavailable")
 
     def _outcomes(self, outcomes: tuple[Outcome, ...]) -> Outcomes:
         """Return an answer with as many outcomes as fit, and at least one. The client asks again for the rest."""

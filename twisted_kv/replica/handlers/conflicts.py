@@ -7,7 +7,6 @@ from math import inf
 from typing import Final
 
 from twisted_kv.state_machine.commit_commands import TransactionId
-from twisted_kv.state_machine.feature_level import SHARING_LEVEL
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint
 
@@ -85,11 +84,6 @@ def shards_used(used: Footprint, shard_count: int, *more_keys: str) -> set[int]:
     """Return the shards of a footprint's keys and ranges, and of further keys."""
     keys = [*more_keys, *[name for name in used.names if isinstance(name, str)], *[start for start, _ in used.ranges]]
     return {*shards_of(keys, shard_count)}
-
-
-def access_at_level(access: Access, level: int) -> Access:
-    """Return the access of a write or a lock. Below SHARING_LEVEL, it also excludes others from what it only reads."""
-    return access if level >= SHARING_LEVEL else Access.exclusive(access.used)
 
 
 class CallSet:

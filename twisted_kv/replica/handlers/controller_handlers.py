@@ -17,7 +17,6 @@ from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.common.constants import CONFIGURATION_POLL_SECONDS, NO_CLUSTER
 from twisted_kv.common.memory.group_room import OVERFLOW_ADVICE, find_overflow
 from twisted_kv.consensus.types import NOBODY
-from twisted_kv.errors import Reason
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
 from twisted_kv.replica.handlers.base import (
     NOT_READY_SECONDS,
@@ -46,7 +45,6 @@ from twisted_kv.state_machine.controller_commands import (
     Claim,
     ConfigurationAnswer,
     ConfigurationChange,
-    EditUser,
     EndEpoch,
     Exchange,
     Join,
@@ -56,20 +54,7 @@ from twisted_kv.state_machine.controller_commands import (
     QueryAudit,
     QueryConfiguration,
     QueryUsers,
-    RecordRestore,
-    ReserveRevisions,
-    RotateSecret,
 )
-from twisted_kv.state_machine.feature_level import (
-    HOSTS_LEVEL,
-    LOSSES_LEVEL,
-    MOVES_LEVEL,
-    QUOTAS_LEVEL,
-    RATES_LEVEL,
-    RESTORES_LEVEL,
-    ROTATION_LEVEL,
-)
-from twisted_kv.state_machine.quotas import RemoveQuota, SetQuota
 from twisted_kv.transport.protocol import (
     ANSWERS,
     CTL_AUDIT,
@@ -90,11 +75,6 @@ from twisted_kv.transport.protocol import (
 
 LEADER_SECONDS: Final = 2.0
 WAIT_SECONDS: Final = 0.2
-LOW_LEVEL_POLL_SECONDS: Final = 0.2
-"""A short poll for a new group, which soon raises its feature level.
-
-Moves to the group cannot be canceled until its next request reports the new level.
-"""
 MAJORITY_RUNS: Final = (
     "the group has not lost its majority: its servers still ask for configurations, with writes that the recovered one "
     f"may lack. {NOT_LOST_ADVICE}"
@@ -102,16 +82,6 @@ MAJORITY_RUNS: Final = (
 NOT_LOST: Final = "the group is not lost: its servers still ask for configurations. Remove it with twisted-kv leave"
 FORWARDED: Final = "peer_"
 """The verb prefix for forwarded requests, which are not forwarded again."""
-_LEVELS: Final[Mapping[type, int]] = {
-    RecordRestore: RESTORES_LEVEL,
-    Exchange: HOSTS_LEVEL,
-    Abandon: MOVES_LEVEL,
-    EditUser: RATES_LEVEL,
-    RotateSecret: ROTATION_LEVEL,
-    ReserveRevisions: LOSSES_LEVEL,
-    SetQuota: QUOTAS_LEVEL,
-    RemoveQuota: QUOTAS_LEVEL,
-}
 
 
 class ControllerHandlers(Handlers):
@@ -208,9 +178,6 @@ class ControllerHandlers(Handlers):
         replica = self._replica()
         if replica is not None and replica.is_leader and not self._own_cluster():
             return Busy(self._node, NOT_READY_SECONDS)  # the leader is about to create the cluster
-        level = _LEVELS.get(type(command.change), 0)
-        if level and (replica is None or replica.level < level):
-            return await self._reject_level()
         refused = None if replica is None or not replica.is_leader else await self._find_harm(replica, command)
         return refused or await self._submit(CONTROLLER_COMMANDS.encode(command), unchanged)
 
@@ -227,10 +194,6 @@ class ControllerHandlers(Handlers):
             return not_yet if runs is None else ErrorAnswer(self._node, "BadRequest", NOT_LOST) if runs else None
         newest = QueryConfiguration(-1)
         known: Configuration = replica.query(newest).configuration
-        if isinstance(command.change, SetQuota):
-            older = [gid for gid in known.groups if reports.levels.get(gid, QUOTAS_LEVEL) < QUOTAS_LEVEL]
-            text = f"group {older[0]} would ignore the quota: {Reason.OLD_SERVERS.value}" if older else ""
-            return ErrorAnswer(self._node, "Unavailable", text) if text else None
         if not isinstance(command.change, Join | Leave | Move | Exchange) or not known.num:
             return None
         if not reports.are_complete(known.groups.keys()):
@@ -294,12 +257,11 @@ class ControllerHandlers(Handlers):
             newest: ConfigurationAnswer = replica.query(msgspec.structs.replace(query, num=-1))
             has_changed = query.controllers is not None and replica.members.told_num > query.controllers
             is_newer = newest.configuration.num >= query.num or newest.users is not None
-            needs_report = newest.lacks_voters or (newest.lacks_level and query.level >= MOVES_LEVEL)
+            needs_report = newest.lacks_voters or newest.lacks_level
             return is_newer or has_changed or needs_report or is_other_cluster(newest.cluster, query.cluster)
 
         nobody = self._handler(CTL_NEXT, lambda _: self._answer(NotLeading(self._node, NOBODY)))
-        is_low = query.identity and query.level < MOVES_LEVEL
-        waited = self._long_polls.wait_until(is_ready, LOW_LEVEL_POLL_SECONDS if is_low else CONFIGURATION_POLL_SECONDS)
+        waited = self._long_polls.wait_until(is_ready, CONFIGURATION_POLL_SECONDS)
         return waited.addCallback(lambda goes_on: ask(body) if goes_on else nobody(body))
 
     def _query_with_users(self, query: QueryConfiguration) -> Deferred[Any]:

@@ -105,6 +105,6 @@ class FollowerReads(Handlers):
         body = INDEX_REQUESTS.encode(IndexRequest(self._gid, replica.identity))
         try:
             answer = ANSWERS.decode(await self._network.call(endpoint, PEER_INDEX, body, INDEX_SECONDS))
-        except NotSent, LostAnswer, KVError, Malformed:  # an older leader does not support the call
+        except NotSent, LostAnswer, KVError, Malformed:
             return None
         return answer.value if isinstance(answer, Done) else None

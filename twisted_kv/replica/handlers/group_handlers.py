@@ -23,7 +23,6 @@ from twisted_kv.replica.handlers.group_writes import CHECKED_AT_ONCE_BYTES, Grou
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.long_work import Lane, NeedsPermit, WaitBudget
 from twisted_kv.replica.handlers.move_commits import Commit
-from twisted_kv.replica.handlers.older_groups import OlderGroups
 from twisted_kv.replica.log.fair_queue import WAIT_SECONDS, FairQueue
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import run_in_slices
@@ -47,16 +46,14 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.configuration import NO_GROUP, ShardOwner, shard_of
 from twisted_kv.state_machine.controller_commands import CommitMove
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL, lacks_transaction_rules
+from twisted_kv.state_machine.feature_level import LEVEL_MIN
 from twisted_kv.state_machine.group.extents import count_many_steps, extent_of, is_long
 from twisted_kv.state_machine.group.used_shards import used_shards
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.transaction_checks import check_steps
 from twisted_kv.state_machine.move_commands import (
     DROPS,
-    PULL_FORMAT,
     PULLS,
-    RECEIVED_PULLS,
     Drop,
     Freeze,
     PullAnswer,
@@ -125,7 +122,6 @@ class GroupHandlers(GroupWrites):
         self._commit = commit
         self._asked_at = asked_at
         self._reads = FairQueue(self._clock, READ_WINDOW_BYTES)
-        self._older_groups = OlderGroups()
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -335,8 +331,8 @@ class GroupHandlers(GroupWrites):
         """
         query = PULLS.decode(body)
         wrong = self._wrong_server(query.gid or self._gid) or self._wrong_cluster(query.cluster)
-        if not wrong and RECEIVED_PULLS.decode(body).format < PULL_FORMAT:
-            return self._reject(self._older_groups.report(query.destination))
+        if not wrong and query.bytes_max and query.level < LEVEL_MIN:
+            return self._reject(f"group {query.destination} is below feature level {LEVEL_MIN}: upgrade its servers")
         return wrong or ensureDeferred(self._pull(query))
 
     async def _pull(self, query: PullRows) -> Any:
@@ -356,32 +352,15 @@ class GroupHandlers(GroupWrites):
             if answer.state == "sorting":
                 await deferLater(self._clock, 0)
             elif answer.state == "handing" and not frozen:
-                frozen, level, destination = True, self._machine.level, None
-                if level >= MOVES_LEVEL:
-                    destination = query.holder or self._machine.destination_of(query.shard, query.num)
-                    is_meant = destination is not None and query.destination in (NO_GROUP, destination.gid)
-                    if not (is_meant and await self._is_committed(query, destination, query.holder is None)):
-                        return PullAnswer("wait")
-                spares_transactions = level > 0 and lacks_transaction_rules(query.level, level)
-                freeze = Freeze(query.shard, query.num, spares_transactions, destination)
+                frozen, destination = True, query.holder or self._machine.destination_of(query.shard, query.num)
+                is_meant = destination is not None and query.destination in (NO_GROUP, destination.gid)
+                if not (is_meant and await self._is_committed(query, destination, query.holder is None)):
+                    return PullAnswer("wait")
+                freeze = Freeze(query.shard, query.num, destination=destination)
                 if (refusal := await self._submit(GROUP_COMMANDS.encode(freeze), lambda _: None)) is not None:
                     return refusal
-            elif answer.state == "rows" and not frozen and await self._may_be_for_cancelled_move(query):
-                return PullAnswer("wait")
             else:
                 return answer
-
-    async def _may_be_for_cancelled_move(self, query: PullRows) -> bool:
-        """Return whether a pull may belong to a canceled move, which would make its cursor useless.
-
-        A destination that runs an older version does not state which move its request is for, so the controllers must
-        be asked.
-        """
-        if query.holder is not None or not query.bytes_max or self._machine.level < MOVES_LEVEL:
-            return False
-        return not await self._is_committed(
-            query, self._machine.destination_of(query.shard, query.num), is_unconfirmed=True
-        )
 
     async def _is_committed(self, copy: PullRows | Drop, destination: ShardOwner | None, is_unconfirmed: bool) -> bool:
         replica = self._replica()
@@ -404,9 +383,7 @@ class GroupHandlers(GroupWrites):
         """Handle SHARD_DROP."""
         command = DROPS.decode(body)
         wrong = self._wrong_server(command.gid or self._gid) or self._wrong_cluster(command.cluster)
-        if wrong or self._machine.level < MOVES_LEVEL:
-            return wrong or self._submit(body, unchanged)
-        return self._refer_to_leader() or ensureDeferred(self._drop(command, body))
+        return wrong or self._refer_to_leader() or ensureDeferred(self._drop(command, body))
 
     async def _drop(self, command: Drop, body: bytes) -> Any:
         """Delete an outgoing shard, unless its destination was abandoned, in which case this is the only copy."""

@@ -33,7 +33,6 @@ class GroupReports:
         self._term = 0
         self._begun = 0.0
         self.applied: dict[int, int] = {}
-        self.levels: dict[int, int] = {}
         # The time and contents of each group's last memory report, by gid.
         self._rooms: dict[int, tuple[float, GroupRoom]] = {}
         # The time and sender of each group's last poll, by gid.
@@ -48,7 +47,6 @@ class GroupReports:
         if term != self._term:
             self._term, self._begun = term, self._seconds()
             self.applied.clear()
-            self.levels.clear()
             self._awaited.clear()
 
     def add(self, query: QueryConfiguration, answer: ConfigurationAnswer) -> None:
@@ -59,7 +57,6 @@ class GroupReports:
             self._asked[query.identity] = self._seconds()
             before = self.applied.get(query.gid, 0)
             self.applied[query.gid] = before if query.num == NO_CONFIGURATION else query.num - 1
-            self.levels[query.gid] = query.level
             needs = {shard: KIB * size for shard, size in query.needs}
             self._rooms[query.gid] = self._seconds(), GroupRoom(query.capacity_bytes, needs)
             self._leaders[query.gid] = self._seconds(), query.leader

@@ -21,12 +21,12 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.common.constants import KIB, VALUE_BYTES_CEILING, WIRE_PART_BYTES
 from twisted_kv.common.scheduling.callers import BEGUN_WORK, CALLER, Caller
-from twisted_kv.errors import Overloaded, Reason
+from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers.base import (
     HandlerContext,
     Handlers,
 )
-from twisted_kv.replica.handlers.conflicts import CallKind, QueuedCall, access_at_level, shards_used
+from twisted_kv.replica.handlers.conflicts import CallKind, QueuedCall, shards_used
 from twisted_kv.replica.handlers.deletion_counts import DeletedKeys, Deletion, may_delete_many
 from twisted_kv.replica.handlers.deletion_log import DeletionLog
 from twisted_kv.replica.handlers.lock_queue import LockQueue
@@ -51,7 +51,6 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import TransactionId
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner, shard_of
-from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.group.extents import Extent, count_many_steps, extent_of, extent_of_jobs
 from twisted_kv.state_machine.group.group_state import Controllers
@@ -184,10 +183,10 @@ class GroupWrites(Handlers):
             return self._reject("not a batch of writes")
         if referred := self._refer_to_leader():
             return referred
-        (value_bytes_max, shards), level = self._limits(), self._machine.level
+        value_bytes_max, _ = self._limits()
         is_composite = has_delete = False
         for operation in command.operations:
-            refused = check_request(operation, value_bytes_max, shards, level)
+            refused = check_request(operation, value_bytes_max)
             if refused is not None:
                 return self.refuse(refused)
             if operation.verb != PUT:
@@ -331,7 +330,7 @@ class GroupWrites(Handlers):
         return calls, request
 
     def _call_of(self, operation: Operation) -> QueuedCall:
-        access = access_at_level(access_of_write(operation), self._machine.level)
+        access = access_of_write(operation)
         shards = shards_used(access.used, len(self._machine.configuration.shards), operation.key)
         return QueuedCall(CallKind.WRITE, access, shards, turn=_turn_of(operation))
 
@@ -342,7 +341,7 @@ class GroupWrites(Handlers):
 
     def _check_composite(self, write: CheckedWrite) -> Work[ErrorOutcome | None]:
         """Validate the operations that can affect several keys, and fill in ``extents`` and ``deletions``."""
-        (value_bytes_max, shards), level = self._limits(), self._machine.level
+        value_bytes_max, shards = self._limits()
         for index, operation in enumerate(write.command.operations):
             if operation.verb == CHANGE_JOB:
                 write.extents[index] = extent_of_jobs(operation.key)
@@ -362,7 +361,7 @@ class GroupWrites(Handlers):
                 yield len(bulk.values) * KEY_WORK + len(operation.value or "")
             elif operation.verb in TRANSACTION_VERBS:
                 key = operation.key if operation.verb == TRANSACT else None
-                checked = yield from check_steps(key, operation.value, value_bytes_max, shards, level=level)
+                checked = yield from check_steps(key, operation.value, value_bytes_max, shards)
                 if isinstance(checked, ErrorOutcome):
                     return checked
                 write.extents[index] = extent_of(checked, key)
@@ -372,8 +371,6 @@ class GroupWrites(Handlers):
 
     def refuse(self, refused: ErrorOutcome) -> Deferred[Any]:
         """Answer a request that has failed its check."""
-        if refused.text == Reason.OLD_SERVERS.value:
-            return self._reject_level()
         return self._reject(refused.text, refused.error)
 
     def _log_short(self, write: CheckedWrite, calls: Sequence[QueuedCall] = ()) -> Deferred[Any]:
@@ -438,7 +435,7 @@ class GroupWrites(Handlers):
         if plan.runs_in_slices or (not is_value and write.extents and machine.held):
             if operation.verb != TRANSACT_CROSS_SHARD:
                 hold = Hold(frozenset(used_shards(write.command, len(machine.configuration.shards))))
-            elif machine.level >= PIECES_LEVEL and (machine.held or not self.long_work.is_hurried(keys)):
+            elif machine.held or not self.long_work.is_hurried(keys):
                 body, keys = GROUP_COMMANDS.encode(Begin((operation,), write.command.caller, write.command.cluster)), 0
         answer = partial(self._merge_outcomes, calls, [True])
         done = self._refuse_if_overloaded(len(body)) or self._submit(body, answer, hold, BEGUN_WORK, keys)

@@ -29,7 +29,6 @@ from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, LOCKED, UNDECIDED, Done, Outcome
 from twisted_kv.state_machine.commit_commands import VOTES, CommitSteps, Decide, FinishPart, LockPart, TransactionId
-from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.group.extents import Extent, extent_of, in_pieces, is_long
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.group.votes import ShardVotes
@@ -65,14 +64,14 @@ class CheckedPart:
         votes: the votes of the shards that have voted. They stay valid, because locked keys do not change.
     """
 
-    def __init__(self, step: LockPart, transaction: Transaction, call: QueuedCall, level: int) -> None:
+    def __init__(self, step: LockPart, transaction: Transaction, call: QueuedCall) -> None:
         self.step = step
         self.transaction = transaction
         self.call = call
         self.extent = extent_of(transaction)
         self.shards: dict[str, int] = {}
         self.left: dict[int, tuple[Transaction, Extent]] = {}
-        self.votes = ShardVotes(level)
+        self.votes = ShardVotes()
 
 
 class LongParts(Handlers):
@@ -191,7 +190,7 @@ class LongParts(Handlers):
         await self._keys.prepare([each.extent for each in work])
         is_short = not is_long(sum(map(_count_keys, work)))
         if is_short or type(steps[0]) is Decide:
-            if not is_short and self._machine.level >= PIECES_LEVEL:
+            if not is_short:
                 steps = [replace(step, finishes_later=True) for step in steps]
             return await self._submit(GROUP_COMMANDS.encode(CommitSteps(tuple(steps))), self._outcomes)
         tokens = [dict(step.tokens) for step in steps]

@@ -24,8 +24,6 @@ async def commit_move(
 ) -> bool:
     """Commit a move, so that it can no longer be canceled. Return False if it was canceled or there is no response.
 
-    The request is part of a Claim, so controllers that are too old to cancel moves ignore it and report success.
-
     Args:
         identity: this group's identity.
     """

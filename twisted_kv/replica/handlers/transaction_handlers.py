@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import AnswerFunction, HandlerContext, Handlers
-from twisted_kv.replica.handlers.conflicts import CallKind, QueuedCall, access_at_level, shards_used
+from twisted_kv.replica.handlers.conflicts import CallKind, QueuedCall, shards_used
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue, limit_poll
@@ -30,7 +30,6 @@ from twisted_kv.state_machine.commit_commands import (
     FinishPart,
     LockPart,
 )
-from twisted_kv.state_machine.feature_level import CROSS_SHARD_LEVEL, PIECES_LEVEL
 from twisted_kv.state_machine.group.extents import may_be_long, piece_keys
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.footprints import access_of, blind_writes
@@ -93,8 +92,6 @@ class TransactionHandlers(Handlers):
         if type(steps[0]) is AskHome:
             # A deposed leader may be missing an open transaction's row, and would wrongly abort its locks.
             return self._read(command, self._outcomes)
-        if self._machine.level < CROSS_SHARD_LEVEL:
-            return self._reject_level()
         if type(steps[0]) is LockPart:
             return ensureDeferred(self._lock(command, is_own))
         if type(steps[0]) in (FinishPart, Decide):
@@ -106,22 +103,20 @@ class TransactionHandlers(Handlers):
     def _check_parts(self, steps: Sequence[LockPart], is_own: bool) -> Work[ErrorOutcome | list[CheckedPart]]:
         """Return the decoded parts, or the error for the first invalid one.
 
-        The coordinating group has already validated the whole transaction, but this group may run an older version.
+        A part from this group's own coordinator was validated with the whole transaction.
         """
-        configuration, level = self._machine.configuration, self._machine.level
+        configuration = self._machine.configuration
         checked = []
         for step in steps:
             if (unfinished := self._long_parts.take_unfinished(step)) is not None:
                 checked.append(unfinished)
                 continue
             part: Transaction | ErrorOutcome
-            if is_own and level >= PIECES_LEVEL:
+            if is_own:
                 part = TRANSACTIONS.decode(step.part)
                 yield len(step.part)
             else:
-                part = yield from check_steps(
-                    None, step.part, configuration.value_bytes_max, len(configuration.shards), level=level
-                )
+                part = yield from check_steps(None, step.part, configuration.value_bytes_max, len(configuration.shards))
             if isinstance(part, ErrorOutcome):
                 return part
             parts = part.when + part.then + part.otherwise
@@ -132,13 +127,13 @@ class TransactionHandlers(Handlers):
             if len(parts) <= piece_keys():
                 call.blind = blind_writes(part)
             yield len(parts) * PASS_WORK
-            checked.append(CheckedPart(step, part, call, level))
+            checked.append(CheckedPart(step, part, call))
         return checked
 
     def _lock_call(self, part: CheckedPart, age: float) -> QueuedCall:
         """Return a new queue entry for a part, which may have been in the queue in an earlier request."""
-        access, call = access_at_level(part.call.access, self._machine.level), part.call
-        return QueuedCall(CallKind.LOCK, access, call.shards, part.step.id, call.blind, call.turn, age)
+        call = part.call
+        return QueuedCall(CallKind.LOCK, call.access, call.shards, part.step.id, call.blind, call.turn, age)
 
     def _probe(self, call: QueuedCall) -> Outcome:
         """Return LOCKED if a long-lived lock blocks a call, and otherwise Done(None).

@@ -53,7 +53,7 @@ class WaitHandlers(Handlers):
         keys: GroupHandlers,
         queue: LockQueue,
         turns: TurnHandlers,
-        subscribe: Callable[[ReadDecisions, float, Callable[[], None]], bool],
+        subscribe: Callable[[ReadDecisions, Callable[[], None]], bool],
     ) -> None:
         super().__init__(context)
         self._machine = machine
@@ -76,7 +76,7 @@ class WaitHandlers(Handlers):
         seconds = limit_poll(request.seconds)
         if request.kind == "decisions":
             query = replace(DECISION_READS.decode(request.body), caller=request.caller)
-            return self._wrong_cluster(query.cluster) or self._wait_for_decision(query, seconds, request.seconds_left)
+            return self._wrong_cluster(query.cluster) or self._wait_for_decision(query, seconds)
         if request.kind == "turn":
             return ensureDeferred(
                 self._turns.take(TURNS.decode(request.body), request.caller, seconds, request.seconds)
@@ -108,7 +108,7 @@ class WaitHandlers(Handlers):
         used = Footprint((key,))
         return QueuedCall(CallKind.READ, Access(used), shards_used(used, len(self._machine.configuration.shards)))
 
-    def _wait_for_decision(self, query: ReadDecisions, seconds: float, seconds_left: float) -> Deferred[Any]:
+    def _wait_for_decision(self, query: ReadDecisions, seconds: float) -> Deferred[Any]:
         cross_shard, polls = self._machine.cross_shard, self._long_polls
 
         def is_ready() -> bool:
@@ -121,7 +121,7 @@ class WaitHandlers(Handlers):
 
         if referred := self._refer_to_leader():
             return referred
-        is_subscribed = not is_ready() and self._subscribe(query, seconds_left, lambda: polls.release(poll))
+        is_subscribed = not is_ready() and self._subscribe(query, lambda: polls.release(poll))
         poll: Deferred[bool] = polls.wait_until(None if is_subscribed else is_ready, seconds)
         return poll.addCallback(answer)
 

@@ -31,7 +31,6 @@ from twisted_kv.state_machine.commands import (
     ReadChanges,
     ShardPosition,
 )
-from twisted_kv.state_machine.feature_level import RANGES_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_ranges import merge_ranges
 from twisted_kv.state_machine.keys.range_index import RangeIndex
@@ -59,7 +58,7 @@ class WatchHandlers(Handlers):
         return {KV_WATCH: self._handler(KV_WATCH, watch)}
 
     async def _watch(self, query: ReadChanges) -> Any:
-        ranges, histories = _ranges_to_record(query, self._machine.level), self._machine.shards_with_history()
+        ranges, histories = _ranges_to_record(query), self._machine.shards_with_history()
         shards = {position.shard for position in query.positions}.intersection(self._machine.serving)
         span = ranges[0][0], ranges[-1][1]
         own = _by_shard(ranges, shards, self._machine)
@@ -210,7 +209,7 @@ class WatchPolls:
         """Return a request's answer, or register it as a long poll and return None."""
         query = poll.query
         shards = tuple([position.shard for position in query.positions])
-        ranges = _ranges_to_record(query, self._machine.level)
+        ranges = _ranges_to_record(query)
         self._watched.add(_by_shard(ranges, shards, self._machine), self._clock.seconds())
         page = yield from self._read(query)
         if page is None or _has_news(page) or self._count >= POLLS_MAX:
@@ -390,18 +389,16 @@ class WatchPolls:
         if now < self._next_cleaning:
             return
         self._next_cleaning = now + HISTORY_KEPT_SECONDS / 10
-        level = self._machine.level
         for shards, poll_set in self._poll_sets.items():
             queries = {(poll.ranges, poll.query.is_selective): poll.query for poll in poll_set.polls}.values()
-            ranges = {bounds: None for query in queries for bounds in _ranges_to_record(query, level)}
+            ranges = {bounds: None for query in queries for bounds in _ranges_to_record(query)}
             self._watched.add(_by_shard(ranges, shards, self._machine), now)
         for command in self._watched.find_unused(self._machine.shards_with_history(), now):
-            if command.ranges is None or level >= RANGES_LEVEL:
-                self._submit(command)
+            self._submit(command)
 
 
-def _ranges_to_record(query: ReadChanges, level: int) -> tuple[KeyRange, ...]:
-    if not query.is_selective or level < RANGES_LEVEL:
+def _ranges_to_record(query: ReadChanges) -> tuple[KeyRange, ...]:
+    if not query.is_selective:
         return (ALL_KEYS,)
     return merge_ranges({*map(range_to_record, query.ranges or ((query.start, query.end),))})
 

@@ -1,7 +1,8 @@
 """Encodes and decodes consensus messages, sending one request per peer in each reactor iteration.
 
 A message is dropped unless it is addressed to this node and comes from a directory that belongs to the group. A member
-whose directory was deleted has a new incarnation, and must not count as the voter that it used to be.
+whose directory was deleted has a new incarnation, and must not count as the voter that it used to be. A member of
+a version that cannot reach LEVEL_MIN is ignored as well, so that its group can raise the level without asking it.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -9,6 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
 from twisted_kv.common.codec import Malformed
 from twisted_kv.consensus.paxos import messages as paxos
@@ -16,8 +18,10 @@ from twisted_kv.consensus.raft import messages as raft
 from twisted_kv.consensus.types import NodeID
 from twisted_kv.replica.log.entries_in_transit import EntriesInTransit
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.state_machine.feature_level import LEVEL_MIN
 from twisted_kv.transport.protocol import PEER_STEP, STEP, PeerStep
 
+_log: Final = Logger()
 _HEARTBEAT_TYPES: Final = frozenset({raft.Heartbeat, raft.HeartbeatAck, paxos.Heartbeat, paxos.HeartbeatAck})
 
 
@@ -55,6 +59,7 @@ class PeerMessenger:
         self._network = parts.network
         self._clock = parts.clock
         self._feature_level = parts.feature_level
+        self._log_fields = parts.log_fields
         self._memory = parts.memory
         self._disk_space = parts.disk_space
         self._commits = parts.commits
@@ -62,6 +67,7 @@ class PeerMessenger:
         self._on_later_epoch = on_later_epoch
         self._heartbeats: dict[NodeID, Any] = {}
         self._in_transit: dict[NodeID, EntriesInTransit] = {}
+        self._old_versions: set[NodeID] = set()
         self.levels: dict[NodeID, int] = {}
         self.from_voters = 0
 
@@ -120,6 +126,9 @@ class PeerMessenger:
             return ()
         if self._directories.get(step.sender) != step.incarnation:
             return ()
+        if step.level < LEVEL_MIN:
+            self._report_old_version(abs(step.sender))
+            return ()
         messages = self._codec.decode(step.body)
         if any(message.sender != step.sender for message in messages):
             raise Malformed("a message names another sender than its envelope")
@@ -127,3 +136,15 @@ class PeerMessenger:
         self._commits.applied_by[abs(step.sender)] = step.applied
         self.from_voters += step.sender > 0
         return messages if self._memory.accepts(step) else ()
+
+    def _report_old_version(self, node: NodeID) -> None:
+        if node not in self._old_versions:
+            self._old_versions.add(node)
+            _log.error(
+                "Node {other} at {endpoint} runs a version older than 0.5.0, and is ignored: stop all servers of that "
+                "version, and start them with this one",
+                event="member_too_old",
+                other=node,
+                endpoint=self._endpoints.get(node, ""),
+                **self._log_fields,
+            )

@@ -29,7 +29,6 @@ from twisted_kv.replica.log.fair_queue import FairQueue
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, PendingCommands
 from twisted_kv.replica.member_parts import IShardedMachine, MemberParts
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers, Write
-from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
 from twisted_kv.state_machine.group.extents import piece_keys
 from twisted_kv.state_machine.group.used_shards import used_shards
@@ -190,7 +189,7 @@ class Proposals:
 
     def _may_fragment(self, command: bytes) -> bool:
         """Return whether a command may be fragmented. SetMembers may not, because recovery searches the log for it."""
-        if self._group is None or self._group.level < PIECES_LEVEL:
+        if self._group is None:
             return False
         try:
             _SET_MEMBERS.decode(command)

@@ -39,7 +39,7 @@ from twisted_kv.consensus.types import (
     Ticket,
     TransferLeadership,
 )
-from twisted_kv.errors import StartRefused
+from twisted_kv.errors import Overloaded, StartRefused
 from twisted_kv.interfaces import IConsensus
 from twisted_kv.replica.log.log_writer import LogWriter
 from twisted_kv.replica.log.loop_interfaces import IMessenger, IReplicaListener, IThrottle
@@ -48,6 +48,7 @@ from twisted_kv.replica.log.proposals import Hold, Proposals
 from twisted_kv.replica.log.work_queue import Conflicts, WorkQueue, always
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.commands import Done, SetMembers
+from twisted_kv.state_machine.feature_level import LEVEL_MIN
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.slices import STEP_WORK, Work, returning
 
@@ -246,9 +247,17 @@ class Replica:
         """
         if not self.is_leader:
             raise NotLeader(self._soft_state.leader)
+        if self._machine.level < LEVEL_MIN:
+            raise Overloaded("the group is raising its feature level", TICK_SECONDS)
         if caller is not None and caller is not BEGUN_WORK:
             self.throttle_write(len(command))
         return self._proposals.submit(command, caller, hold, keys)
+
+    def submit_raise(self, command: bytes) -> Deferred[Any]:
+        """Like ``submit``, for a RaiseLevel, which is the only command that is accepted below LEVEL_MIN."""
+        if not self.is_leader:
+            raise NotLeader(self._soft_state.leader)
+        return self._proposals.submit(command, None, None, 0)
 
     def throttle_write(self, size: int) -> None:
         """Raise Overloaded if a write of this size must wait.

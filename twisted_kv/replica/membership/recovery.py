@@ -29,8 +29,8 @@ from twisted_kv.interfaces import IDataStore, ILogStore
 from twisted_kv.replica.membership.fencing import EXCLUDED_FACT, OUTDATED_FACT
 from twisted_kv.replica.membership.lost_servers import LOST_FACT
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
-from twisted_kv.state_machine.group.older_commands import unmarked
 from twisted_kv.state_machine.members import GroupMember, Members, Membership, Relation, read_membership
+from twisted_kv.state_machine.replay.old_commands import unmarked
 
 _MEMBERS: Codec[SetMembers] = Codec(SetMembers)
 

@@ -8,8 +8,8 @@ Clients do not coordinate, as they do in Percolator, because others would have t
 as in Spanner, would need a trusted clock or a central counter, for which every put would pay.
 
 A transaction's first attempt asks all participants in parallel. It locks in gid order instead if one of its keys was
-recently found locked, if one of its groups seems to be down, if it has a turn, if it exceeds 256 KiB or 2,000
-conditions and steps, or if its Clerk is older than 0.4.0. If locking in order would take too long, the remaining groups
+recently found locked, if one of its groups seems to be down, if it has a turn, or if it exceeds 256 KiB or 2,000
+conditions and steps. If locking in order would take too long, the remaining groups
 are asked in parallel.
 """
 
@@ -25,7 +25,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from twisted_kv.common.constants import ENTRY_BYTES_MAX, VALUE_BYTES_CEILING
-from twisted_kv.common.scheduling.budget import lock_wait_seconds, old_clerk_seconds, poll_seconds
+from twisted_kv.common.scheduling.budget import lock_wait_seconds, poll_seconds
 from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.replica.contention_settings import CoordinatorSettings
@@ -57,7 +57,6 @@ from twisted_kv.state_machine.commit_commands import (
     TransactionId,
     contention_in,
 )
-from twisted_kv.state_machine.feature_level import CONCLUDE_LEVEL
 from twisted_kv.state_machine.group.extents import is_long, piece_keys
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.group.votes import decision
@@ -149,20 +148,14 @@ class Coordinator:
             if self._checks.is_running and self._is_leader():
                 self._continue(changed)
 
-    def subscribe(self, query: ReadDecisions, seconds_left: float, on_end: Callable[[], None]) -> bool:
-        """Call ``on_end`` when one of a client's open transactions ends. Return False if any is not known yet.
-
-        Args:
-            seconds_left: the shortest time left, or 0 if unknown. Used for older clients, which send no time per
-                transaction.
-        """
+    def subscribe(self, query: ReadDecisions, on_end: Callable[[], None]) -> bool:
+        """Call ``on_end`` when one of a client's open transactions ends. Return False if any is not known yet."""
         known = [self._votings[id_] for id_ in query.ids if id_ in self._votings]
         own = [voting for voting in known if voting.row.caller == query.caller]
         given = dict(zip(query.ids, query.seconds, strict=False))
-        seconds_left = old_clerk_seconds(seconds_left)
         for voting in own:
             voting.on_end = [*voting.on_end[-SUBSCRIBERS_MAX + 1 :], on_end]
-            if (seconds := given.get(voting.id, seconds_left)) > 0:
+            if (seconds := given.get(voting.id, 0)) > 0:
                 voting.deadline = self._clock.seconds() + seconds
                 if voting.has_met_lock:
                     self._contention.watch_deadline(voting)
@@ -270,7 +263,7 @@ class Coordinator:
         voting.may_ask_all = bool(hints.follows_redirect) and not hints.turn and not is_long(count)
         if size <= SMALL_BYTES_MAX and count <= piece_keys():
             voting.written = [*{step.key: None for step in whole.then + whole.otherwise if step.verb not in READ_VERBS}]
-            voting.concludes = self._machine.level >= CONCLUDE_LEVEL
+            voting.concludes = True
         return voting
 
     def _release(self, voting: Voting) -> None:
@@ -337,8 +330,6 @@ class Coordinator:
                 continue
             voting.probed.add(gid)
             del voting.waits_for[gid]
-            if outcome.value is not None:  # an older server has locked the part
-                await self._count_vote(voting, outcome.value, self._settings.other_votes_seconds)
         if not voting.waits_for:
             voting.advance(self._clock.seconds(), self._settings.first_vote_seconds)
         elif is_overloaded:

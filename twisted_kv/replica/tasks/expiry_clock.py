@@ -21,7 +21,6 @@ from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdvanceClock
-from twisted_kv.state_machine.feature_level import PIECES_LEVEL
 from twisted_kv.state_machine.group.extents import in_pieces, is_long
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 
@@ -92,8 +91,6 @@ class ExpiryClock(Periodic):
         reservation is skipped.
         """
         machine, is_held = self._machine, bool(self._machine.held)
-        if machine.level < PIECES_LEVEL:
-            return [] if is_held else sorted(machine.serving), False
         first, count_due = self._next_shard[is_held], partial(machine.count_due, now=now)
         shards = sorted(machine.serving - machine.held, key=lambda shard: (shard < first, shard))
         pieces = in_pieces((shard for shard in shards if not (is_held and is_long(count_due(shard)))), count_due)
@@ -107,7 +104,7 @@ class ExpiryClock(Periodic):
         # The command must not wait for a hold, or the TTLs of puts that overtook it would start too early.
         if machine.held and not piece:
             return succeed(None)
-        must_hold = machine.level >= PIECES_LEVEL and len(piece) == 1 and is_long(machine.count_due(piece[0], now))
+        must_hold = len(piece) == 1 and is_long(machine.count_due(piece[0], now))
         command = AdvanceClock(self._time, now, tuple(piece) if has_more or must_hold or machine.held else ())
         try:
             logged = self._replica.submit(

@@ -15,7 +15,6 @@ from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import Pull, Task
 
@@ -44,7 +43,7 @@ class FreezeBarrier:
         """Return whether this shard should not be frozen yet, because other shards are still being copied."""
         self._update()
         machine, is_last = self._machine, len(self._uncopied) == (task.shard in self._uncopied)
-        if is_last or machine.level < MOVES_LEVEL or machine.shard_table.serving:
+        if is_last or machine.shard_table.serving:
             return False
         source = machine.configuration.member(task.source.gid)
         if source is None or source.joined != task.source.joined or (task.shard, task.num) in self._exempt:

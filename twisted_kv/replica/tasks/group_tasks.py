@@ -47,7 +47,6 @@ from twisted_kv.state_machine.controller_commands import (
     ConfigurationAnswer,
     QueryConfiguration,
 )
-from twisted_kv.state_machine.feature_level import LOSSES_LEVEL, MOVES_LEVEL, ROTATION_LEVEL, SKIPPING_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUsers, HandOver, NextConfiguration, Pull
 from twisted_kv.state_machine.move_commands import Freeze
@@ -190,22 +189,20 @@ class GroupTasks(Tasks):
         A new group skips the configurations from before its gid first joined, since none of them concerns it.
         """
         answer = await self._poll(task)
-        if skips := answer.unjoined_until > task.num and self._machine.level >= SKIPPING_LEVEL:
+        if skips := answer.unjoined_until > task.num:
             answer = await self._configuration(answer.unjoined_until, self._gid)
             if answer.configuration.num > answer.unjoined_until:  # the controllers have been recovered meanwhile
                 raise NotReady
         # A new leader may not have applied its whole log, which can end with a recovery of the group.
         await self._replica.read(Read(()))
         mine = await self._claim.is_mine(answer)
-        if self._machine.level >= MOVES_LEVEL:
-            while blocking := self._machine.find_blocking(answer.configuration, mine):
-                self._pulls.barrier.exempt(blocking)
-                await deferLater(self._clock, PAUSE_SECONDS)
-                if not self._machine.find_blocking(answer.configuration, mine):
-                    raise NotReady  # the claim may have changed meanwhile
+        while blocking := self._machine.find_blocking(answer.configuration, mine):
+            self._pulls.barrier.exempt(blocking)
+            await deferLater(self._clock, PAUSE_SECONDS)
+            if not self._machine.find_blocking(answer.configuration, mine):
+                raise NotReady  # the claim may have changed meanwhile
         is_outdated = mine and self._machine.needs_claim and not await self._is_newest(task.num)
-        floor = answer.revision_floor if self._machine.level >= LOSSES_LEVEL else 0
-        configure = Configure(answer.cluster, answer.configuration, mine, is_outdated, floor, skips)
+        configure = Configure(answer.cluster, answer.configuration, mine, is_outdated, answer.revision_floor, skips)
         reply = await self._replica.submit(GROUP_COMMANDS.encode(configure))
         self._is_contradicted = isinstance(reply, ErrorOutcome)
         if not isinstance(reply, Done):
@@ -269,7 +266,7 @@ class GroupTasks(Tasks):
         known = self._machine.controllers.num
         # A lower feature level drops parts of the table, so fetch it again at each new level.
         level = self._machine.level
-        refetches = level >= ROTATION_LEVEL and users > 0 and level > self._users_level
+        refetches = users > 0 and level > self._users_level
         group = (self._identity, self._replica.members.epoch)
         query = QueryConfiguration(
             num,
@@ -348,8 +345,9 @@ class GroupTasks(Tasks):
         finally:
             del self._asked_at[gid]
         for each in blocking:
-            destination = each.destination if self._machine.level >= MOVES_LEVEL else None
-            await self._replica.submit(GROUP_COMMANDS.encode(Freeze(each.shard, each.num, destination=destination)))
+            await self._replica.submit(
+                GROUP_COMMANDS.encode(Freeze(each.shard, each.num, destination=each.destination))
+            )
 
     async def _find_overdue(self, gid: int, silent_seconds: float) -> list[HandOver]:
         """Return the moves to group ``gid`` that block a configuration, if it is unresponsive or was abandoned."""

@@ -1,8 +1,11 @@
-"""Raises a group's feature level when all its members support a higher one (state_machine/feature_level).
+"""Raises a group's feature level (state_machine/feature_level).
 
-The leader checks this frequently. A member that has sent no message since this process started counts as level 0. A
-group with a dead member therefore keeps its level until that member, or a learner in its place, is back, or until an
-administrator replaces it.
+A leader raises it to LEVEL_MIN immediately, because no older version can take part in the group. Until then, it serves
+no requests, runs no tasks, and logs nothing else.
+
+A higher level needs the support of all members. A member that has sent no message since this process started counts as
+LEVEL_MIN. A group with a dead member therefore keeps its level until that member, or a learner in its place, is back,
+or until an administrator replaces it.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -19,12 +22,10 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, RaiseLevel
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LEVEL_MIN
 
 _log: Final = Logger("twisted_kv.replica.level_raiser.LevelRaiser")
 CHECK_SECONDS: Final = 0.2
-FIRST_RAISE_SECONDS: Final = 1.0
-"""How long a new group's first leader waits to learn the other members' levels."""
 
 
 class LevelRaiser:
@@ -55,8 +56,6 @@ class LevelRaiser:
         self._log_fields = log_fields
         self._supported = understood
         self._stopped = False
-        self._clock = clock
-        self._first_raise_due: float | None = None
         self._timer = Timer(clock)
 
     def start(self) -> None:
@@ -64,20 +63,9 @@ class LevelRaiser:
         if not self._stopped and self._level() < self._supported:
             self._timer.start(CHECK_SECONDS, self._check)
 
-    @property
-    def delays_tasks(self) -> bool:
-        """Whether background tasks must wait, because this is a new group's leader that is about to raise the level.
-
-        Until the level is raised, the group looks like one that runs an old version, so its shard moves could not be
-        canceled.
-        """
-        due = self._first_raise_due
-        return due is not None and self._level() == 0 < self._supported and self._clock.seconds() < due
-
     def on_role_change(self) -> None:
-        """Check immediately if this replica has become the leader of a new group."""
-        if self._replica.is_leader and self._first_raise_due is None and self._timer.is_running and not self._level():
-            self._first_raise_due = self._clock.seconds() + FIRST_RAISE_SECONDS
+        """Check immediately if this replica has become the leader of a group below LEVEL_MIN."""
+        if self._replica.is_leader and self._timer.is_running and self._level() < LEVEL_MIN:
             self._timer.start(0, self._check)
 
     def stop(self) -> None:
@@ -86,13 +74,13 @@ class LevelRaiser:
         self._timer.stop()
 
     def _check(self) -> None:
-        understood = min([self._supported, *(self._peer_levels().get(node, 0) for node in self._others())])
+        understood = min([self._supported, *(self._peer_levels().get(node, LEVEL_MIN) for node in self._others())])
         if not self._replica.is_leader or understood <= self._level():
             self.start()
             return
         try:
             # The controllers use the same encoding for this command.
-            raised = self._replica.submit(GROUP_COMMANDS.encode(RaiseLevel(understood, __version__)))
+            raised = self._replica.submit_raise(GROUP_COMMANDS.encode(RaiseLevel(understood, __version__)))
         except NotLeader, Overloaded:
             self.start()
             return

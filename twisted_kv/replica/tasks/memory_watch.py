@@ -27,7 +27,7 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetFull
-from twisted_kv.state_machine.feature_level import MEMORY_LEVEL, SAFE_DEFAULTS_LEVEL
+from twisted_kv.state_machine.feature_level import SAFE_DEFAULTS_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.quota_meters import KEY_BYTES, total_size
 from twisted_kv.state_machine.shards.memory_need import memory_need
@@ -198,7 +198,7 @@ class MemoryWatch:
     def _decide(self) -> None:
         others = self._replica.members.incarnations.keys() - {self._parts.node}
         seconds = 2 * self._parts.election_ticks * TICK_SECONDS
-        if self._machine.level < MEMORY_LEVEL or not self._memory.update_group(others, seconds, self._disk.spare_bytes):
+        if not self._memory.update_group(others, seconds, self._disk.spare_bytes):
             return
         planned = self._planned_bytes()
         self._memory.demanded_bytes = demanded = max(1, min(planned, self._memory.group.data_bytes))

@@ -9,14 +9,13 @@ from typing import Any
 
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.errors import KVError, Unavailable
+from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
-from twisted_kv.replica.handlers.older_groups import OlderGroups
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import newest_member
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.leader_tasks import AskDrop, Pull
-from twisted_kv.state_machine.move_commands import OldPullAnswer, PullAnswer
+from twisted_kv.state_machine.move_commands import PullAnswer
 
 ASK_SECONDS = 2.0
 SOURCE_TIMEOUT_SECONDS = 1.0
@@ -38,7 +37,6 @@ class OldOwners:
         self._ask = ask
         self._clock = clock
         self._configuration = configuration
-        self._older_groups = OlderGroups()
         self._refused_since: dict[tuple[int, int], float] = {}
         # The endpoints at which each old owner was found after the task's endpoints failed, by (gid, joined).
         self._found_at: dict[tuple[int, int], tuple[str, ...]] = {}
@@ -51,14 +49,8 @@ class OldOwners:
         """Ask the old owner of a shard at its known endpoints, then at newer ones.
 
         Raises:
-            KVError: the old owner does not answer, or runs an older version.
+            KVError: the old owner does not answer.
         """
-        answer = await self._ask_anywhere(task, verb, request)
-        if isinstance(answer, OldPullAnswer):
-            raise Unavailable(self._older_groups.report(task.source.gid))
-        return answer
-
-    async def _ask_anywhere(self, task: Pull | AskDrop, verb: str, request: bytes) -> Any:
         owner, asked = (task.source.gid, task.source.joined), self.endpoints(task)
         try:
             answer = await self._ask(asked, verb, request, ASK_SECONDS)

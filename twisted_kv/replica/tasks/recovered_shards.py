@@ -22,7 +22,6 @@ from twisted_kv.replica.tasks.stale_copies import StaleCopies
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, ErrorOutcome
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner, newest_member
 from twisted_kv.state_machine.controller_commands import CommitMove
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, MOVES_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import DropTaken, Pull, TakenCopy
 from twisted_kv.state_machine.move_commands import PULLS, Drop, Freeze, PullAnswer, PullRows
@@ -117,7 +116,7 @@ class RecoveredShards:
         older = self._machine.older_copy(task.shard, task.num)
         if not older:
             return await self._stale_copies.rewrite(task, PullAnswer("rows", (), task.cursor, True, True))
-        rows = PullRows(task.shard, older, task.cursor, COPY_CHUNK_BYTES, True, level=FEATURE_LEVEL)
+        rows = PullRows(task.shard, older, task.cursor, COPY_CHUNK_BYTES, True)
         answer = self._machine.query(rows) if await self._replica.between_jobs() else None
         if not isinstance(answer, PullAnswer) or answer.state != "rows":
             raise NotReady
@@ -128,7 +127,7 @@ class RecoveredShards:
 
         A cancellation would be another explanation for a missing shard copy.
         """
-        if destination is None or self._machine.level < MOVES_LEVEL:
+        if destination is None:
             return True
         return await self._commit(CommitMove(shard, source_num, destination), self._replica.members.identity)
 
@@ -148,16 +147,16 @@ class RecoveredShards:
                 if destination is None or not await self._has_taken(copy.shard, destination, newest):
                     continue
                 if await self._is_kept(copy.shard, copy.num, destination):
-                    if self._machine.level >= MOVES_LEVEL:  # the copy may be offered, but not yet frozen
-                        freeze = Freeze(copy.shard, copy.num, destination=copy.destination)
-                        await self._replica.submit(GROUP_COMMANDS.encode(freeze))
+                    # The copy may be offered, but not yet frozen.
+                    freeze = Freeze(copy.shard, copy.num, destination=copy.destination)
+                    await self._replica.submit(GROUP_COMMANDS.encode(freeze))
                     drop = Drop(copy.shard, copy.num, self._gid, copy.destination.gid, self._machine.cluster)
                     await self._replica.submit(GROUP_COMMANDS.encode(drop))
         await deferLater(self._clock, TAKEN_SECONDS)
 
     async def _find_silent_destination(self, copy: TakenCopy, newest: Configuration) -> ShardOwner | None:
         """Return the group that receives this shard if it may never request the deletion, and otherwise None."""
-        if self._machine.level >= MOVES_LEVEL and await self._lost_groups.check(copy.destination):
+        if await self._lost_groups.check(copy.destination):
             return await self._lost_groups.find_successor(copy.shard, copy.destination, newest.holders[copy.shard])
         return copy.destination if self._machine.may_be_lost(copy.destination.num) else None
 

@@ -16,7 +16,6 @@ from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
 from twisted_kv.state_machine.claims import voters_of
 from twisted_kv.state_machine.commands import Read
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, Claim, ConfigurationAnswer
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.transport.protocol import CTL_CLAIM
 
 REPORT_SECONDS: Final = 10.0
@@ -63,7 +62,7 @@ class Reporter:
     async def report(self, answer: ConfigurationAnswer, at_once: bool = False) -> None:
         """Send the controllers whatever ``answer`` shows that they lack: the voters, the level or a committed entry."""
         members, member = self._replica.members, answer.configuration.member(self._gid)
-        lacks_level = answer.lacks_level and self._replica.level >= MOVES_LEVEL
+        lacks_level = answer.lacks_level
         is_due = at_once or answer.lacks_voters or lacks_level or self._clock.seconds() >= self._next_report
         if member is None or answer.claimed_by != members.identity or not is_due:
             return

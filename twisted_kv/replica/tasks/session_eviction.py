@@ -22,7 +22,6 @@ from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, EvictSessions
-from twisted_kv.state_machine.feature_level import EVICTION_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.memory_need import sessions_need
 
@@ -49,7 +48,7 @@ class SessionEviction(Periodic):
         self._is_logging = False
 
     def _check(self) -> None:
-        if self._replica.is_leader and self._machine.level >= EVICTION_LEVEL:
+        if self._replica.is_leader:
             self._marks.append(self._machine.session_uses())
             self._evict()
         else:

@@ -30,7 +30,6 @@ from twisted_kv.state_machine.commands import (
     Read,
 )
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import AskDrop, Pull
 from twisted_kv.state_machine.move_commands import PULLS, Drop, Dropped, Install, PullAnswer, PullRows, Rescue
@@ -122,7 +121,7 @@ class ShardPulls:
 
     async def is_abandoned(self, owner: ShardOwner) -> bool:
         """Return whether an administrator has abandoned a group."""
-        return self._machine.level >= MOVES_LEVEL and await self._lost_groups.check(owner)
+        return await self._lost_groups.check(owner)
 
     async def _replace_lost_source(self, task: Pull) -> None:
         """Switch a move whose source was abandoned to an earlier holder's frozen copy, or start the shard empty."""
@@ -198,8 +197,7 @@ class ShardPulls:
         """
         if not isinstance(answer, PullAnswer) or answer.state != "ahead" or not self._has_limit:
             return
-        need_bytes = answer.need_bytes or 2 * answer.total_bytes  # older servers send no estimate
-        if not self._memory_watch.admits((task.shard, task.num), need_bytes, has_begun=task.chunk > 0):
+        if not self._memory_watch.admits((task.shard, task.num), answer.need_bytes, has_begun=task.chunk > 0):
             await deferLater(self._clock, NO_ROOM_SECONDS)
             raise NotReady
 
@@ -266,9 +264,8 @@ class ShardPulls:
             # A new leader may not have applied its whole log. After a linearizable read, the shard may be complete
             # here.
             await self._replica.read(Read(()))
-            if self._machine.level >= MOVES_LEVEL:
-                # A canceled move may have sent the shard elsewhere, which is not an error.
-                await self._require_not_cancelled(task)
+            # A canceled move may have sent the shard elsewhere, which is not an error.
+            await self._require_not_cancelled(task)
             if task.is_rescue and self._pulls_like(task) and await self.recovered.is_from(task.source, answer):
                 await self._start_empty(task)
                 raise NotReady

@@ -56,8 +56,6 @@ class StaleCopies:
         sent = [int(decode_run(run).values[REVISION_ROW] or 0) for run in runs if run.space == REVISION_SPACE]
         # The copy may have been rescued after the same loss, and then has already used the recorded floor.
         known = max([self._machine.revision_of_copy(task.shard, task.num), *sent])
-        if not recorded and (highest := self._machine.highest_revision()) >= usual + SMALL_GAP:
-            known = max(known, highest)  # older controllers record no restores, but a restore has raised all shards
         return max(recorded, usual, known + SMALL_GAP)
 
 

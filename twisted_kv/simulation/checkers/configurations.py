@@ -12,8 +12,6 @@ The expected number of shards per group is computed here, independently of state
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from msgspec.structs import replace
-
 from twisted_kv.simulation.checkers.checkers import (
     CHANGED_ONCE,
     CONFIGURATIONS,
@@ -29,7 +27,6 @@ from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
     Abandon,
     AdminCommand,
-    Arrive,
     Change,
     ChangeHosts,
     Claim,
@@ -59,7 +56,6 @@ class ConfigurationChecker:
         self.newest_num_seen = 0
         self._report = report
         self._on_abandoned = on_abandoned
-        self._older: set[tuple[int, int]] = set()
         self._known: list[Configuration] = []
         self._latest = (0, 0)
         self._claims: dict[tuple[int, int], Any] = {}
@@ -109,27 +105,11 @@ class ConfigurationChecker:
         return any(gid in each.groups for each in self._known if each.num <= num)
 
     def is_valid_view(self, view: Configuration) -> bool:
-        """Return whether a group's view of a configuration matches the controllers', except for cancelled moves.
-
-        A group that starts below feature level 4 does not see the cancelled moves to itself.
-        """
-        if view.num >= len(self._known) or len(view.shards) != len(self._known[view.num].shards):
-            return False
-        made, later = self._known[view.num], self._known[view.num + 1 :]
-        shards, holders, sources, gids = [*made.shards], [*made.holders], [*made.sources], set()
-        for shard, (holder, source) in enumerate(zip(made.holders, made.sources, strict=True)):
-            after = next((each for each in later if each.holders[shard] != holder), None)
-            if holder and source and view.holders[shard] == source and after and after.sources[shard] != holder:
-                shards[shard], holders[shard] = source.gid, source
-                sources[shard] = self._known[source.num].sources[shard]
-                gids.add((holder.gid, holder.joined))
-        is_older = len(gids) <= 1 and gids <= self._older
-        return is_older and view == replace(made, shards=(*shards,), holders=(*holders,), sources=(*sources,))
+        """Return whether a group's view of a configuration matches the controllers'."""
+        return view.num < len(self._known) and view == self._known[view.num]
 
     def _on_first_applied(self, value: Any, reply: Any, newest: Configuration, machine: Any) -> None:
         """Check a command when it is applied for the first time, on any controller."""
-        if isinstance(value, Arrive) and value.level < 4:
-            self._older.add((value.gid, value.joined))
         if not self._known:
             self._known.append(newest)
         before = self._known[-1]

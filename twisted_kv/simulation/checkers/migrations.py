@@ -39,7 +39,6 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL, RANGES_LEVEL
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.keys.lock_table import COORDINATOR_SPACE, LOCK_SPACE
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
@@ -87,8 +86,6 @@ class MigrationChecker:
         self._is_made = is_made
         self._has_joined = has_joined
         self._groups: dict[int, _GroupHistory] = {}
-        # The gid and number of each configuration that a group applied before it could receive a selective history.
-        self._too_old_for_ranges: set[tuple[int, int]] = set()
         # Copy → identity of its group → rows. After a recovery, a group can freeze an older state of the same copy.
         self._frozen: dict[tuple[int, int], dict[str, Mapping[tuple[str, str], int]]] = {}
         self._dropped: set[tuple[int, int]] = set()
@@ -214,8 +211,6 @@ class MigrationChecker:
             case RaiseRevisions():
                 self.model.raise_revisions(value.revision, machine, name)
             case Configure():
-                if machine.level < RANGES_LEVEL:
-                    self._too_old_for_ranges.add((gid, current.num))
                 self._forget_cancelled(machine)
                 self._on_configuration(value, reply, before, current, name)
                 if group.identity and before.num == 0:
@@ -247,8 +242,6 @@ class MigrationChecker:
                         self.model.rescue(value.shard, None if value.rescue else source.num, floor, name)
                     if group.identity:
                         self.model.skip_numbers(value.shard, recoveries)
-                    if (gid, value.num) in self._too_old_for_ranges:
-                        self.model.excuse_selective_history(value.shard, value.num, machine)
                     self.model.check_copy(value.shard, machine, name)
         is_next = current.num == before.num + 1 or (current.num > before.num and not self._has_joined(gid, current.num))
         if current != before and not (isinstance(value, Configure) and is_next):
@@ -286,7 +279,7 @@ class MigrationChecker:
     def _forget_cancelled(self, machine: Any) -> None:
         """Forget frozen copies that were only offered, and whose moves have been canceled."""
         for copy in machine.shard_table:
-            if not isinstance(copy.state, Leaving) and machine.level >= MOVES_LEVEL:
+            if not isinstance(copy.state, Leaving):
                 versions = self._frozen.get((copy.shard, copy.num), {})
                 versions.pop(machine.recoveries.identity, None)
                 if not versions:

@@ -98,7 +98,6 @@ class ModelKeys:
         changed: keys that the last command has changed.
         history: all changes.
         locks: the locks, by transaction ID.
-        shares_locks: whether the shard's group lets several readers of a key lock it simultaneously.
         lease_owners: a key in this shard for each user who has ever had a lease.
     """
 
@@ -106,8 +105,7 @@ class ModelKeys:
         self.present: dict[str, ModelKey] = {}
         self.leases: dict[int, ModelLease] = {}
         self.locks: dict[Any, ModelLock] = {}
-        self.shares_locks = True
-        self.keeps_groups = self.lets_jobs_grow = False
+        self.lets_jobs_grow = False
         self.revision = 1
         self.changed: set[str] = set()
         self.history = ModelHistory()
@@ -188,21 +186,20 @@ class ModelKeys:
 
     # ── locks ──────────────────────────────────────────────────────────────────────────────────────
 
-    def must_wait(self, parts: Iterable[Condition | Step], leases: Iterable[int] = (), is_read: bool = False) -> bool:
+    def must_wait(self, parts: Iterable[Condition | Step], leases: Iterable[int] = ()) -> bool:
         """Return whether any of these keys or leases is locked.
 
-        If ``is_read`` is true or locks are shared, a key that is only read waits only for locks that may write it.
+        A key that is only read waits only for locks that may write it.
         """
         if not self.locks:
             return False
         wanted = [*parts]
         numbers = {*leases, *[part.lease for part in wanted if isinstance(part, Step)]} - {0}
         wanted = [part for part in wanted if not isinstance(part, Step) or part.verb != "q"]
-        shares = is_read or self.shares_locks
         return any(
             numbers & lock.leases
             or any(
-                _have_common_key(one, other) and not (shares and _only_reads(one) and _only_reads(other))
+                _have_common_key(one, other) and not (_only_reads(one) and _only_reads(other))
                 for one in lock.part.parts()
                 for other in wanted
             )
@@ -214,8 +211,6 @@ class ModelKeys:
 
         A key or lease that has expired cannot be locked by two transactions.
         """
-        if not self.shares_locks:
-            return not self.must_wait(lock.part.parts(), lock.leases)
         overdue = [
             Step("d", key)
             for key, found in self.present.items()
@@ -362,7 +357,7 @@ class ModelKeys:
     def read(self, transaction: Transaction, caller: str) -> Done | WrongGroup:
         """Return the outcome of a transaction that only reads."""
         self.changed = set()
-        if self.must_wait(transaction.parts(), is_read=True):
+        if self.must_wait(transaction.parts()):
             return LOCKED
         return Done(TRANSACTION_RESULTS.encode(self._transact(transaction, 0, caller)))
 
@@ -529,7 +524,7 @@ class ModelKeys:
         old = self.entry(step.key)
         if step.verb == "g":
             return _without_value(old, step)
-        if self.keeps_groups and step.verb == "p" and old and _trees(old.value) > _trees(step.argument) == 1:
+        if step.verb == "p" and old and _trees(old.value) > _trees(step.argument) == 1:
             raise _OperationRefused("BadRequest")
         result = self._change(step.verb, step.key, step.argument, value_bytes_max, step.keeps_end)
         if step.lease and (step.lease not in self.leases or self.leases[step.lease].owner != caller):

@@ -60,9 +60,10 @@ from twisted_kv.state_machine.commands import (
     WrongGroup,
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps, Conclude, Decide, FinishPart, LockPart, TransactionId
+from twisted_kv.state_machine.feature_level import SAFE_DEFAULTS_LEVEL
 from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.state_machine.quotas import EvictKeys
-from twisted_kv.state_machine.transactions import LEVEL_1_STEPS_MAX, READ_LEASE, TRANSACTIONS, Step, Transaction
+from twisted_kv.state_machine.transactions import READ_LEASE, STEPS_MAX, TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import Users
 
 Request = tuple[str, str, Any]
@@ -210,9 +211,7 @@ class ReferenceModel:
         keys_of = partial(self._keys_of, machine)
         shards = {shard_of_key(part.key, len(machine.configuration.shards)) for part in transaction.parts()}
         if is_long or not shards <= machine.serving:
-            limit = (
-                cross_shard_transactions.OPEN_MAX if machine.level >= 4 else min(cross_shard_transactions.OPEN_MAX, 256)
-            )
+            limit = cross_shard_transactions.OPEN_MAX
             return UNDECIDED if len(self._shard(coordinator).begun) < limit else _OVERLOADED
         if any(keys.must_wait(part.parts()) for keys, part in shards_used(transaction, keys_of).items()):
             return LOCKED
@@ -261,9 +260,7 @@ class ReferenceModel:
 
     def _follow_level(self, shards: Iterable[int], machine: Any) -> None:
         for shard in shards:
-            self._shard(shard).keys.shares_locks = machine.level >= 2
-            self._shard(shard).keys.keeps_groups = machine.level >= 3
-            self._shard(shard).keys.lets_jobs_grow = machine.level >= 6
+            self._shard(shard).keys.lets_jobs_grow = machine.level >= SAFE_DEFAULTS_LEVEL
 
     def _check_decision(self, step: Decide, outcome: Outcome, machine: Any, name: str) -> None:
         if step.id[0] in self._forgotten:
@@ -335,7 +332,7 @@ class ReferenceModel:
         served = [each for each in eviction.sessions if each[0] in machine.serving]
         removed = sum([self._shard(shard).evict(number, used) for shard, number, used in served])
         is_right = outcome == Done(removed) or any(shard in self._forgotten for shard, _, _ in served)
-        self._compare(is_right and machine.level >= 3, eviction, outcome, f"{removed} sessions evicted", name)
+        self._compare(is_right, eviction, outcome, f"{removed} sessions evicted", name)
 
     def check_evicted_keys(self, command: EvictKeys, evicted: Sequence[str], machine: Any, name: str) -> None:
         """Check that each evicted key could be evicted under the quotas in force, and that no other key has changed."""
@@ -375,13 +372,6 @@ class ReferenceModel:
         self._compare_leases(shard, machine, name)
         self._compare_history(shard, machine, name)
 
-    def excuse_selective_history(self, shard: int, num: int, machine: Any) -> None:
-        """Accept that a selective history has arrived partly or not at all, because its group's level was too low."""
-        keys = self._shard(shard).keys
-        if keys.history.kept_since is not None and keys.history.recorded is not None:
-            is_kept = machine.shard_table.find(shard, num).contents.keys.history.is_kept
-            keys.history.kept_since = keys.revision if is_kept else None
-
     def check_history(self, command: KeepHistory, machine: Any, name: str) -> None:
         """Check a command that starts or stops recording the change history of some shards."""
         for shard in sorted(machine.serving.intersection(command.shards) - self._forgotten):
@@ -404,7 +394,7 @@ class ReferenceModel:
             entries += machine.query(Read(tuple(names[len(entries) :]), entries=True))
         table.meter = meter
         for key, stored in zip(names, entries, strict=True):
-            expected = LOCKED if keys.must_wait([Step("g", key)], is_read=True) else keys.entry(key)
+            expected = LOCKED if keys.must_wait([Step("g", key)]) else keys.entry(key)
             if stored != (expected if expected is LOCKED else Done(expected)):
                 self._report(MATCHES_MODEL, f"{name} has {stored} for {key}, not {expected}")
         (revision,) = machine.revisions([shard])
@@ -416,8 +406,8 @@ class ReferenceModel:
         for caller, key in keys.lease_owners.items():
             own = [number for number, lease in keys.leases.items() if lease.owner == caller]
             steps = tuple([Step(READ_LEASE, key, lease=number) for number in (0, *own)])
-            for first in range(0, len(steps), LEVEL_1_STEPS_MAX):
-                some = TRANSACTIONS.encode(Transaction((), steps[first : first + LEVEL_1_STEPS_MAX]))
+            for first in range(0, len(steps), STEPS_MAX):
+                some = TRANSACTIONS.encode(Transaction((), steps[first : first + STEPS_MAX]))
                 self._compare_steps(ReadSteps(key, some, caller), machine, name)
 
     def _compare_steps(self, query: ReadSteps, machine: Any, name: str) -> None:

@@ -270,7 +270,6 @@ class MemberFactory:
             consensus=kind.name,
             machine=ObservedMachine(machine, observed, directory.data.position, on_applied),
             log_bytes_max=self._options.log_bytes_max,
-            raises_level=True,
             joins=spec.joins,
             election_ticks=self._options.knobs.settings.election_ticks,
             is_spare=spec.is_spare,

@@ -38,7 +38,7 @@ def apply_change(
 ) -> Configuration | ErrorOutcome:
     """Return the configuration that follows ``newest``, or ``newest`` itself if nothing has to change.
 
-    ``shared_address_advice`` differs only for old commands (state_machine/group/older_commands); if it is empty,
+    ``shared_address_advice`` differs only for old commands (state_machine/replay/old_commands); if it is empty,
     addresses that other groups use are accepted.
     """
     if shared_address_advice and (refused := _check_unique(newest, change, shared_address_advice)):

@@ -51,17 +51,18 @@ from twisted_kv.state_machine.controller_commands import (
     RotateSecret,
     UserChange,
 )
-from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LOSSES_LEVEL, MOVES_LEVEL, LevelState
-from twisted_kv.state_machine.group.older_commands import (
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LevelState
+from twisted_kv.state_machine.leader_tasks import InitCluster
+from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
+from twisted_kv.state_machine.parted_dict import UnchangedRows
+from twisted_kv.state_machine.replay.old_commands import (
     OLD_MARK,
     controller_rules,
     raise_old_level,
     unmarked,
     with_old_former,
 )
-from twisted_kv.state_machine.leader_tasks import InitCluster
-from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
-from twisted_kv.state_machine.parted_dict import UnchangedRows
+from twisted_kv.state_machine.replay.old_levels import cancels_moves, records_losses
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, SpaceKey, Value
 from twisted_kv.state_machine.sessions import Sessions
 from twisted_kv.state_machine.slices import Work, returning
@@ -162,7 +163,7 @@ class ControllerMachine:
         has_claim = query.identity != "" and query.identity == claimed_by
         voters, recoveries = self._claims.voters(claimed_by), self._recoveries.count
         lacks_arrival = False
-        if member is not None and self.level >= MOVES_LEVEL:
+        if member is not None:
             configuration = self._moves.view(self._history, configuration.num, member)
             is_member = query.users is not None and (has_claim or "" in (claimed_by, query.identity))
             lacks_arrival = is_member and query.num == member.joined and not self._moves.has_arrived(member)
@@ -175,10 +176,10 @@ class ControllerMachine:
             committed=self._claims.committed(claimed_by or query.identity),  # it may have left
             recoveries=recoveries,
             is_successor=query.cluster in self._origins,
-            lacks_level=has_claim and self.level >= MOVES_LEVEL and not self._moves.is_asking(claimed_by),
+            lacks_level=has_claim and not self._moves.is_asking(claimed_by),
             is_abandoned=self._moves.is_abandoned(query.identity),
             lacks_arrival=lacks_arrival,
-            revision_floor=self._losses.revision_floor if self.level >= LOSSES_LEVEL else 0,
+            revision_floor=self._losses.revision_floor,
             finished=self._losses.finished(configuration, query.gid) if query.gid and query.users is None else (),
             unjoined_until=self._first_joined.get(query.gid, newest + 1) - 1 if query.gid else 0,
         )
@@ -276,11 +277,11 @@ class ControllerMachine:
         return command
 
     def _commit_all_moves(self) -> None:
-        if self.level >= MOVES_LEVEL:
+        if cancels_moves(self.level):
             self._moves.commit_all(self._newest)
 
     def _record_loss(self) -> None:
-        if self.level >= LOSSES_LEVEL:
+        if records_losses(self.level):
             self._losses.add_loss(self._newest)
 
     def _create_cluster(self, command: CreateCluster) -> Done | ErrorOutcome:
@@ -415,7 +416,7 @@ class ControllerMachine:
         return None
 
     def _find_older_group(self) -> int:
-        """Return the gid of a group that has not reported ROTATION_LEVEL (equal to MOVES_LEVEL), or 0 if all have."""
+        """Return the gid of a group that has not reported that it has reached level 4, or 0 if all have."""
         identities = {each.gid: self._claims.identity(each.gid, each.joined) for each in self._newest.members}
         return next((gid for gid, identity in identities.items() if not self._moves.is_asking(identity)), 0)
 
@@ -446,7 +447,7 @@ class ControllerMachine:
 
     def _append(self, configuration: Configuration) -> None:
         assert configuration.num == len(self._history)
-        if self.level >= MOVES_LEVEL and not configuration.has_owners_of(self._newest):
+        if cancels_moves(self.level) and not configuration.has_owners_of(self._newest):
             configuration = self._moves.settle(self._history, configuration)
         self._history.append(configuration if self._levels.has_begun else with_old_former(configuration))
         self._note_joins(configuration)
@@ -464,10 +465,10 @@ class ControllerMachine:
             self._claims.report_voters(identity, claim.voters)
         if identity == claim.identity and controller_rules(self._levels).stores_committed:
             self._claims.report_committed(identity, claim.committed)
-        if self.level >= LOSSES_LEVEL and self._claims.has_claim(gid, claim.identity):
+        if records_losses(self.level) and self._claims.has_claim(gid, claim.identity):
             self._losses.add_revision(claim.revision)
             self._losses.add_finished(claim.finished)
-        if self.level >= MOVES_LEVEL:
+        if cancels_moves(self.level):
             if claim.asks_after is not None and identity == claim.identity:
                 self._moves.report_asking(identity, claim.asks_after)
             if claim.move is not None and not (

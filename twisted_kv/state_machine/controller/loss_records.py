@@ -24,7 +24,7 @@ _FLOOR_ROW: Final = "revision"
 
 
 class LossRecords:
-    """The revision floor and the finished moves. They change only from the feature level LOSSES_LEVEL on.
+    """The revision floor and the finished moves. They change only from feature level 5 on.
 
     Args:
         store: called with space, name and text of each changed row.

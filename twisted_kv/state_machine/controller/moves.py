@@ -3,7 +3,7 @@
 A source group asks the controllers before it freezes a shard. Until then the move is *open*, and a configuration that
 reassigns the shard cancels it. Both decisions are entries in the same log, so exactly one of them wins.
 
-A move can be open only if both groups follow these rules, which they do from the feature level MOVES_LEVEL on. However,
+A move can be open only if both groups follow these rules, which they do from feature level 4 on. However,
 a group's level is unknown until the group *arrives*, which means that it fetches the configuration in which it joined.
 A group at a lower level could not apply a cancellation, so the moves that were canceled before it arrived are hidden
 from it.
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from twisted_kv.state_machine.claims import LOST, Claims
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, GroupEntry, ShardOwner, with_holders
 from twisted_kv.state_machine.controller_commands import Arrive, CommitMove
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL
+from twisted_kv.state_machine.replay.old_levels import cancels_moves
 
 COMMITTED_SPACE: Final = "move"  # shard, or _ALL_SHARDS → the moves up to this configuration are not open
 ASKING_SPACE: Final = "asking"  # identity of a group → it asks before it freezes for a move after this configuration
@@ -59,12 +59,12 @@ class Moves:
         This fixes which canceled moves ``view`` hides from the group.
         """
         if not self.has_arrived(arrival):
-            self._set(ARRIVED_SPACE, _name_of(arrival), newest if arrival.level < MOVES_LEVEL else 0)
+            self._set(ARRIVED_SPACE, _name_of(arrival), 0 if cancels_moves(arrival.level) else newest)
 
     def view(self, history: Sequence[Configuration], num: int, member: GroupEntry) -> Configuration:
         """Return configuration ``num`` as it must be sent to ``member``.
 
-        If the group arrived below MOVES_LEVEL, moves to it that were canceled before its arrival are removed.
+        If the group arrived below feature level 4, moves to it that were canceled before its arrival are removed.
         """
         configuration, arrived = history[num], self._hidden_until(member)
         if arrived <= num:

@@ -49,7 +49,7 @@ from twisted_kv.state_machine.commit_commands import (
     TransactionId,
     Vote,
 )
-from twisted_kv.state_machine.feature_level import CONCLUDE_LEVEL, LARGE_LEVEL, SHARING_LEVEL
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.group.extents import Extent, extent_of
 from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.group.votes import decision
@@ -59,6 +59,7 @@ from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.leases import End
 from twisted_kv.state_machine.keys.transaction_execution import Effect, execute_cross_shard, execute_last_part, try_part
 from twisted_kv.state_machine.large_dict import with_room
+from twisted_kv.state_machine.replay.old_levels import limits_open_bytes, open_transactions_max, shares_locks
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.sessions import request_digest
 from twisted_kv.state_machine.shards.migration import Pulling
@@ -72,8 +73,6 @@ OPEN_MAX = 1024
 
 Others wait in their Clerks, and may time out with Overloaded. Tests lower it.
 """
-LEVEL_3_OPEN_MAX: Final = 256
-"""The limit below CONCLUDE_LEVEL, where the transactions on a hot key are not redirected to one coordinator shard."""
 OPEN_BYTES_MAX = 64 * MIB
 """A large transaction cannot begin while the group's open transactions total this many bytes. Tests lower it."""
 _LARGE_BYTES: Final = 16 * KIB
@@ -156,10 +155,10 @@ class CrossShardTransactions:
 
     def _begin(self, coordinator: Shard, id_: TransactionId, begun: Begun) -> Outcome:
         rows = coordinator.keys.coordinated.rows
-        limit = OPEN_MAX if self._level >= CONCLUDE_LEVEL else min(OPEN_MAX, LEVEL_3_OPEN_MAX)
+        limit = open_transactions_max(self._level, OPEN_MAX)
         if len(rows) >= limit and [*map(type, rows.values())].count(Begun) >= limit:
             return ErrorOutcome("Overloaded", f"{limit}{TOO_MANY_OPEN}")
-        if len(begun.transaction) > _LARGE_BYTES and self._level >= LARGE_LEVEL and self._is_full_of_open():
+        if len(begun.transaction) > _LARGE_BYTES and limits_open_bytes(self._level) and self._is_full_of_open():
             return _TOO_LARGE_OPEN
         coordinator.keys.coordinated.set(id_, begun)
         self.begun += 1
@@ -177,7 +176,7 @@ class CrossShardTransactions:
         tables = yield from self._tables_of(transaction)
         if isinstance(tables, WrongGroup):
             return tables
-        if (yield from _is_blocked(transaction, tables, SHARING_LEVEL)):  # reads have never waited for readers
+        if (yield from _is_blocked(transaction, tables, FEATURE_LEVEL)):  # reads have never waited for readers
             return LOCKED
         versions = None if known is None else (yield from _versions_of(transaction, tables))
         if versions is not None and versions == known:
@@ -229,7 +228,7 @@ class CrossShardTransactions:
             if keys.locks.blocks(access, self._level):
                 return LOCKED
             leases = yield from _leases_of(keys, access.used)
-            if self._level < SHARING_LEVEL:
+            if not shares_locks(self._level):
                 if keys.locks.locked.overlaps(Footprint(leases)):
                     return LOCKED
             elif (yield from _prolongs_overdue(keys, access.used, leases)):
@@ -373,7 +372,7 @@ class CrossShardTransactions:
             return True
         for shard in shards:
             locks = serving[shard].contents.keys.locks if shard in serving else None
-            if locks is not None and locks.rows and own not in locks.rows and locks.blocks(access, SHARING_LEVEL):
+            if locks is not None and locks.rows and own not in locks.rows and locks.blocks(access, FEATURE_LEVEL):
                 return True
         return False
 

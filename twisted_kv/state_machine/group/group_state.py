@@ -13,12 +13,13 @@ import msgspec
 
 from twisted_kv.state_machine.commands import SetFull
 from twisted_kv.state_machine.configuration import Configuration, ShardOwner
-from twisted_kv.state_machine.feature_level import LEVEL_SPACE, QUOTAS_LEVEL, RATES_LEVEL, ROTATION_LEVEL, LevelState
+from twisted_kv.state_machine.feature_level import LEVEL_SPACE, LevelState
 from twisted_kv.state_machine.fragments import FRAGMENT_SPACE, Fragments
 from twisted_kv.state_machine.keys.growth import GrowthLimits
 from twisted_kv.state_machine.members import RECOVERIES_ROW, RECOVERIES_SPACE, Recoveries, parse_recoveries
 from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.quotas import SetQuotaUsage, ShardUsage
+from twisted_kv.state_machine.replay.old_levels import stores_limits, stores_previous_passwords
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, Value
 from twisted_kv.state_machine.users import Users
 
@@ -170,8 +171,8 @@ class GroupState:
     def set_users(self, users: Users) -> None:
         """Replace the user table. The fields of higher feature levels are dropped, as older members do."""
         level = self.levels.level
-        previous, rates = users.previous if level >= ROTATION_LEVEL else (), users.rates if level >= RATES_LEVEL else ()
-        quotas = users.quotas if level >= QUOTAS_LEVEL else ()
+        previous = users.previous if stores_previous_passwords(level) else ()
+        rates, quotas = (users.rates, users.quotas) if stores_limits(level) else ((), ())
         self.users = msgspec.structs.replace(users, previous=previous, rates=rates, quotas=quotas)
         self._changed[_USERS_SPACE, "table"] = self.users.to_json()
         if self.quotas.quotas and not quotas:

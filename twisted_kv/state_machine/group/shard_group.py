@@ -40,13 +40,11 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
-from twisted_kv.state_machine.feature_level import EVICTION_LEVEL, QUOTAS_LEVEL, RATES_LEVEL, ROTATION_LEVEL
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
 from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.evictions import evict_keys
 from twisted_kv.state_machine.group.extents import Extent
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers, GroupState, SessionAges
-from twisted_kv.state_machine.group.older_commands import OLD_MARK, OldGroupCommands
 from twisted_kv.state_machine.group.shard_moves import APPLIED, IGNORED, ShardMoves, refuse_cluster
 from twisted_kv.state_machine.group.used_shards import used_shards
 from twisted_kv.state_machine.key_shards import shard_of
@@ -61,6 +59,8 @@ from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Instal
 from twisted_kv.state_machine.parted_dict import UnchangedRows
 from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.quotas import EvictKeys, SetQuotaUsage
+from twisted_kv.state_machine.replay.old_commands import OLD_MARK, OldGroupCommands
+from twisted_kv.state_machine.replay.old_levels import ages_sessions, stores_limits, stores_previous_passwords
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Rows, SpaceKey
 from twisted_kv.state_machine.shards.memory_need import index_need, memory_need
@@ -408,7 +408,7 @@ class GroupMachine:
     def next_clock_time(self) -> int | None:
         """Return the next time at which the clock must advance, for keys or sessions; None if it need not advance."""
         deadline, ends = self.next_deadline(), self.session_ages.ends
-        if self.level < EVICTION_LEVEL or not any(len(copy.unchecked.sessions) for copy in self.served_copies):
+        if not any(len(copy.unchecked.sessions) for copy in self.served_copies):
             return deadline
         return ends if deadline is None else min(deadline, ends)
 
@@ -502,9 +502,9 @@ class GroupMachine:
         if self.group_state.applied.cluster not in ("", command.cluster):
             return refuse_cluster(self.cluster, command.cluster)
         new, known = command.users, self.group_state.users
-        adds_previous = self.level >= ROTATION_LEVEL and new.previous and not known.previous
-        adds_rates = self.level >= RATES_LEVEL and new.rates and not known.rates
-        adds_quotas = self.level >= QUOTAS_LEVEL and new.quotas and not known.quotas
+        adds_previous = stores_previous_passwords(self.level) and new.previous and not known.previous
+        adds_rates = stores_limits(self.level) and new.rates and not known.rates
+        adds_quotas = stores_limits(self.level) and new.quotas and not known.quotas
         is_more_complete = adds_previous or adds_rates or adds_quotas
         if new.version < known.version or (new.version == known.version and not is_more_complete):
             return IGNORED
@@ -525,7 +525,7 @@ class GroupMachine:
             return IGNORED
         self.group_state.advance_clock(command.now)
         # A session period covers all shards, so only a command for all shards can start one.
-        if self.level >= EVICTION_LEVEL and not command.shards and command.now >= self.session_ages.ends:
+        if ages_sessions(self.level) and not command.shards and command.now >= self.session_ages.ends:
             self.group_state.begin_session_period(self.session_uses())
         serving = self.shard_table.serving
         for shard in sorted(serving.keys() & (command.shards or serving)):

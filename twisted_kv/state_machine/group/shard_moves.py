@@ -15,10 +15,7 @@ import msgspec
 from twisted_kv.common.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import Configure, Done, ErrorOutcome, Outcome
 from twisted_kv.state_machine.configuration import NO_GROUP, Configuration, ShardOwner
-from twisted_kv.state_machine.feature_level import MOVES_LEVEL, RANGES_LEVEL, lacks_transaction_rules
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, GroupState, PendingDrop
-from twisted_kv.state_machine.keys.history import BEGINNING_ROW, HISTORY_SPACE
-from twisted_kv.state_machine.keys.lock_table import COORDINATOR_SPACE, LOCK_SPACE
 from twisted_kv.state_machine.leader_tasks import (
     AskDrop,
     DropTaken,
@@ -30,6 +27,7 @@ from twisted_kv.state_machine.leader_tasks import (
     Task,
 )
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
+from twisted_kv.state_machine.replay.old_levels import cancels_moves
 from twisted_kv.state_machine.rows import BEGINNING, COPY_BITS, Batch
 from twisted_kv.state_machine.runs import decode_run, encode_batch
 from twisted_kv.state_machine.shards.memory_need import memory_need
@@ -60,7 +58,6 @@ from twisted_kv.state_machine.slices import KEY_WORK, Work, finish
 
 APPLIED: Final = Done(True)
 IGNORED: Final = Done(False)
-_CROSS_SHARD_SPACES: Final = (LOCK_SPACE, COORDINATOR_SPACE)
 
 
 class ShardMoves:
@@ -149,7 +146,7 @@ class ShardMoves:
 
     @property
     def _can_cancel(self) -> bool:
-        return self.group_state.levels.level >= MOVES_LEVEL
+        return cancels_moves(self.group_state.levels.level)
 
     def find_blocking(self, following: Configuration, mine: bool) -> list[LocalShard]:
         """Return the moving copies whose moves must end before the next configuration can be applied."""
@@ -182,7 +179,7 @@ class ShardMoves:
         """Mark a Leaving state as offered, which means that its move can still be canceled.
 
         This is for a shard that stops being served without a freeze. Other states are returned unchanged, as is every
-        state below MOVES_LEVEL.
+        state below feature level 4.
         """
         return Leaving(state.destination, is_offered=True) if isinstance(state, Leaving) and self._can_cancel else state
 
@@ -337,14 +334,6 @@ class ShardMoves:
         if not copy.export.sort_some():
             return PullAnswer("sorting")
         batches, cursor, caught_up = copy.export.chunk(query.cursor, bytes_max)
-        if lacks_transaction_rules(query.level, self.group_state.levels.level):
-            # The destination waits while such rows exist, so it never receives one that it would later have to delete.
-            if any(any(batch.values.values()) for batch in batches if batch.space in _CROSS_SHARD_SPACES):
-                return PullAnswer("wait", last=True)
-            batches = tuple([batch for batch in batches if batch.space not in _CROSS_SHARD_SPACES])
-        if query.level < RANGES_LEVEL and copy.contents.keys.history.ranges is not None:
-            # The destination would take this for a complete history. Without one, its watches resync.
-            batches = tuple([_without_history(batch) for batch in batches])
         runs = tuple(chain.from_iterable([encode_batch(batch, 0) for batch in batches]))
         answer = PullAnswer(
             "rows" if frozen else "ahead", runs, cursor, caught_up, frozen and caught_up, copy.contents.bytes
@@ -403,10 +392,6 @@ def _is_destination(state: State, destination: int) -> bool:
     It is unacceptable only if it is given, and the shard is moving to a different group.
     """
     return destination == NO_GROUP or not isinstance(state, Handing | Leaving) or state.destination.gid == destination
-
-
-def _without_history(batch: Batch) -> Batch:
-    return Batch(batch.shard, batch.num, batch.space, {BEGINNING_ROW: None}) if batch.space == HISTORY_SPACE else batch
 
 
 def _refuse_destination(asked: PullRows | Drop) -> ErrorOutcome:

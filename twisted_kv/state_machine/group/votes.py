@@ -7,6 +7,7 @@ import msgspec
 
 from twisted_kv.common.constants import VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commit_commands import BranchResults, Decide, Tokens, TransactionId, Vote
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.keys.transaction_execution import cross_shard_outcome, cross_shard_too_large
 from twisted_kv.state_machine.outcomes import ErrorOutcome
 from twisted_kv.state_machine.slices import KEY_WORK, Work
@@ -64,8 +65,8 @@ class ShardVotes:
     Results that would not fit into one response are replaced with an error.
     """
 
-    def __init__(self, level: int) -> None:
-        self._too_large = BranchResults((), cross_shard_too_large(level))
+    def __init__(self) -> None:
+        self._too_large = BranchResults((), cross_shard_too_large(FEATURE_LEVEL))
         self._votes: dict[int, Vote] = {}
         self._then_bytes = self._otherwise_bytes = 0
 

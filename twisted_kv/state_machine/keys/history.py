@@ -3,7 +3,7 @@
 Recording starts with the first watch, and stops some time after the last watch ends (replica/handlers/watch_handlers).
 The history is stored and moves with the shard, so a watch survives a change of leader, a restart or a move.
 
-From RANGES_LEVEL on, a history can be *selective*: it then records only the watched ranges (recorded_ranges), and skips
+A history can be *selective*: it then records only the watched ranges (recorded_ranges), and skips
 the revisions that change nothing in them. The recorded revisions get consecutive *numbers*, which name their rows, so
 that a missing row is still noticed. Until a revision is skipped, each number equals its revision.
 

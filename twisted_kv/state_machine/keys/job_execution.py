@@ -6,7 +6,6 @@ from itertools import chain, islice
 from typing import Final
 
 from twisted_kv.state_machine.commands import Done
-from twisted_kv.state_machine.feature_level import OLDER_WORKERS_LEVEL
 from twisted_kv.state_machine.keys.footprints import Access, Footprint
 from twisted_kv.state_machine.keys.job_partitions import LAYOUT_KEY, OLDER_WORKER_KEY, parse_layout
 from twisted_kv.state_machine.keys.jobs import (
@@ -24,6 +23,7 @@ from twisted_kv.state_machine.keys.leases import End
 from twisted_kv.state_machine.keys.records import next_record, numbers_of, value_in
 from twisted_kv.state_machine.keys.transaction_execution import Effect
 from twisted_kv.state_machine.operations import to_number
+from twisted_kv.state_machine.replay.old_levels import marks_old_workers
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import STEP_WORK, Work
 
@@ -72,7 +72,7 @@ def take_job(keys: KeyTable, prefix: str, change: TakeJob) -> Work[Effect]:
 def mark_of_older_worker(keys: KeyTable, prefix: str, level: int) -> str | None:
     """Return the key to put after a take by a worker that does not support partitions, or None if none is needed."""
     key = prefix + OLDER_WORKER_KEY
-    if level < OLDER_WORKERS_LEVEL or key in keys or parse_layout(keys.get(prefix + LAYOUT_KEY)).size == 1:
+    if not marks_old_workers(level) or key in keys or parse_layout(keys.get(prefix + LAYOUT_KEY)).size == 1:
         return None
     return None if keys.locks.rows and keys.locks.blocks(Access.exclusive(Footprint((key,))), level) else key
 

@@ -9,8 +9,8 @@ from typing import Final
 
 from twisted_kv.common.codec import Codec
 from twisted_kv.state_machine.commit_commands import Begun, Decided, LockedPart, TransactionId
-from twisted_kv.state_machine.feature_level import SHARING_LEVEL
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, access_of
+from twisted_kv.state_machine.replay.old_levels import shares_locks
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
@@ -106,7 +106,7 @@ class LockTable(TransactionRows[LockedPart]):
 
     def blocks(self, access: Access, level: int) -> bool:
         """Return whether an operation or another lock must wait, in a group of this feature level."""
-        if level < SHARING_LEVEL:
+        if not shares_locks(level):
             return self.locked.overlaps(access.used)
         return bool(self.rows) and self._accesses.excludes(access)
 

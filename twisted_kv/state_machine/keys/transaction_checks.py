@@ -8,10 +8,8 @@ from functools import partial
 from typing import Any, Final
 
 from twisted_kv.common.codec import Malformed
-from twisted_kv.common.constants import KIB
-from twisted_kv.errors import Reason
+from twisted_kv.common.constants import KIB, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commands import ErrorOutcome, Operation
-from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LARGE_LEVEL
 from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.key_shards import has_whole_tag, shards_of
 from twisted_kv.state_machine.keys.footprints import FootprintSet, footprint_of
@@ -20,8 +18,8 @@ from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_MAX, TTL_MS
 from twisted_kv.state_machine.operations import (
     CHANGE_JOB,
     DELETE,
-    LEVELS,
     PUT,
+    RULES,
     WRITE_BULK,
     check_key,
     check_numbers,
@@ -32,7 +30,6 @@ from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish
 from twisted_kv.state_machine.transactions import (
     DEPTH_MAX,
-    NEW_VERBS,
     PARTS_MAX,
     READ_LEASE,
     READ_STEP,
@@ -43,15 +40,12 @@ from twisted_kv.state_machine.transactions import (
     Step,
     Transaction,
     count_parts,
-    cross_shard_bytes_max,
     is_in_any_shard,
-    steps_max,
 )
 
 TAGS_ADVICE: Final = "a transaction needs keys with the same tag, such as {42}/stock and {42}/cart"
 _ONLY_READS: Final = ErrorOutcome("BadRequest", "this call can only read")
 CROSS_SHARD: Final = "a transaction with keys of several shards"
-_TOO_NEW: Final = ErrorOutcome("Unavailable", Reason.OLD_SERVERS.value)
 _TOO_DEEP: Final = ErrorOutcome("BadRequest", f"at most {DEPTH_MAX} transactions can stand within each other")
 _TOO_MANY: Final = ErrorOutcome("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
 _DECODED_AT_ONCE_BYTES: Final = 256 * KIB
@@ -61,14 +55,12 @@ _CHECKED_AT_ONCE = 500
 _Parts = Sequence[Condition | Step]
 
 
-def check_request(operation: Operation, value_bytes_max: int, shards: int, level: int) -> ErrorOutcome | None:
-    """Return why an operation must not be logged by a group of this feature level, or None if it may.
+def check_request(operation: Operation, value_bytes_max: int) -> ErrorOutcome | None:
+    """Return why an operation must not be logged, or None if it may.
 
     A transaction's value is checked separately by ``check_steps``, and a bulk write's by ``check_bulk_write``.
     """
-    if operation.verb in NEW_VERBS:
-        if level < LEVELS[operation.verb]:
-            return _TOO_NEW
+    if operation.verb not in RULES:
         if operation.verb in TRANSACTION_VERBS or operation.verb == WRITE_BULK:
             return check_key(operation.key) or check_numbers(operation)
         if operation.verb == CHANGE_LEASE:
@@ -79,19 +71,13 @@ def check_request(operation: Operation, value_bytes_max: int, shards: int, level
 
 
 def check_steps(
-    key: str | None,
-    encoded: Any,
-    value_bytes_max: int,
-    shards: int,
-    only_reads: bool = False,
-    level: int = FEATURE_LEVEL,
+    key: str | None, encoded: Any, value_bytes_max: int, shards: int, only_reads: bool = False
 ) -> Work[Transaction | ErrorOutcome]:
     """Return a decoded transaction, or why it must not be executed.
 
     Args:
         key: any key of the shard to which it was sent; None: it is cross-shard.
         shards: the number of shards of the cluster; 0: unknown.
-        level: the feature level of the group, whose members must be able to execute it.
     """
     try:
         if isinstance(encoded, bytes) and len(encoded) > _DECODED_AT_ONCE_BYTES:
@@ -103,20 +89,15 @@ def check_steps(
         return ErrorOutcome("BadRequest", f"not a transaction: {error}")
     yield len(encoded)
     parts: list[Condition | Step] = []
-    longest = _flatten(transaction, parts, 1)
-    refused = _TOO_DEEP if longest < 0 else _TOO_NEW if longest > steps_max(level) else None
-    if refused is None:
-        refused = yield from _first_refusal(
-            parts, partial(_check_some, key, value_bytes_max, shards, only_reads, level)
-        )
+    if not _flatten(transaction, parts):
+        return _TOO_DEEP
+    refused = yield from _first_refusal(parts, partial(_check_some, key, value_bytes_max, shards, only_reads))
     if refused is None and key is None:
-        refused = yield from check_cross_shard_limits(transaction, len(encoded), shards, level)
+        refused = yield from check_cross_shard_limits(transaction, len(encoded), shards)
     return refused or transaction
 
 
-def check_cross_shard_limits(
-    transaction: Transaction, size: int, shards: int, level: int = FEATURE_LEVEL
-) -> Work[ErrorOutcome | None]:
+def check_cross_shard_limits(transaction: Transaction, size: int, shards: int) -> Work[ErrorOutcome | None]:
     """Return an error if a transaction of this encoded size breaks a limit for cross-shard transactions, or None.
 
     The limits also apply while one group has all the shards, so that a program still works when another group joins.
@@ -124,10 +105,8 @@ def check_cross_shard_limits(
     parts = transaction.when + transaction.then + transaction.otherwise
     if not parts:
         return ErrorOutcome("BadRequest", "a transaction needs at least one condition or step")
-    if size > (limit := cross_shard_bytes_max(FEATURE_LEVEL)):
+    if size > (limit := VALUE_BYTES_CEILING):
         return ErrorOutcome("ValueTooLarge", f"{CROSS_SHARD} has at most {limit} bytes; this one has {size}")
-    if size > cross_shard_bytes_max(level):
-        return _TOO_NEW
     for part in parts:
         if isinstance(part, Step) and (part.steps is not None or part.verb == READ_LEASE):
             return ErrorOutcome("BadRequest", f"{CROSS_SHARD} cannot contain another transaction, or read a lease")
@@ -161,28 +140,22 @@ def _check_order(steps: tuple[Step, ...]) -> Work[ErrorOutcome | None]:
 def check_parts(transaction: Transaction, value_bytes_max: int) -> ErrorOutcome | None:
     """Return why a condition or a step is invalid, or None."""
     parts: list[Condition | Step] = []
-    if _flatten(transaction, parts, 1) < 0:
+    if not _flatten(transaction, parts):
         return _TOO_DEEP
-    return finish(_first_refusal(parts, partial(_check_some, None, value_bytes_max, 0, False, FEATURE_LEVEL)))
+    return finish(_first_refusal(parts, partial(_check_some, None, value_bytes_max, 0, False)))
 
 
-def _flatten(transaction: Transaction, parts: list[Condition | Step], depth: int) -> int:
-    """Append all of a transaction's conditions and steps, including nested ones, to ``parts``.
-
-    Return the length of the longest list of conditions or steps at any depth, or -1 if the nesting is too deep.
-    """
+def _flatten(transaction: Transaction, parts: list[Condition | Step], depth: int = 1) -> bool:
+    """Append all of a transaction's conditions and steps to ``parts``. Return False if they are nested too deeply."""
     if depth > DEPTH_MAX:
-        return -1
+        return False
     parts += transaction.when
-    longest = max(len(transaction.when), len(transaction.then), len(transaction.otherwise))
     for step in transaction.then + transaction.otherwise:
         if step.steps is None:
             parts.append(step)
-        elif (inner := _flatten(step.steps, parts, depth + 1)) < 0:
-            return -1
-        else:
-            longest = max(longest, inner)
-    return longest
+        elif not _flatten(step.steps, parts, depth + 1):
+            return False
+    return True
 
 
 def _first_refusal(parts: _Parts, check: Callable[[_Parts], ErrorOutcome | None]) -> Work[ErrorOutcome | None]:
@@ -195,22 +168,14 @@ def _first_refusal(parts: _Parts, check: Callable[[_Parts], ErrorOutcome | None]
 
 
 def _check_some(
-    key: str | None, value_bytes_max: int, shards: int, only_reads: bool, level: int, parts: _Parts
+    key: str | None, value_bytes_max: int, shards: int, only_reads: bool, parts: _Parts
 ) -> ErrorOutcome | None:
     for part in parts:
         if only_reads and isinstance(part, Step) and part.verb not in READ_VERBS:
             return _ONLY_READS
-        if level < FEATURE_LEVEL and level < _level_of(part):
-            return _TOO_NEW
         if refused := check_part(part, value_bytes_max):
             return refused
     return None if key is None else _check_shard(key, parts, shards)
-
-
-def _level_of(part: Condition | Step) -> int:
-    if isinstance(part, Step):
-        return LEVELS.get(part.verb, 0)
-    return LARGE_LEVEL if part.fact == "count" else 0
 
 
 def check_part(part: Condition | Step, value_bytes_max: int) -> ErrorOutcome | None:

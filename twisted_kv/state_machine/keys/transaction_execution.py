@@ -13,7 +13,7 @@ from twisted_kv.common.entry import Entry
 from twisted_kv.errors import Reason
 from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.commit_commands import BranchResults
-from twisted_kv.state_machine.keys import key_table, older_listeners
+from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.keys.expiry import Expiry
 from twisted_kv.state_machine.keys.key_table import NO_END, KeyTable
 from twisted_kv.state_machine.keys.leases import KEYS_PER_LEASE_MAX, End
@@ -21,6 +21,8 @@ from twisted_kv.state_machine.keys.records import entry_of, make_record, next_re
 from twisted_kv.state_machine.large_dict import with_room
 from twisted_kv.state_machine.operations import PUT, RULES, size_of, total_size
 from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.replay import old_listeners
+from twisted_kv.state_machine.replay.old_levels import cross_shard_bytes_max, keeps_consumer_groups
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
 from twisted_kv.state_machine.transactions import (
@@ -32,7 +34,6 @@ from twisted_kv.state_machine.transactions import (
     Step,
     Transaction,
     TransactionResult,
-    cross_shard_bytes_max,
 )
 
 _RELATIONS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
@@ -328,9 +329,9 @@ class _Execution:
         if not isinstance(outcome, Done):
             assert isinstance(outcome, ErrorOutcome)
             raise _StepRefused(outcome.error, f"{quote(step.key)}: {outcome.text}")
-        is_checked = step.verb == PUT and self._level >= older_listeners.LEVEL
-        if is_checked and record and step.data and older_listeners.erases_consumer_groups(step.key, record, step.data):
-            raise _StepRefused("BadRequest", f"{quote(step.key)}: {older_listeners.REFUSAL}")
+        is_checked = step.verb == PUT and keeps_consumer_groups(self._level)
+        if is_checked and record and step.data and old_listeners.erases_consumer_groups(step.key, record, step.data):
+            raise _StepRefused("BadRequest", f"{quote(step.key)}: {old_listeners.REFUSAL}")
         if step.lease:
             self._check_lease(step.lease, step.key)
         if old is not None or new is not None:

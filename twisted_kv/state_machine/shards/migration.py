@@ -13,8 +13,8 @@ In a normal move, the two copies go through these states:
 ``ShardMoves`` (state_machine/group/shard_moves) sets both, outside the table:
 
 - ``Leaving.is_offered`` marks a copy that is not served but not frozen either, so its move can still be canceled. From
-  MOVES_LEVEL on, it is set when a configuration gives away a copy that was not being served, and when a recovery stops
-  a Handing copy. An offered copy ignores Released. Frozen clears the flag.
+  feature level 4 on, it is set when a configuration gives away a copy that was not being served, and when a recovery
+  stops a Handing copy. An offered copy ignores Released. Frozen clears the flag.
 - ``Pulling.is_rescue`` marks a copy whose source was abandoned, and which receives an older copy of the shard, or an
   empty one, instead. The switch is not an event: an Install with a ``rescue`` discards the rows received so far and
   replaces the source in the Pulling state. Its chunk then goes through the table as usual. After the last chunk, the
@@ -101,7 +101,7 @@ State = Absent | Pulling | Serving | Handing | Leaving | Parked
 
 SERVED_STATES: Final = frozenset((Serving, Handing))
 BLOCKING_STATES: Final = frozenset((Pulling, Handing))
-"""Below the feature level MOVES_LEVEL, these states block every configuration; from then on, see ``event_in_move``."""
+"""Below feature level 4, these states block every configuration; from then on, see ``event_in_move``."""
 
 
 def is_frozen(state: State) -> bool:

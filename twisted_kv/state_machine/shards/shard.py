@@ -139,7 +139,7 @@ class Shard:
     def forget_changes(self) -> None:
         """Empty the change log. This is done when the shard is discarded, and after a command of the old format.
 
-        See state_machine/group/older_commands.
+        See state_machine/replay/old_commands.
         """
         if self._change_log is not None:
             self._change_log.clear(self.first_change)

@@ -170,7 +170,7 @@ class ViewChanges:
                     self._put(key, make_edit(before, stored), 0, EDIT)
                     return
             if item.kind == "stream" and len(item.roots) == 1 and (key not in view.used or _has_groups(old)):
-                self.steps.append(Step(DELETE, key))  # state_machine/keys/older_listeners
+                self.steps.append(Step(DELETE, key))  # state_machine/replay/old_listeners
             ttl_ms = item.deadline and item.deadline - view.now + 1
             self._put(key, stored, ttl_ms if ttl_ms <= TTL_MS_MAX else 0)
         elif old is None and key in view.transient and not any(key in each.blocked.keys for each in view.served):

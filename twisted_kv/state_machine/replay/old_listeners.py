@@ -15,8 +15,6 @@ from twisted_kv.common.constants import REDIS_PREFIXES
 from twisted_kv.state_machine.keys.records import value_in
 from twisted_kv.state_machine.rows import Value
 
-LEVEL: Final = 3
-"""The feature level of this rule."""
 REFUSAL: Final = "this stream has consumer groups, which this server is too old to keep: upgrade it, or use another one"
 
 _FIRST_LINE: Final = re.compile(rb"\0expires=[0-9]{1,19} stream\n")

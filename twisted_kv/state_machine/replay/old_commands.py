@@ -1,7 +1,7 @@
 """Applies the commands that a converted directory has in its log, by the rules of the version that logged them.
 
-Each member converts its own directory (storage/conversion), and the members' checkpoints are at different points of the
-log::
+Each member converts its own directory (storage/migrations/conversion), and the members' checkpoints are at different
+points of the log::
 
     member A    checkpoint up to entry 100, converted    entries 101 to 120, applied by the new version
     member B    checkpoint up to entry 115, converted    entries 116 to 120, applied by the new version

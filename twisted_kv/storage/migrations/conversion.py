@@ -26,7 +26,9 @@ from twisted_kv.common.codec import Codec
 from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.errors import StartRefused
 from twisted_kv.state_machine.feature_level import LEVEL_ROW, LEVEL_SPACE
-from twisted_kv.state_machine.group.older_commands import (
+from twisted_kv.state_machine.keys.key_table import KEY_SPACE
+from twisted_kv.state_machine.keys.records import FIRST_REVISION
+from twisted_kv.state_machine.replay.old_commands import (
     OLD_ENTRY_SPACE,
     OLD_LEVEL,
     OLD_MARK,
@@ -35,8 +37,6 @@ from twisted_kv.state_machine.group.older_commands import (
     first_revision,
     uncounted_record,
 )
-from twisted_kv.state_machine.keys.key_table import KEY_SPACE
-from twisted_kv.state_machine.keys.records import FIRST_REVISION
 from twisted_kv.state_machine.rows import BATCH_BYTES, BATCH_ROWS, MACHINE_SHARD, Batch, Value
 from twisted_kv.state_machine.runs import encode_batch
 from twisted_kv.state_machine.shards.migration import CopyRow, Pulling, Serving, State
