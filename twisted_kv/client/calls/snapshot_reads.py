@@ -91,7 +91,7 @@ async def read_until_stable(
     return False
 
 
-class Keys:
+class VersionedKeys:
     """The part of a read that consists of plain keys.
 
     Args:
@@ -138,7 +138,9 @@ async def read_values(router: KeyRouter, hot: HotKeys, keys: Sequence[str], dead
     by_leader: dict[LeaderClient | None, list[str]] = {}
     for key, shard in zip(keys, shards_of(keys, await router.count_shards(deadline)), strict=True):
         by_leader.setdefault(router.leader_of(shard), []).append(key)
-    parts = [Keys(partial(_read_group, router, each), some) for each, some in by_leader.items() if each is not None]
+    parts = [
+        VersionedKeys(partial(_read_group, router, each), some) for each, some in by_leader.items() if each is not None
+    ]
     if len(parts) < max(2, len(by_leader)) or not await _read_unless_hot(router, hot, parts, deadline):
         return None
     values = {each.key: each.value for part in parts for each in part.found if type(each) is Entry}

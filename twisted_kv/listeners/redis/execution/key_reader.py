@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.key_scans import KeyScan, forbidden_range
-from twisted_kv.client.calls.snapshot_reads import Keys, Results, read_until_stable
+from twisted_kv.client.calls.snapshot_reads import Results, VersionedKeys, read_until_stable
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.common.entry import Entry
@@ -70,7 +70,7 @@ class KeyReader:
         if len(keys) == 1 or len(router.leaders_of(range(router.known_shards))) <= 1:
             stored, is_snapshot = await self._values.read(keys)
             return values_of(stored, now) if stored is not None and is_snapshot else None
-        part = Keys(lambda keys, versions, _: self._entries.read(keys, versions), keys)
+        part = VersionedKeys(lambda keys, versions, _: self._entries.read(keys, versions), keys)
         if not await read_until_stable(self._clock, [part], self._clock.seconds() + CALL_TIMEOUT_SECONDS):
             return None
         return values_of([each.value if type(each) is Entry else None for each in part.found], now)
@@ -118,7 +118,7 @@ class KeyReader:
         Raises:
             Outdated: one of the keys has changed.
         """
-        part = Keys(self._read_changes, [*used], [*used.values()])
+        part = VersionedKeys(self._read_changes, [*used], [*used.values()])
         is_stable = await read_until_stable(self._clock, [part], self._clock.seconds() + CALL_TIMEOUT_SECONDS)
         if part.is_outdated:
             raise Outdated
