@@ -230,3 +230,12 @@ def described(event: dict[str, Any]) -> str:
     if failure is None:
         return str(event.get("log_format") or event.get("message"))
     return f"{failure.type.__name__}: {failure.getErrorMessage()}\n{failure.getBriefTraceback()}"
+
+
+@pytest.fixture
+def knobs(request: pytest.FixtureRequest) -> Any:
+    """The default settings, changed by the marks ``knobs`` of the module and then of the test."""
+    from tests.support.settings import knobs_with
+
+    marks = reversed([*request.node.iter_markers("knobs")])
+    return knobs_with(**{name: value for mark in marks for name, value in mark.kwargs.items()})

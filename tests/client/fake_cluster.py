@@ -84,6 +84,7 @@ class FakeCluster:
         self.clock = Clock()
         self.random = random.Random(seed)
         self.network = FakeNetwork(self)
+        self.latency = LATENCY
         self.groups = {gid: FakeGroup(self, gid) for gid in gids}
         self.leading_controller = 0
         self.new_controllers: tuple[str, ...] = ()
@@ -359,7 +360,7 @@ class FakeNetwork:
             else:
                 timer = cluster.clock.callLater(0.02, poll)
 
-        timer = cluster.clock.callLater(min(2 * LATENCY, timeout), poll)
+        timer = cluster.clock.callLater(min(2 * cluster.latency, timeout), poll)
         return answer
 
     def send(self, endpoint: str, verb: str, body: bytes) -> None:
@@ -405,9 +406,9 @@ class FakeNetwork:
                 answer.errback(result) if isinstance(result, Exception) else answer.callback(result)
 
         def arrive() -> None:
-            clock.callLater(LATENCY, reply, fault(self.cluster, endpoint, verb, body))
+            clock.callLater(self.cluster.latency, reply, fault(self.cluster, endpoint, verb, body))
 
-        clock.callLater(LATENCY, arrive)
+        clock.callLater(self.cluster.latency, arrive)
         return answer
 
     def close(self) -> Deferred[None]:

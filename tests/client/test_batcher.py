@@ -244,7 +244,7 @@ def test_under_overload_leases_are_renewed_before_other_calls(cluster: FakeClust
 @pytest.mark.parametrize(
     ("round_trip", "per_second", "size"), [(0.08, 100, 0), (0.7, 5, 0), (0.5, 400, 0), (0.08, 20, BATCH_BYTES // 2)]
 )
-def test_steady_calls_from_afar_recover_from_an_outage(cluster, clerk, monkeypatch, round_trip, per_second, size):
+def test_steady_calls_from_afar_recover_from_an_outage(cluster, clerk, round_trip, per_second, size):
     """The oldest call is then always about to time out, and an attempt that ends with it cannot find the leader."""
 
     def put_for(seconds):
@@ -255,7 +255,7 @@ def test_steady_calls_from_afar_recover_from_an_outage(cluster, clerk, monkeypat
         return results
 
     value = "x" * size
-    monkeypatch.setattr(fake, "LATENCY", round_trip / 2)
+    cluster.latency = round_trip / 2
     cluster.network.cut.update(dict.fromkeys(cluster.groups[1].endpoints, NotSent))
     put_for(5)
     cluster.network.cut.clear()
@@ -272,12 +272,12 @@ def test_a_server_that_hangs_does_not_keep_steady_calls_from_the_next_leader(clu
     assert {result for number, result in results if number * 0.02 > 3.3} == {None}
 
 
-def test_a_large_call_that_has_waited_long_is_sent_between_smaller_ones(cluster, clerk, monkeypatch):
+def test_a_large_call_that_has_waited_long_is_sent_between_smaller_ones(cluster, clerk):
     def put_smaller(count):
         for _ in range(count):
             clerk.put("k", "x" * (BATCH_BYTES // 2))
 
-    monkeypatch.setattr(fake, "LATENCY", 0.1)
+    cluster.latency = 0.1
     cluster.result(clerk.put("k", "x" * BATCH_BYTES).addCallback(lambda _: put_smaller(1)))
     for _ in range(5 * BATCHES_IN_FLIGHT_MAX):  # at different times, so that some are always in flight
         put_smaller(1)

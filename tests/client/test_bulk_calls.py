@@ -9,6 +9,7 @@ import pytest
 from twisted.internet.defer import CancelledError, fail
 
 from tests.simulation.test_sim_cluster import ClusterSetup
+from tests.support.inspected_cluster import InspectedCluster
 from tests.support.limited_cluster import VALUE, limited_cluster
 from twisted_kv import (
     BadRequest,
@@ -24,21 +25,20 @@ from twisted_kv import (
 from twisted_kv.client.calls import bulk
 from twisted_kv.operations.admin.import_export import load
 from twisted_kv.simulation.world.links import Conditions
-from twisted_kv.testing import SimulatedCluster
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(seed=7, groups=2, controllers=1, shards=8) as cluster:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(seed=7, groups=2, controllers=1, shards=8) as cluster:
         yield cluster
 
 
 _names = (f"plain-{number}" for number in range(1000))
 
 
-def plain_clerk(cluster: SimulatedCluster, name: str = "") -> Clerk:
+def plain_clerk(cluster: InspectedCluster, name: str = "", **changes: int) -> Clerk:
     """Return a Clerk that overrides no method, unlike those that record their calls."""
-    return cluster._open_cluster.clerk(cluster._reserve_name(name or next(_names)))
+    return cluster.plain_clerk(name or next(_names), **changes)
 
 
 def count_operations(clerk: Clerk) -> list[str]:
@@ -50,11 +50,10 @@ def count_operations(clerk: Clerk) -> list[str]:
 
 @pytest.mark.parametrize("is_recorded", [False, True])
 @pytest.mark.parametrize("round_keys", [7, 1000])
-def test_many_keys(cluster: SimulatedCluster, monkeypatch, is_recorded: bool, round_keys: int) -> None:
-    monkeypatch.setattr(bulk, "ROUND_KEYS", round_keys)
+def test_many_keys(cluster: InspectedCluster, is_recorded: bool, round_keys: int) -> None:
 
     async def work() -> None:
-        clerk = cluster.clerk() if is_recorded else plain_clerk(cluster)
+        clerk = cluster.clerk(round_keys=round_keys) if is_recorded else plain_clerk(cluster, round_keys=round_keys)
         values = {f"many/{number}": "" if number % 2 else b"\xff" for number in range(30)}
         assert await clerk.put_many(values) is None
         assert await clerk.get_many([*values, "absent", "many/1"]) == values
@@ -64,7 +63,7 @@ def test_many_keys(cluster: SimulatedCluster, monkeypatch, is_recorded: bool, ro
     cluster.run(work())
 
 
-def test_a_group_gets_all_its_keys_in_one_request(cluster: SimulatedCluster) -> None:
+def test_a_group_gets_all_its_keys_in_one_request(cluster: InspectedCluster) -> None:
     clerk, sent = plain_clerk(cluster), list[str]()
     cluster.run(clerk.put_many({f"{number}": "x" for number in range(100)}))
     call = clerk.router.network.call
@@ -82,7 +81,7 @@ def test_a_group_gets_all_its_keys_in_one_request(cluster: SimulatedCluster) -> 
 
 
 @pytest.mark.pure
-def test_the_keys_of_a_shard_share_an_operation_and_keep_their_order(cluster: SimulatedCluster) -> None:
+def test_the_keys_of_a_shard_share_an_operation_and_keep_their_order(cluster: InspectedCluster) -> None:
     clerk, keys = plain_clerk(cluster), [f"{{order}}/{number * 7 % 400}" for number in range(400)]
     cluster.run(clerk.put(keys[0], "old", ttl=100))
     watch = clerk.watch("{order}/")
@@ -99,7 +98,7 @@ def test_the_keys_of_a_shard_share_an_operation_and_keep_their_order(cluster: Si
     watch.close()
 
 
-def test_many_keys_expire_or_end_with_a_lease(cluster: SimulatedCluster) -> None:
+def test_many_keys_expire_or_end_with_a_lease(cluster: InspectedCluster) -> None:
     async def work() -> None:
         clerk, values = plain_clerk(cluster), {f"brief/{number}": "x" for number in range(100)}
         await clerk.put_many(values, ttl=2)
@@ -114,13 +113,13 @@ def test_many_keys_expire_or_end_with_a_lease(cluster: SimulatedCluster) -> None
     cluster.run(work())
 
 
-def test_enumerations_are_reduced_to_their_text(cluster: SimulatedCluster) -> None:
+def test_enumerations_are_reduced_to_their_text(cluster: InspectedCluster) -> None:
     clerk, names = plain_clerk(cluster), StrEnum("names", {name: "{enum}" + name for name in "abcdef"})
     cluster.run(clerk.put_many({name: name for name in names}))
     assert cluster.run(clerk.get_many(names)) == {name.value: name.value for name in names}
 
 
-def test_a_subclass_sees_every_key(cluster: SimulatedCluster) -> None:
+def test_a_subclass_sees_every_key(cluster: InspectedCluster) -> None:
     """Its methods may accept other types."""
 
     class Numbers(Clerk):
@@ -151,10 +150,9 @@ def test_a_subclass_sees_every_key(cluster: SimulatedCluster) -> None:
         ({"z": "é" * (1 << 20) + "x"}, ValueTooLarge),
     ],
 )
-def test_an_invalid_key_or_value_stores_nothing(cluster, monkeypatch, is_recorded, invalid, error) -> None:
+def test_an_invalid_key_or_value_stores_nothing(cluster, is_recorded, invalid, error) -> None:
     """Also if it comes in a later round, and the Clerk does not know the limit of its cluster yet."""
-    monkeypatch.setattr(bulk, "ROUND_KEYS", 10)
-    clerk = cluster.clerk() if is_recorded else plain_clerk(cluster)
+    clerk = cluster.clerk(round_keys=10) if is_recorded else plain_clerk(cluster, round_keys=10)
     with pytest.raises(error) as raised:
         cluster.run(clerk.put_many({f"refused/{number}": "x" for number in range(30)} | invalid))
     assert raised.value.definite and cluster.run(clerk.count("refused/")) == 0
@@ -164,7 +162,7 @@ def test_an_invalid_key_or_value_stores_nothing(cluster, monkeypatch, is_recorde
     assert cluster.run(clerk.get("kept")) == "x"
 
 
-def test_an_outage_ends_the_call_after_one_timeout(cluster: SimulatedCluster) -> None:
+def test_an_outage_ends_the_call_after_one_timeout(cluster: InspectedCluster) -> None:
     """The unknown outcome is reported, since the program then has to look."""
     clerk, values = plain_clerk(cluster, "cut off"), {f"outage/{number}": "x" for number in range(20_000)}
     cluster.run(clerk.put_many({f"outage/{number}": "x" for number in range(100)}))
@@ -179,7 +177,7 @@ def test_an_outage_ends_the_call_after_one_timeout(cluster: SimulatedCluster) ->
     cluster.heal()
 
 
-def test_a_lost_leader_doubles_no_write(cluster: SimulatedCluster) -> None:
+def test_a_lost_leader_doubles_no_write(cluster: InspectedCluster) -> None:
     clerk, values = plain_clerk(cluster), {f"once/{number}": "x" for number in range(4000)}
     cluster.run(clerk.put_many({f"first/{number}": "x" for number in range(100)}))
     cluster.network(loss=0.1, duplicates=0.2)
@@ -209,13 +207,13 @@ def test_a_partial_result_is_not_definite_and_a_full_group_still_deletes() -> No
 
 
 @pytest.mark.parametrize("call", ["get_many", "put_many", "delete_many"])
-def test_one_key_is_not_many(cluster: SimulatedCluster, call: str) -> None:
+def test_one_key_is_not_many(cluster: InspectedCluster, call: str) -> None:
     """Its characters would be the keys."""
     with pytest.raises(WrongType):
         cluster.run(getattr(cluster.clerk(), call)("key"))
 
 
-def test_exists(cluster: SimulatedCluster) -> None:
+def test_exists(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
     cluster.run(clerk.put("empty", ""))
     assert [cluster.run(clerk.exists(key)) for key in ("empty", "absent")] == [True, False]
@@ -223,7 +221,7 @@ def test_exists(cluster: SimulatedCluster) -> None:
         cluster.run(clerk.exists(""))
 
 
-def test_the_time_to_live_can_be_changed_and_kept(cluster: SimulatedCluster) -> None:
+def test_the_time_to_live_can_be_changed_and_kept(cluster: InspectedCluster) -> None:
     async def left(key: str) -> float | None:
         entry = await cluster.clerk().entry(key)
         return None if entry is None or entry.ttl is None else round(entry.ttl)
@@ -244,14 +242,14 @@ def test_the_time_to_live_can_be_changed_and_kept(cluster: SimulatedCluster) -> 
     cluster.run(work())
 
 
-def test_many_keys_with_a_time_to_live_take_the_same_types_as_one(cluster: SimulatedCluster) -> None:
+def test_many_keys_with_a_time_to_live_take_the_same_types_as_one(cluster: InspectedCluster) -> None:
     clerk = plain_clerk(cluster)
     cluster.run(clerk.put_many({"buffer/a": bytearray(b"x"), "buffer/b": memoryview(b"y")}, ttl=50))
     assert cluster.run(clerk.get_many(["buffer/a", "buffer/b"])) == {"buffer/a": b"x", "buffer/b": b"y"}
 
 
 def test_many_keys_are_read_within_a_timeout_that_is_enough_for_one() -> None:
-    with SimulatedCluster(groups=1, controllers=1, shards=2) as cluster:
+    with InspectedCluster(groups=1, controllers=1, shards=2) as cluster:
         clerk = plain_clerk(cluster)
         cluster.run(clerk.put_many({"a": "1", "b": "2"}))
         cluster.network(delay=(0.03, 0.03))
@@ -260,7 +258,7 @@ def test_many_keys_are_read_within_a_timeout_that_is_enough_for_one() -> None:
         assert cluster.run(clerk.get_many(["a", "b"], timeout=1.6 * (cluster.now - began))) == {"a": "1", "b": "2"}
 
 
-def test_a_load_names_the_line_with_a_lone_surrogate_and_stores_the_others(cluster: SimulatedCluster) -> None:
+def test_a_load_names_the_line_with_a_lone_surrogate_and_stores_the_others(cluster: InspectedCluster) -> None:
     clerk, lines = plain_clerk(cluster), [f'{{"key": "cut/{number}", "value": "v"}}\n' for number in range(100)]
     lines[50] = '{"key": "cut/50", "value": "\\ud83d"}\n'
     cluster.run(clerk.put_many({f"level/{number}": "" for number in range(100)}))
@@ -296,7 +294,7 @@ def test_large_values_that_need_nearly_all_of_their_timeout_together_are_all_sen
 
 @pytest.mark.slow
 def test_large_values_use_the_whole_window_of_an_idle_group_whose_members_are_far_apart() -> None:
-    with SimulatedCluster(groups=1, controllers=1, shards=16) as cluster:
+    with InspectedCluster(groups=1, controllers=1, shards=16) as cluster:
         clerk = plain_clerk(cluster)
         cluster.run(clerk.put("first", ""))
         cluster.network(delay=(0.030, 0.0315))
@@ -314,7 +312,7 @@ def test_large_values_use_the_whole_window_of_an_idle_group_whose_members_are_fa
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_a_distant_caller_does_not_overload_an_idle_group(sizes: list[int], shards: int, is_recorded: bool) -> None:
     """All keys together need longer than the timeout. A Clerk that records its calls writes them one by one."""
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=shards) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=shards) as cluster:
         clerk = cluster.clerk() if is_recorded else plain_clerk(cluster)
         cluster.run(clerk.put("0", ""))
         cluster.network(delay=(0.2, 0.2))
@@ -323,7 +321,7 @@ def test_a_distant_caller_does_not_overload_an_idle_group(sizes: list[int], shar
 
 
 @pytest.mark.parametrize("accepted", [0, 3])
-def test_overloaded_keys_are_sent_again_only_while_others_get_through(cluster: SimulatedCluster, accepted: int) -> None:
+def test_overloaded_keys_are_sent_again_only_while_others_get_through(cluster: InspectedCluster, accepted: int) -> None:
     clerk, running, keys = plain_clerk(cluster), set[str](), [f"throttled{accepted}/{n}" for n in range(10)]
 
     def put(key: str) -> Any:
@@ -338,7 +336,7 @@ def test_overloaded_keys_are_sent_again_only_while_others_get_through(cluster: S
     assert cluster.run(clerk.get_many(keys)) == dict.fromkeys(keys if accepted else (), "x")
 
 
-def test_a_cancelled_call_sends_no_more_pieces(cluster: SimulatedCluster) -> None:
+def test_a_cancelled_call_sends_no_more_pieces(cluster: InspectedCluster) -> None:
     clerk = plain_clerk(cluster)
     cluster.run(clerk.put("first", ""))
     writing = clerk.put_many({f"cancelled/{number}": "x" * 600_000 for number in range(5)})
@@ -350,7 +348,7 @@ def test_a_cancelled_call_sends_no_more_pieces(cluster: SimulatedCluster) -> Non
 
 
 @pytest.mark.parametrize("rejected", [0, 1])
-def test_a_retry_does_not_reorder_the_keys_of_a_shard(cluster: SimulatedCluster, rejected: int) -> None:
+def test_a_retry_does_not_reorder_the_keys_of_a_shard(cluster: InspectedCluster, rejected: int) -> None:
     clerk, keys = plain_clerk(cluster), [f"{{retry}}{rejected}/{number}" for number in range(2)]
     errors = {keys[rejected]: Overloaded("too many")}
     writer = bulk.BulkWriter(
@@ -369,7 +367,7 @@ def test_a_retry_does_not_reorder_the_keys_of_a_shard(cluster: SimulatedCluster,
 )
 def test_latency_does_not_shrink_the_window(keys: int, size: int, timeout: float, round_trips: list[int]) -> None:
     """A second call continues with the window of the first."""
-    with SimulatedCluster(groups=2, members=1, controllers=1, shards=64) as cluster:
+    with InspectedCluster(groups=2, members=1, controllers=1, shards=64) as cluster:
         clerk = plain_clerk(cluster)
         cluster.pass_time(3)
         cluster.run(clerk.put_many({f"level/{number}": "" for number in range(1000)}))  # a session in each shard

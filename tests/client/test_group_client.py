@@ -8,6 +8,7 @@ from tests.client.fake_cluster import FakeCluster
 from twisted_kv.client.batching.group_client import GroupClient
 from twisted_kv.client.batching.pending_calls import READ, PendingCalls, Session
 from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.client.settings import CLIENT_SETTINGS
 from twisted_kv.errors import Overloaded
 from twisted_kv.state_machine.commands import CLOSE_SESSIONS, CloseSessions
 from twisted_kv.transport.protocol import KV_CLOSE
@@ -17,6 +18,7 @@ class Router:
     """The Clerk, as far as reads need it."""
 
     caller = cluster = ""
+    settings = CLIENT_SETTINGS
 
 
 Env = tuple[FakeCluster, PendingCalls, GroupClient]

@@ -11,17 +11,17 @@ import pytest
 from twisted.internet.defer import CancelledError, TimeoutError, gatherResults
 
 from tests.client.sent_requests import requests_of
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import Closed, Enqueue, Increment, Is, LeaseLost, Put, Unavailable, WrongType
 from twisted_kv.client.calls import due_jobs
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
-from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_WRITE
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(seed=6, groups=2, controllers=1, shards=8) as cluster:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(seed=6, groups=2, controllers=1, shards=8) as cluster:
         yield cluster
 
 
@@ -30,7 +30,7 @@ async def fill(clerk: Any, name: str, count: int) -> None:
 
 
 @pytest.mark.slow
-def test_workers_share_the_jobs(cluster: SimulatedCluster) -> None:
+def test_workers_share_the_jobs(cluster: InspectedCluster) -> None:
     done: Counter[str] = Counter()
 
     async def work(number: int) -> None:
@@ -50,7 +50,7 @@ def test_workers_share_the_jobs(cluster: SimulatedCluster) -> None:
     end(workers)
 
 
-async def wait_until_empty(cluster: SimulatedCluster, name: str) -> None:
+async def wait_until_empty(cluster: InspectedCluster, name: str) -> None:
     queue = cluster.clerk().queue(name)
     while await queue.count():
         await cluster.sleep(0.1)
@@ -63,7 +63,7 @@ def end(workers: list[Any]) -> None:
 
 
 @pytest.mark.slow
-def test_a_failed_job_is_done_again_after_the_others(cluster: SimulatedCluster) -> None:
+def test_a_failed_job_is_done_again_after_the_others(cluster: InspectedCluster) -> None:
     begun: list[tuple[str, int]] = []
 
     async def work() -> None:
@@ -88,7 +88,7 @@ def test_a_failed_job_is_done_again_after_the_others(cluster: SimulatedCluster) 
 
 
 @pytest.mark.slow
-def test_another_worker_gets_the_job_of_one_that_is_cut_off(cluster: SimulatedCluster) -> None:
+def test_another_worker_gets_the_job_of_one_that_is_cut_off(cluster: InspectedCluster) -> None:
     cluster.run(cluster.clerk().queue("cut").put(b"\xff"))
     job = cluster.run(cluster.clerk("cut off").queue("cut", ttl=3).next())
     cluster.partition(["cut off"], [*cluster.servers])
@@ -105,13 +105,13 @@ def test_another_worker_gets_the_job_of_one_that_is_cut_off(cluster: SimulatedCl
     assert cluster.run(cluster.clerk().queue("cut").count()) == 0
 
 
-def test_a_job_is_text_or_bytes(cluster: SimulatedCluster) -> None:
+def test_a_job_is_text_or_bytes(cluster: InspectedCluster) -> None:
     with pytest.raises(WrongType, match="a value is text or bytes, not dict"):
         cluster.run(cluster.clerk().queue("typed").put({"no": "JSON"}))  # type: ignore[arg-type]
 
 
 @pytest.mark.slow
-def test_a_worker_waits_through_an_outage(cluster: SimulatedCluster) -> None:
+def test_a_worker_waits_through_an_outage(cluster: InspectedCluster) -> None:
     taken = cluster.clerk().queue("outage").next()
     cluster.pass_time(2)
     servers = [name for gid, names in cluster.groups.items() if gid for name in names]
@@ -126,7 +126,7 @@ def test_a_worker_waits_through_an_outage(cluster: SimulatedCluster) -> None:
     cluster.run(job.finish())
 
 
-def requests_per_job(cluster: SimulatedCluster, workers: int, batches: int, jobs: int) -> float:
+def requests_per_job(cluster: InspectedCluster, workers: int, batches: int, jobs: int) -> float:
     """Put batches of jobs into the queue of idle workers, and count the requests of the workers."""
     clerk, producer, requests = cluster.clerk(), cluster.clerk(), 0
 
@@ -163,14 +163,14 @@ def requests_per_job(cluster: SimulatedCluster, workers: int, batches: int, jobs
 @pytest.mark.long
 def test_idle_workers_add_nothing_to_the_cost_of_a_job(new_seed: int) -> None:
     """Workers that compete for many jobs waste some requests, but fewer than it takes to wait for a single job."""
-    with SimulatedCluster(seed=new_seed, groups=1, controllers=1) as cluster:
+    with InspectedCluster(seed=new_seed, groups=1, controllers=1) as cluster:
         few, many = (requests_per_job(cluster, workers, batches=10, jobs=1) for workers in (2, 40))
         assert many < 1.15 * few
         assert requests_per_job(cluster, 40, batches=1, jobs=100) < few
 
 
 @pytest.mark.slow
-def test_a_worker_that_is_cancelled_loses_no_job(cluster: SimulatedCluster) -> None:
+def test_a_worker_that_is_cancelled_loses_no_job(cluster: InspectedCluster) -> None:
     cluster.run(fill(cluster.clerk(), "cancelled", 1))
     for steps in range(0, 60, 3):
         taken = cluster.clerk().queue("cancelled").next()
@@ -183,7 +183,7 @@ def test_a_worker_that_is_cancelled_loses_no_job(cluster: SimulatedCluster) -> N
 
 
 @pytest.mark.slow
-def test_a_worker_that_is_cancelled_while_it_finishes_does_not_keep_the_job(cluster: SimulatedCluster) -> None:
+def test_a_worker_that_is_cancelled_while_it_finishes_does_not_keep_the_job(cluster: InspectedCluster) -> None:
     """Its process may live for long, and renews the lease."""
     cluster.run(fill(cluster.clerk(), "kept", 1))
     job = cluster.run(cluster.clerk().queue("kept", ttl=1000).next())
@@ -194,7 +194,7 @@ def test_a_worker_that_is_cancelled_while_it_finishes_does_not_keep_the_job(clus
     assert cluster.run(cluster.clerk().count("queue/{kept}/worker/")) == 0
 
 
-def test_a_job_with_an_id_is_added_once_also_after_it_was_done(cluster: SimulatedCluster) -> None:
+def test_a_job_with_an_id_is_added_once_also_after_it_was_done(cluster: InspectedCluster) -> None:
     queue = cluster.clerk().queue("ids")
     cluster.run(gatherResults([queue.put("job", id=id) for id in ("a", "a", "b")]))
     cluster.run(cluster.run(queue.next()).finish())
@@ -202,7 +202,7 @@ def test_a_job_with_an_id_is_added_once_also_after_it_was_done(cluster: Simulate
     assert cluster.run(queue.count()) == 1
 
 
-def test_a_job_is_added_together_with_other_keys_or_not_at_all(cluster: SimulatedCluster) -> None:
+def test_a_job_is_added_together_with_other_keys_or_not_at_all(cluster: InspectedCluster) -> None:
     clerk, order = cluster.clerk(), "{shop}/order/1"
     steps = [Enqueue("shop", "ship"), Increment(order), Enqueue("shop", "bill"), Increment(order)]
     assert cluster.run(clerk.transact([Is(order, exists=False)], steps)).results == (None, 1, None, 2)
@@ -214,7 +214,7 @@ def test_a_job_is_added_together_with_other_keys_or_not_at_all(cluster: Simulate
 
 
 @pytest.mark.slow
-def test_the_delay_grows_with_each_error(cluster: SimulatedCluster) -> None:
+def test_the_delay_grows_with_each_error(cluster: InspectedCluster) -> None:
     queue, times = cluster.clerk().queue("delays"), []
 
     async def work() -> None:
@@ -231,7 +231,7 @@ def test_the_delay_grows_with_each_error(cluster: SimulatedCluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 5])
-def test_a_job_that_was_given_back_within_its_block_is_kept(cluster: SimulatedCluster, delay: int) -> None:
+def test_a_job_that_was_given_back_within_its_block_is_kept(cluster: InspectedCluster, delay: int) -> None:
     queue = cluster.clerk().queue(f"postponed-{delay}")
 
     async def work() -> None:
@@ -247,7 +247,7 @@ def test_a_job_that_was_given_back_within_its_block_is_kept(cluster: SimulatedCl
 
 
 @pytest.mark.slow
-def test_the_job_of_a_worker_that_is_killed_goes_to_another_one(cluster: SimulatedCluster) -> None:
+def test_the_job_of_a_worker_that_is_killed_goes_to_another_one(cluster: InspectedCluster) -> None:
     first, second = cluster.clerk(), cluster.clerk()
     cluster.run(first.queue("killed").put("job"))
     held, begun = cluster.run(first.queue("killed", ttl=3).next()), cluster.now
@@ -255,7 +255,7 @@ def test_the_job_of_a_worker_that_is_killed_goes_to_another_one(cluster: Simulat
     assert cluster.run(second.queue("killed").next()).token > held.token and 2 < cluster.now - begun < 6
 
 
-def test_the_attempt_of_a_worker_that_is_cancelled_in_the_block_counts(cluster: SimulatedCluster) -> None:
+def test_the_attempt_of_a_worker_that_is_cancelled_in_the_block_counts(cluster: InspectedCluster) -> None:
     """Otherwise a job that hangs would never be set aside."""
     queue = cluster.clerk().queue("deployed")
 
@@ -271,7 +271,7 @@ def test_the_attempt_of_a_worker_that_is_cancelled_in_the_block_counts(cluster: 
     assert cluster.run(queue.next()).attempt == 2 and cluster.now < cancelled_at + 1
 
 
-def test_a_job_that_the_program_has_not_got_keeps_its_attempt(cluster: SimulatedCluster) -> None:
+def test_a_job_that_the_program_has_not_got_keeps_its_attempt(cluster: InspectedCluster) -> None:
     queue = cluster.clerk().queue("unused")
     cluster.run(queue.put("job"))
     cluster.run(cluster.run(queue.next()).return_unused())
@@ -279,7 +279,7 @@ def test_a_job_that_the_program_has_not_got_keeps_its_attempt(cluster: Simulated
 
 
 @pytest.mark.slow
-def test_a_job_is_given_back_when_the_program_drops_it_and_not_before(cluster: SimulatedCluster) -> None:
+def test_a_job_is_given_back_when_the_program_drops_it_and_not_before(cluster: InspectedCluster) -> None:
     queue = cluster.clerk().queue("dropped", ttl=2)
     cluster.run(queue.put("job"))
     job = cluster.run(queue.next())
@@ -292,7 +292,7 @@ def test_a_job_is_given_back_when_the_program_drops_it_and_not_before(cluster: S
     assert following.called
 
 
-def test_a_job_without_its_value_is_put_aside(cluster: SimulatedCluster) -> None:
+def test_a_job_without_its_value_is_put_aside(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
     cluster.run(clerk.put("queue/{partial}/waiting/0", "0"))
     cluster.run(clerk.queue("partial").put("whole"))
@@ -302,7 +302,7 @@ def test_a_job_without_its_value_is_put_aside(cluster: SimulatedCluster) -> None
 
 
 def test_a_job_is_one_request_to_take_and_one_to_finish() -> None:
-    with SimulatedCluster(groups=1, members=1, controllers=1) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1) as cluster:
         cluster.pass_time(1)  # the group raises its feature level
         clerk = cluster.clerk()
         cluster.run(fill(clerk, "short", 17))
@@ -317,7 +317,7 @@ def test_a_job_is_one_request_to_take_and_one_to_finish() -> None:
 
 
 def test_a_worker_does_not_wait_for_a_transaction_of_a_dead_group() -> None:
-    with SimulatedCluster(groups=3, members=1, controllers=1, shards=3) as cluster:
+    with InspectedCluster(groups=3, members=1, controllers=1, shards=3) as cluster:
         cluster.pass_time(1)  # the groups raise their feature level
         clerk, worker = cluster.clerk(), cluster.clerk()
         owners = cluster.run(clerk.configuration()).shards
@@ -335,7 +335,7 @@ def test_a_worker_does_not_wait_for_a_transaction_of_a_dead_group() -> None:
 
 
 def test_a_job_that_is_taken_after_an_outage_longer_than_its_lease_is_a_first_attempt() -> None:
-    with SimulatedCluster(groups=1, members=1, controllers=1) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1) as cluster:
         cluster.pass_time(1)  # the group raises its feature level
         queue = cluster.clerk().queue("late", ttl=1)
         cluster.run(queue.put("job"))
@@ -348,7 +348,7 @@ def test_a_job_that_is_taken_after_an_outage_longer_than_its_lease_is_a_first_at
 
 
 @pytest.mark.slow
-def test_a_dead_idle_worker_delays_the_others_briefly_whatever_its_ttl(cluster: SimulatedCluster) -> None:
+def test_a_dead_idle_worker_delays_the_others_briefly_whatever_its_ttl(cluster: InspectedCluster) -> None:
     dead = cluster.clerk()
     dead.queue("videos", ttl=300).next()
     cluster.pass_time(1)
@@ -361,7 +361,7 @@ def test_a_dead_idle_worker_delays_the_others_briefly_whatever_its_ttl(cluster: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["cancel", "close", "cancel and close"])
-def test_a_wait_that_ends_at_any_moment_uses_no_attempt(cluster: SimulatedCluster, ending: str) -> None:
+def test_a_wait_that_ends_at_any_moment_uses_no_attempt(cluster: InspectedCluster, ending: str) -> None:
     queue, unseen = cluster.clerk().queue(ending, attempts_max=1), 0
     for moment in range(12):
         cluster.run(queue.put("job"))
@@ -381,7 +381,7 @@ def test_a_wait_that_ends_at_any_moment_uses_no_attempt(cluster: SimulatedCluste
 
 
 def test_a_take_whose_answer_comes_after_its_timeout_uses_no_attempt() -> None:
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
         cluster.pass_time(1)
         queue = cluster.clerk("worker").queue("late", ttl=100, attempts_max=1)
         cluster.run(queue.put("job"))
@@ -396,9 +396,8 @@ def test_a_take_whose_answer_comes_after_its_timeout_uses_no_attempt() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["put", "transact", "transaction"])
-def test_jobs_that_are_due_come_before_those_added_later(cluster: SimulatedCluster, monkeypatch: Any, way: str) -> None:
-    monkeypatch.setattr(due_jobs, "PAGE_JOBS", 4)
-    name, clerk = f"due {way}", cluster.clerk()
+def test_jobs_that_are_due_come_before_those_added_later(cluster: InspectedCluster, way: str) -> None:
+    name, clerk = f"due {way}", cluster.clerk(page_jobs=4)
     queue = clerk.queue(name)
     cluster.run(clerk.transact(then=[Enqueue(name, "not yet", delay=1000)] + [Enqueue(name, "early")] * 5))
     for _ in range(5):
@@ -423,7 +422,7 @@ def test_jobs_that_are_due_come_before_those_added_later(cluster: SimulatedClust
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 def test_a_worker_whose_waits_are_cancelled_during_an_outage_gets_the_jobs_in_order(fault: str) -> None:
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
         cluster.pass_time(1)
         clerk, done = cluster.clerk(), []
         for number in range(10):
@@ -445,7 +444,7 @@ def test_a_worker_whose_waits_are_cancelled_during_an_outage_gets_the_jobs_in_or
 
 @pytest.mark.parametrize("earlier_result", ["no job", "lost lease", "job of another queue"])
 def test_a_wait_does_not_end_with_the_outdated_result_of_a_cancelled_one(earlier_result: str) -> None:
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
         cluster.pass_time(1)
         worker, producer = cluster.clerk("worker"), cluster.clerk()
         queue = worker.queue("own", ttl=3)
@@ -462,7 +461,7 @@ def test_a_wait_does_not_end_with_the_outdated_result_of_a_cancelled_one(earlier
         assert cluster.run(queue.next(wait=0)).value == "own"
 
 
-def test_no_write_begins_while_a_closed_clerk_waits_for_its_last_job(cluster: SimulatedCluster) -> None:
+def test_no_write_begins_while_a_closed_clerk_waits_for_its_last_job(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
     queue = clerk.queue("closing")
     cluster.run(fill(clerk, "closing", 2))
@@ -476,11 +475,10 @@ def test_no_write_begins_while_a_closed_clerk_waits_for_its_last_job(cluster: Si
     assert not cluster.run(cluster.clerk().exists("after close"))
 
 
-def test_a_producer_spends_little_of_its_time_on_looking_for_due_jobs(monkeypatch: Any) -> None:
-    monkeypatch.setattr(due_jobs, "PAGE_JOBS", 1)
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+def test_a_producer_spends_little_of_its_time_on_looking_for_due_jobs() -> None:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
         cluster.pass_time(1)
-        clerk = cluster.clerk()
+        clerk = cluster.clerk(page_jobs=1)
         queue = clerk.queue("many")
         cluster.run(fill(clerk, "many", 31))
         for delay in [1000] * 30 + [1]:
@@ -501,7 +499,7 @@ def test_a_producer_spends_little_of_its_time_on_looking_for_due_jobs(monkeypatc
 
 @pytest.mark.parametrize("seconds", [0.8, 1.2])
 def test_a_stall_does_not_end_the_search_for_due_jobs(seconds: float) -> None:
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
         cluster.pass_time(1)
         queue = cluster.clerk().queue("stall")
         cluster.run(queue.put("due", delay=4))
@@ -519,7 +517,7 @@ def test_a_stall_does_not_end_the_search_for_due_jobs(seconds: float) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("timeout", [1, 2, 3])
 def test_a_take_is_repeated_after_an_outage_that_is_longer_than_its_timeout(timeout: int) -> None:
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
         cluster.pass_time(1)
         worker = cluster.clerk("worker")
         worker.timeout, queue = timeout, worker.queue("outage", ttl=100)
@@ -535,7 +533,7 @@ def test_a_take_is_repeated_after_an_outage_that_is_longer_than_its_timeout(time
 
 def test_close_lets_a_shielded_finish_be_repeated() -> None:
     """The blocking Clerk shields a finish, and reports an unknown outcome at its timeout."""
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=1) as cluster:
         cluster.pass_time(1)
         worker = cluster.clerk("worker")
         cluster.run(worker.queue("finish").put("job"))

@@ -7,6 +7,7 @@ import pytest
 from twisted.internet.defer import Deferred, ensureDeferred, gatherResults
 from twisted.internet.task import deferLater
 
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import (
     Append,
     BadRequest,
@@ -23,32 +24,31 @@ from twisted_kv import (
     ValueTooLarge,
     WrongType,
 )
-from twisted_kv.client.calls import key_scans
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.testing import SimulatedClerk, SimulatedCluster
+from twisted_kv.testing import SimulatedClerk
 
 GIDS = (100, 101)
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(seed=3, groups=2, controllers=1, shards=8) as cluster:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(seed=3, groups=2, controllers=1, shards=8) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def clerk(cluster: SimulatedCluster) -> SimulatedClerk:
+def clerk(cluster: InspectedCluster) -> SimulatedClerk:
     return cluster.clerk()
 
 
-def fails(cluster: SimulatedCluster, call: Deferred[Any], error: type[Exception], text: str | None = None) -> Any:
+def fails(cluster: InspectedCluster, call: Deferred[Any], error: type[Exception], text: str | None = None) -> Any:
     with pytest.raises(error, match=text) as caught:
         cluster.run(call)
     return caught.value
 
 
 @pytest.mark.slow
-def test_a_key_expires_unless_it_is_written_again(cluster: SimulatedCluster, clerk: SimulatedClerk) -> None:
+def test_a_key_expires_unless_it_is_written_again(cluster: InspectedCluster, clerk: SimulatedClerk) -> None:
     run = cluster.run
     for key in ("expires", "renewed", "stays"):
         assert run(clerk.put(key, "1", ttl=3)) is None
@@ -66,7 +66,7 @@ def test_a_key_expires_unless_it_is_written_again(cluster: SimulatedCluster, cle
     assert 90 < run(clerk.entry("renewed")).ttl <= 100
 
 
-def test_an_update_keeps_the_time_to_live(cluster: SimulatedCluster, clerk: SimulatedClerk) -> None:
+def test_an_update_keeps_the_time_to_live(cluster: InspectedCluster, clerk: SimulatedClerk) -> None:
     cluster.run(clerk.put("updated", "1", ttl=3))
     assert cluster.run(clerk.update("updated", lambda value: value + "2")) == "12"
     done = cluster.run(clerk.transact(then=[Put("updated", "3", keep_ttl=True), Get("updated")]))
@@ -76,7 +76,7 @@ def test_an_update_keeps_the_time_to_live(cluster: SimulatedCluster, clerk: Simu
     fails(cluster, clerk.transact(then=[Put("updated", "3", ttl=3, keep_ttl=True)]), BadRequest, "cannot be combined")
 
 
-def test_steps_may_come_from_a_generator(cluster: SimulatedCluster, clerk: SimulatedClerk) -> None:
+def test_steps_may_come_from_a_generator(cluster: InspectedCluster, clerk: SimulatedClerk) -> None:
     done = cluster.run(clerk.transact(then=(Increment(f"{{generated}}{name}") for name in "ab")))
     assert done.results == (1, 1)
 
@@ -91,12 +91,12 @@ def test_steps_may_come_from_a_generator(cluster: SimulatedCluster, clerk: Simul
     ],
 )
 def test_invalid_transactions_fail_before_they_are_sent(
-    cluster: SimulatedCluster, arguments: dict[str, Any], error: type[Exception]
+    cluster: InspectedCluster, arguments: dict[str, Any], error: type[Exception]
 ) -> None:
     fails(cluster, Clerk.transact(cluster.clerk(), **arguments), error)
 
 
-def test_impossible_times_to_live(cluster: SimulatedCluster, clerk: SimulatedClerk) -> None:
+def test_impossible_times_to_live(cluster: InspectedCluster, clerk: SimulatedClerk) -> None:
     for ttl in (0, -1, float("nan"), float("inf"), 10**12):
         fails(cluster, clerk.put("k", "v", ttl=ttl), BadRequest, "above 0 and at most 100 years")
     for ttl in ("5", True):
@@ -104,7 +104,7 @@ def test_impossible_times_to_live(cluster: SimulatedCluster, clerk: SimulatedCle
 
 
 def test_a_write_with_a_condition_is_carried_out_only_if_it_holds(
-    cluster: SimulatedCluster, clerk: SimulatedClerk
+    cluster: InspectedCluster, clerk: SimulatedClerk
 ) -> None:
     run = cluster.run
     assert run(clerk.entry("if")) is None
@@ -124,7 +124,7 @@ def test_a_write_with_a_condition_is_carried_out_only_if_it_holds(
     assert run(clerk.entry("if")).revision > second.revision, "a revision is never given twice"
 
 
-def test_text_may_be_of_a_subclass(cluster: SimulatedCluster, clerk: SimulatedClerk) -> None:
+def test_text_may_be_of_a_subclass(cluster: InspectedCluster, clerk: SimulatedClerk) -> None:
     """Such as text that is marked as safe for HTML."""
 
     class Text(str):
@@ -151,7 +151,7 @@ def test_text_may_be_of_a_subclass(cluster: SimulatedCluster, clerk: SimulatedCl
     run(follow())
 
 
-def test_an_increment_needs_a_whole_number(cluster: SimulatedCluster, clerk: SimulatedClerk) -> None:
+def test_an_increment_needs_a_whole_number(cluster: InspectedCluster, clerk: SimulatedClerk) -> None:
     assert cluster.run(clerk.increment("n")) == 1
     assert cluster.run(clerk.increment("n", -11)) == -10
     assert cluster.run(clerk.get("n")) == "-10"
@@ -165,7 +165,7 @@ def test_an_increment_needs_a_whole_number(cluster: SimulatedCluster, clerk: Sim
 
 
 @pytest.mark.slow
-def test_concurrent_updates_lose_nothing(cluster: SimulatedCluster) -> None:
+def test_concurrent_updates_lose_nothing(cluster: InspectedCluster) -> None:
     """Also over a lossy network, where requests are repeated."""
     clerks = [cluster.clerk() for _ in range(4)]
     cluster.network(loss=0.1, duplicates=0.1)
@@ -179,7 +179,7 @@ def test_concurrent_updates_lose_nothing(cluster: SimulatedCluster) -> None:
     assert sorted(map(int, results[::2])) == sorted(results[1::2]) == [*range(1, 21)]
 
 
-def test_an_async_function_is_refused_in_an_update(cluster: SimulatedCluster, clerk: SimulatedClerk) -> None:
+def test_an_async_function_is_refused_in_an_update(cluster: InspectedCluster, clerk: SimulatedClerk) -> None:
     async def computed(_: str | None) -> str:
         return "x"
 
@@ -187,7 +187,7 @@ def test_an_async_function_is_refused_in_an_update(cluster: SimulatedCluster, cl
         cluster.run(clerk.update("computed", computed))
 
 
-def test_an_update_can_delete_a_key_and_leave_an_absent_one(cluster: SimulatedCluster, clerk: SimulatedClerk) -> None:
+def test_an_update_can_delete_a_key_and_leave_an_absent_one(cluster: InspectedCluster, clerk: SimulatedClerk) -> None:
     cluster.run(clerk.put("gone", "1"))
     seen: list[Any] = []
     assert cluster.run(clerk.update("gone", seen.append)) is None
@@ -195,7 +195,7 @@ def test_an_update_can_delete_a_key_and_leave_an_absent_one(cluster: SimulatedCl
     assert seen == ["1", None] and cluster.run(clerk.entry("gone")) is None
 
 
-def test_a_transaction_takes_one_branch(cluster: SimulatedCluster, clerk: SimulatedClerk) -> None:
+def test_a_transaction_takes_one_branch(cluster: InspectedCluster, clerk: SimulatedClerk) -> None:
     """The example of the manual."""
     run = cluster.run
     run(clerk.put("{42}/stock", "10"))
@@ -228,7 +228,7 @@ def test_a_transaction_takes_one_branch(cluster: SimulatedCluster, clerk: Simula
     ],
 )
 def test_invalid_transactions(
-    cluster: SimulatedCluster, clerk: SimulatedClerk, arguments: Any, error: type[Exception], text: str
+    cluster: InspectedCluster, clerk: SimulatedClerk, arguments: Any, error: type[Exception], text: str
 ) -> None:
     cluster.run(clerk.put("known", "limit"))
     fails(cluster, clerk.transact(*arguments), error, text or None)
@@ -238,7 +238,7 @@ async def read(found: Any) -> list[Any]:
     return [each async for each in found]
 
 
-def test_scans_return_the_keys_of_all_groups_in_order(cluster: SimulatedCluster, clerk: SimulatedClerk) -> None:
+def test_scans_return_the_keys_of_all_groups_in_order(cluster: InspectedCluster, clerk: SimulatedClerk) -> None:
     run = cluster.run
     names = [f"s/{number:02}" for number in range(40)] + ["s/{7}a", "s/{7}b"]
     run(gatherResults([clerk.put(name, name.upper()) for name in names]))
@@ -254,11 +254,9 @@ def test_scans_return_the_keys_of_all_groups_in_order(cluster: SimulatedCluster,
 
 
 @pytest.mark.slow
-def test_a_scan_goes_on_while_shards_move(
-    cluster: SimulatedCluster, clerk: SimulatedClerk, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_scan_goes_on_while_shards_move(cluster: InspectedCluster) -> None:
     """No key is missed or returned twice, although each page comes after another move."""
-    monkeypatch.setattr(key_scans, "PAGE_KEYS", 200)
+    clerk = cluster.clerk(page_keys=200)
     names = [f"m/{number:04}" for number in range(2500)]
     cluster.run(gatherResults([clerk.put(name, "") for name in names]))
     administrator = cluster.controller_clerk()
@@ -279,11 +277,9 @@ def test_a_scan_goes_on_while_shards_move(
 
 
 @pytest.mark.slow
-def test_scans_at_once_are_complete_while_shards_move_and_keys_change(
-    cluster: SimulatedCluster, clerk: SimulatedClerk, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_scans_at_once_are_complete_while_shards_move_and_keys_change(cluster: InspectedCluster) -> None:
     """Every key that is there all the time is in each scan, though its shard leaves and returns between the pages."""
-    monkeypatch.setattr(key_scans, "PAGE_KEYS", 30)
+    clerk = cluster.clerk(page_keys=30)
     names = [f"c/{number:03}" for number in range(150)]
     cluster.run(gatherResults([clerk.put(name, name) for name in names]))
     administrator = cluster.controller_clerk()

@@ -10,7 +10,6 @@ from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.client.calls.key_scans import (
     LONG_PAGES,
-    PAGE_KEYS,
     KeyIterator,
     KeyScan,
     PageRequest,
@@ -18,6 +17,7 @@ from twisted_kv.client.calls.key_scans import (
     merge_pages,
     shards_of_prefix,
 )
+from twisted_kv.client.settings import CLIENT_SETTINGS
 from twisted_kv.errors import BadRequest, WrongType
 from twisted_kv.state_machine.commands import RangePage, ReadRange
 from twisted_kv.state_machine.group.range_reads import read_range
@@ -92,7 +92,7 @@ def test_later_pages_are_longer() -> None:
     """Unless the first one was empty because the keys were not sorted yet."""
     scan = KeyScan("keys", "", None, None, False, 6000)
     sizes = []
-    for count in (0, PAGE_KEYS, LONG_PAGES * PAGE_KEYS, 0):
+    for count in (0, CLIENT_SETTINGS.page_keys, LONG_PAGES * CLIENT_SETTINGS.page_keys, 0):
         assert scan.request is not None
         sizes.append((scan.request.keys_max, scan.request.is_continued))
         scan.take(RangePage((), (), count, ("k", None)))

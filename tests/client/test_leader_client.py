@@ -391,8 +391,8 @@ def test_who_names_the_group_that_was_asked_does_not_belong_to_it(cluster: FakeC
 
 
 @pytest.mark.parametrize("round_trip", [0.3, 0.9, 2.0])
-def test_a_distant_leader_gets_each_request_once_and_few_probes(cluster, client, monkeypatch, round_trip):
-    monkeypatch.setattr(fake, "LATENCY", round_trip / 2)
+def test_a_distant_leader_gets_each_request_once_and_few_probes(cluster, client, round_trip):
+    cluster.latency = round_trip / 2
     for _ in range(20):
         request(cluster, client, [], seconds=10.0)
     assert attempted_endpoints(cluster) == ["g1a"] * 20

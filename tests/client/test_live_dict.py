@@ -8,20 +8,20 @@ import pytest
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
+from tests.support.inspected_cluster import InspectedCluster
+from tests.support.settings import knobs_with
 from twisted_kv import BadRequest, Change, Closed, Delete, NotAuthorized, Put, Unavailable
 from twisted_kv.client.coordination.live_dict import LiveDict, PresentValues
 from twisted_kv.common.constants import WATCH_POLL_SECONDS
-from twisted_kv.state_machine.group import client_requests
-from twisted_kv.testing import SimulatedCluster
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(seed=7, groups=2, controllers=1, shards=8) as cluster:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(seed=7, groups=2, controllers=1, shards=8) as cluster:
         yield cluster
 
 
-def test_it_has_the_present_keys_and_follows_every_change(cluster: SimulatedCluster) -> None:
+def test_it_has_the_present_keys_and_follows_every_change(cluster: InspectedCluster) -> None:
     async def work() -> None:
         clerk = cluster.clerk()
         await clerk.put_many({f"config/{number}": str(number) for number in range(9)} | {"other": "x"})
@@ -46,7 +46,7 @@ def test_it_has_the_present_keys_and_follows_every_change(cluster: SimulatedClus
     cluster.run(work())
 
 
-def test_a_loop_that_reads_and_waits_misses_no_change(cluster: SimulatedCluster) -> None:
+def test_a_loop_that_reads_and_waits_misses_no_change(cluster: InspectedCluster) -> None:
     async def work() -> None:
         clerk = cluster.clerk()
         async with clerk.live_dict("loop/") as keys:
@@ -61,7 +61,7 @@ def test_a_loop_that_reads_and_waits_misses_no_change(cluster: SimulatedCluster)
 
 
 @pytest.mark.slow
-def test_it_is_refused_until_all_keys_are_there(cluster: SimulatedCluster) -> None:
+def test_it_is_refused_until_all_keys_are_there(cluster: InspectedCluster) -> None:
     """Without the with block it would be empty for an instant, and for ever if no server answers."""
     clerk = cluster.clerk("cut off")
     cluster.partition(["cut off"], [*cluster.servers])
@@ -78,9 +78,9 @@ def test_it_is_refused_until_all_keys_are_there(cluster: SimulatedCluster) -> No
 
 @pytest.mark.slow
 def test_nobody_sees_a_part_of_the_keys_after_changes_were_missed(limit_history: Any) -> None:
-    limit_history(500)
+    knobs = limit_history(500)
 
-    async def work(cluster: SimulatedCluster) -> None:
+    async def work(cluster: InspectedCluster) -> None:
         clerk = cluster.clerk()
         await clerk.put_many({f"k/{number}": "x" for number in range(20)})
         async with cluster.clerk("behind").live_dict("k/") as keys:
@@ -92,7 +92,7 @@ def test_nobody_sees_a_part_of_the_keys_after_changes_were_missed(limit_history:
                 assert len(keys) >= 20
                 await keys.changed()
 
-    with SimulatedCluster(groups=1, controllers=1, shards=1) as cluster:
+    with InspectedCluster(groups=1, controllers=1, shards=1, knobs=knobs) as cluster:
         cluster.run(work(cluster))
 
 
@@ -127,11 +127,8 @@ def test_each_use_after_a_final_error_raises_it() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page_bytes", [1, 25, 1 << 20])
-def test_all_changes_of_a_transaction_appear_together(
-    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch, page_bytes: int
-) -> None:
+def test_all_changes_of_a_transaction_appear_together(page_bytes: int) -> None:
     """Also if they need several answers, and while the present keys are read."""
-    monkeypatch.setattr(client_requests, "ROWS_CHUNK_BYTES", page_bytes)
     prefix = f"{{whole {page_bytes}}}/"
 
     def state(version: int) -> dict[str, str]:
@@ -152,24 +149,24 @@ def test_all_changes_of_a_transaction_appear_together(
                     return
                 await keys.changed()
 
-    writer = cluster.clerk()
-    cluster.run(writer.put_many(state(0)))
-    followers = [cluster.start(follow(delay)) for delay in (0, 0.98, 1, 1.02)]
-    cluster.pass_time(1)
-    cluster.run(write())
-    for follower in followers:
-        cluster.run(follower)
+    with InspectedCluster(
+        seed=7, groups=2, controllers=1, shards=8, knobs=knobs_with(page_bytes=page_bytes)
+    ) as cluster:
+        writer = cluster.clerk()
+        cluster.run(writer.put_many(state(0)))
+        followers = [cluster.start(follow(delay)) for delay in (0, 0.98, 1, 1.02)]
+        cluster.pass_time(1)
+        cluster.run(write())
+        for follower in followers:
+            cluster.run(follower)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_read", [True, False])
-def test_a_revision_appears_at_once_if_its_rest_concerns_another_watch(
-    monkeypatch: pytest.MonkeyPatch, is_read: bool
-) -> None:
+def test_a_revision_appears_at_once_if_its_rest_concerns_another_watch(is_read: bool) -> None:
     """Both share a request. If the other watch is not read, it leaves the request after its first change."""
-    monkeypatch.setattr(client_requests, "ROWS_CHUNK_BYTES", 1 if is_read else 150)
 
-    async def work(cluster: SimulatedCluster) -> None:
+    async def work(cluster: InspectedCluster) -> None:
         clerk = cluster.clerk()
         async with clerk.live_dict("a") as keys, clerk.watch("b") as other:
             if is_read:
@@ -180,7 +177,8 @@ def test_a_revision_appears_at_once_if_its_rest_concerns_another_watch(
             await keys.changed()
             assert "a" in keys and cluster.now < begun + 1
 
-    with SimulatedCluster(members=1, controllers=1, shards=1) as cluster:
+    knobs = knobs_with(page_bytes=1 if is_read else 150)
+    with InspectedCluster(members=1, controllers=1, shards=1, knobs=knobs) as cluster:
         cluster.run(work(cluster))
 
 
@@ -199,10 +197,9 @@ def test_another_thread_sees_no_part_of_a_change() -> None:
 
 
 @pytest.mark.slow
-def test_loading_may_exceed_the_timeout_while_pages_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("twisted_kv.client.calls.key_scans.PAGE_KEYS", 2)
-    with SimulatedCluster(groups=1, shards=2) as cluster:
-        clerk, values = cluster.clerk(), {f"config/{number}": "1" for number in range(200)}
+def test_loading_may_exceed_the_timeout_while_pages_arrive() -> None:
+    with InspectedCluster(groups=1, shards=2) as cluster:
+        clerk, values = cluster.clerk(page_keys=2), {f"config/{number}": "1" for number in range(200)}
         cluster.run(clerk.put_many(values))
         clerk.timeout, began = 0.2, cluster.now
         settings = clerk.live_dict("config/")
@@ -231,7 +228,7 @@ def test_a_responsive_leader_may_take_longer_than_the_timeout_for_a_page(cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 def test_it_reports_an_outage_and_keeps_its_contents(fault: str) -> None:
-    with SimulatedCluster(seed=7, groups=1, members=1, controllers=1, shards=2) as cluster, capturedLogs() as events:
+    with InspectedCluster(seed=7, groups=1, members=1, controllers=1, shards=2) as cluster, capturedLogs() as events:
         clerk = cluster.clerk()
         cluster.run(clerk.put("config/colour", "red"))
         settings = clerk.live_dict("config/")

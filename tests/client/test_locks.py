@@ -9,22 +9,23 @@ import pytest
 from twisted.internet.defer import CancelledError, ensureDeferred, fail, gatherResults
 
 from tests.client.sent_requests import requests_of
+from tests.support.inspected_cluster import InspectedCluster
+from tests.support.settings import knobs_with
 from twisted_kv import BadRequest, LeaseLost, OutcomeUnknown, Unavailable, WrongType
 from twisted_kv.client.calls.transactions import queue_prefix
 from twisted_kv.client.coordination.locks import Lock
 from twisted_kv.state_machine.transactions import READ_LEASE, TRANSACTION_RESULTS, Step, Transaction
-from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_WRITE
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(seed=7, groups=2, controllers=1, shards=8) as cluster:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(seed=7, groups=2, controllers=1, shards=8) as cluster:
         yield cluster
 
 
 @pytest.mark.slow
-def test_clients_hold_a_lock_one_after_the_other(cluster: SimulatedCluster) -> None:
+def test_clients_hold_a_lock_one_after_the_other(cluster: InspectedCluster) -> None:
     holding: list[int] = []
     tokens: list[int] = []
     order: list[int] = []
@@ -45,7 +46,7 @@ def test_clients_hold_a_lock_one_after_the_other(cluster: SimulatedCluster) -> N
 
 
 @pytest.mark.slow
-def test_a_semaphore_has_several_holders(cluster: SimulatedCluster) -> None:
+def test_a_semaphore_has_several_holders(cluster: InspectedCluster) -> None:
     holding = most = 0
 
     async def hold() -> None:
@@ -62,7 +63,7 @@ def test_a_semaphore_has_several_holders(cluster: SimulatedCluster) -> None:
 
 
 @pytest.mark.slow
-def test_those_who_wait_for_a_semaphore_read_its_queue_only_when_it_is_their_turn(cluster: SimulatedCluster) -> None:
+def test_those_who_wait_for_a_semaphore_read_its_queue_only_when_it_is_their_turn(cluster: InspectedCluster) -> None:
     clerk, reads = cluster.clerk(), list[str]()
 
     async def hold() -> None:
@@ -80,7 +81,7 @@ def test_those_who_wait_for_a_semaphore_read_its_queue_only_when_it_is_their_tur
 
 
 @pytest.mark.slow
-def test_the_lock_of_a_client_that_is_gone_becomes_free(cluster: SimulatedCluster) -> None:
+def test_the_lock_of_a_client_that_is_gone_becomes_free(cluster: InspectedCluster) -> None:
     gone = cluster.clerk("gone").lock("left", ttl=4)
     cluster.run(gone.acquire())
     token = gone.token
@@ -95,7 +96,7 @@ def test_the_lock_of_a_client_that_is_gone_becomes_free(cluster: SimulatedCluste
     cluster.settle()
 
 
-def test_waiting_can_end(cluster: SimulatedCluster) -> None:
+def test_waiting_can_end(cluster: InspectedCluster) -> None:
     async def work() -> None:
         clerk = cluster.clerk()
         async with clerk.lock("busy"):
@@ -118,7 +119,7 @@ def test_waiting_can_end(cluster: SimulatedCluster) -> None:
     cluster.run(work())
 
 
-def test_a_request_that_is_cancelled_while_it_leaves_the_queue_fails_as_cancelled(cluster: SimulatedCluster) -> None:
+def test_a_request_that_is_cancelled_while_it_leaves_the_queue_fails_as_cancelled(cluster: InspectedCluster) -> None:
     """A worker of a queue tries again after Unavailable, so it would wait on although it was cancelled."""
 
     async def work() -> None:
@@ -134,7 +135,7 @@ def test_a_request_that_is_cancelled_while_it_leaves_the_queue_fails_as_cancelle
     cluster.run(work())
 
 
-def test_a_release_ends_the_waiting(cluster: SimulatedCluster) -> None:
+def test_a_release_ends_the_waiting(cluster: InspectedCluster) -> None:
     """Else this object would get the lock later, and nobody would release it."""
 
     async def work() -> None:
@@ -156,7 +157,7 @@ def test_a_release_ends_the_waiting(cluster: SimulatedCluster) -> None:
     cluster.run(work())
 
 
-def test_a_clerk_that_gave_up_and_was_closed_delays_nobody(cluster: SimulatedCluster) -> None:
+def test_a_clerk_that_gave_up_and_was_closed_delays_nobody(cluster: InspectedCluster) -> None:
     async def work() -> None:
         holder, closed, last = cluster.clerk(), cluster.clerk(), cluster.clerk()
         held: Lock = holder.lock("given up", ttl=60)
@@ -176,7 +177,7 @@ def test_a_clerk_that_gave_up_and_was_closed_delays_nobody(cluster: SimulatedClu
     cluster.run(work())
 
 
-def test_a_release_that_nobody_waits_for_any_more_still_happens(cluster: SimulatedCluster) -> None:
+def test_a_release_that_nobody_waits_for_any_more_still_happens(cluster: InspectedCluster) -> None:
     async def work() -> None:
         holder, other = cluster.clerk(), cluster.clerk()
         held: Lock = holder.lock("cancelled", ttl=60)
@@ -203,7 +204,7 @@ def test_a_release_that_nobody_waits_for_any_more_still_happens(cluster: Simulat
     ],
 )
 def test_invalid_times_are_refused_before_anything_is_sent(
-    cluster: SimulatedCluster, arguments: dict[str, Any], error: type[Exception]
+    cluster: InspectedCluster, arguments: dict[str, Any], error: type[Exception]
 ) -> None:
     with pytest.raises(error):
         cluster.clerk().lock("busy", **arguments)
@@ -216,7 +217,7 @@ def test_an_enumeration_names_the_same_lock_as_its_value() -> None:
     assert queue_prefix("lock", Name.DEPLOY) == queue_prefix("lock", "deploy")
 
 
-def end_and_restart_servers(cluster: SimulatedCluster, seconds: float) -> None:
+def end_and_restart_servers(cluster: InspectedCluster, seconds: float) -> None:
     servers = [name for names in cluster.groups.values() for name in names]
     cluster.kill(*servers)
     cluster.pass_time(seconds)
@@ -225,7 +226,7 @@ def end_and_restart_servers(cluster: SimulatedCluster, seconds: float) -> None:
 
 
 @pytest.mark.slow
-def test_an_outage_longer_than_the_time_to_live_does_not_end_the_waiting(cluster: SimulatedCluster) -> None:
+def test_an_outage_longer_than_the_time_to_live_does_not_end_the_waiting(cluster: InspectedCluster) -> None:
     first, second = cluster.clerk().lock("outage", ttl=60), cluster.clerk().lock("outage", ttl=2)
     cluster.run(first.acquire())
     waiting = cluster.start(second.acquire())
@@ -239,7 +240,7 @@ def test_an_outage_longer_than_the_time_to_live_does_not_end_the_waiting(cluster
 
 
 @pytest.mark.slow
-def test_a_client_does_not_wait_for_the_key_that_it_had_before_an_outage(cluster: SimulatedCluster) -> None:
+def test_a_client_does_not_wait_for_the_key_that_it_had_before_an_outage(cluster: InspectedCluster) -> None:
     """The servers keep that key for the rest of its time to live."""
     first, second = cluster.clerk().lock("former", ttl=90), cluster.clerk().lock("former", ttl=20)
     cluster.run(first.acquire())
@@ -252,7 +253,7 @@ def test_a_client_does_not_wait_for_the_key_that_it_had_before_an_outage(cluster
 
 
 @pytest.mark.slow
-def test_the_waiting_goes_on_if_the_queue_cannot_be_read(cluster: SimulatedCluster) -> None:
+def test_the_waiting_goes_on_if_the_queue_cannot_be_read(cluster: InspectedCluster) -> None:
     """As with an outage, or too many requests, at the moment when the holder releases the lock."""
     clerk, failures = cluster.clerk(), [Unavailable("no leader")]
     first, second = cluster.clerk().lock("unread"), clerk.lock("unread")
@@ -271,7 +272,7 @@ def test_the_waiting_goes_on_if_the_queue_cannot_be_read(cluster: SimulatedClust
     cluster.run(second.release())
 
 
-def test_a_lock_whose_request_was_not_answered_is_certainly_not_held(cluster: SimulatedCluster) -> None:
+def test_a_lock_whose_request_was_not_answered_is_certainly_not_held(cluster: InspectedCluster) -> None:
     """The key of the request is deleted, so there is nothing to read before the program decides."""
     clerk = cluster.clerk()
     original, answers = clerk.router.execute, list[Any]()
@@ -286,7 +287,7 @@ def test_a_lock_whose_request_was_not_answered_is_certainly_not_held(cluster: Si
     assert answers and cluster.run(cluster.clerk().count("lock/{unanswered}/")) == 0
 
 
-def test_others_see_who_leads(cluster: SimulatedCluster) -> None:
+def test_others_see_who_leads(cluster: InspectedCluster) -> None:
     async def work() -> None:
         clerk = cluster.clerk()
         assert await clerk.leader("scheduler") is None
@@ -303,7 +304,7 @@ def test_others_see_who_leads(cluster: SimulatedCluster) -> None:
     cluster.run(work())
 
 
-def test_who_was_removed_from_the_queue_queues_again(cluster: SimulatedCluster) -> None:
+def test_who_was_removed_from_the_queue_queues_again(cluster: InspectedCluster) -> None:
     """Its first lease must not be renewed for ever."""
     holder, waiting, other = cluster.clerk(), cluster.clerk(), cluster.clerk()
 
@@ -327,10 +328,9 @@ def test_who_was_removed_from_the_queue_queues_again(cluster: SimulatedCluster) 
 @pytest.mark.parametrize("is_missed", [False, True])
 def test_a_holder_whose_key_is_deleted_has_lost_the_lock(limit_history: Any, is_missed: bool) -> None:
     """Others get the lock then, so the holder must learn it, also if it cannot get this change any more."""
-    if is_missed:
-        limit_history(500)
+    knobs = limit_history(500) if is_missed else knobs_with()
 
-    async def work(cluster: SimulatedCluster) -> None:
+    async def work(cluster: InspectedCluster) -> None:
         lock, other = cluster.clerk().lock("deleted", ttl=60), cluster.clerk()
         await lock.acquire()
         await cluster.sleep(0.5 if is_missed else 3)
@@ -347,11 +347,11 @@ def test_a_holder_whose_key_is_deleted_has_lost_the_lock(limit_history: Any, is_
             assert following.token
         await lock.release()
 
-    with SimulatedCluster(groups=1, controllers=1, shards=1) as cluster:
+    with InspectedCluster(groups=1, controllers=1, shards=1, knobs=knobs) as cluster:
         cluster.run(work(cluster))
 
 
-def test_a_loss_can_be_awaited_before_the_lock_is_held(cluster: SimulatedCluster) -> None:
+def test_a_loss_can_be_awaited_before_the_lock_is_held(cluster: InspectedCluster) -> None:
     """As one registers a listener, and then begins."""
 
     async def work() -> None:
@@ -377,7 +377,7 @@ def test_a_loss_can_be_awaited_before_the_lock_is_held(cluster: SimulatedCluster
     cluster.run(work())
 
 
-def test_a_time_to_live_below_a_round_trip_does_not_keep_the_servers_busy(cluster: SimulatedCluster) -> None:
+def test_a_time_to_live_below_a_round_trip_does_not_keep_the_servers_busy(cluster: InspectedCluster) -> None:
     """For example 0.001 in place of 1, by a mistake in units."""
     clerk, requests = cluster.clerk(), 0
 
@@ -394,7 +394,7 @@ def test_a_time_to_live_below_a_round_trip_does_not_keep_the_servers_busy(cluste
 
 
 @pytest.mark.slow
-def test_a_client_in_the_queue_asks_only_for_its_own_place(cluster: SimulatedCluster) -> None:
+def test_a_client_in_the_queue_asks_only_for_its_own_place(cluster: InspectedCluster) -> None:
     """Else the answers for a thousand clients contain a million keys."""
     clerk, sizes = cluster.clerk(), list[int]()
 
@@ -414,7 +414,7 @@ def test_a_client_in_the_queue_asks_only_for_its_own_place(cluster: SimulatedClu
 
 
 @pytest.mark.slow
-def test_nothing_is_left_of_a_lock_that_was_released(cluster: SimulatedCluster) -> None:
+def test_nothing_is_left_of_a_lock_that_was_released(cluster: InspectedCluster) -> None:
     async def work() -> None:
         clerk = cluster.clerk()
         for seconds in (0.1, 3.0):
@@ -430,7 +430,7 @@ def test_nothing_is_left_of_a_lock_that_was_released(cluster: SimulatedCluster) 
 
 
 @pytest.mark.slow
-def test_the_time_of_calls_is_limited(cluster: SimulatedCluster) -> None:
+def test_the_time_of_calls_is_limited(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
     held = clerk.lock("held", ttl=600, timeout=1.5)
     cluster.run(held.acquire())
@@ -449,7 +449,7 @@ def test_the_time_of_calls_is_limited(cluster: SimulatedCluster) -> None:
     assert cluster.run(cluster.clerk().count("lock/{held}/")) == 0, "it is released as soon as a server answers"
 
 
-def test_python_can_delete_a_lock_that_is_held(cluster: SimulatedCluster) -> None:
+def test_python_can_delete_a_lock_that_is_held(cluster: InspectedCluster) -> None:
     """It closes the coroutine that waits for the end of the lock. The end of the watch must not resume that one."""
     lock = cluster.clerk().lock("held", ttl=5)
     cluster.run(lock.acquire())
@@ -463,13 +463,13 @@ def test_python_can_delete_a_lock_that_is_held(cluster: SimulatedCluster) -> Non
 
 
 def test_a_lease_that_ends_too_early_is_not_blamed_on_other_holders() -> None:
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=4) as slow:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=4) as slow:
         slow.network(delay=(0.15, 0.15))
         with pytest.raises(Unavailable, match=r"the lease of 0\.2 s ended before the store answered"):
             slow.run(slow.clerk().lock("free", ttl=0.2, wait=5).acquire())
 
 
-def test_a_free_lock_is_one_request_to_take_and_one_to_release(cluster: SimulatedCluster) -> None:
+def test_a_free_lock_is_one_request_to_take_and_one_to_release(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
     cluster.run(clerk.put("{free}", "opens the session"))
     with requests_of(clerk) as verbs:
@@ -480,7 +480,7 @@ def test_a_free_lock_is_one_request_to_take_and_one_to_release(cluster: Simulate
 
 @pytest.mark.slow
 @pytest.mark.parametrize("released", [0, 1, 2])
-def test_each_release_of_a_semaphore_admits_one_of_many_waiters(cluster: SimulatedCluster, released: int) -> None:
+def test_each_release_of_a_semaphore_admits_one_of_many_waiters(cluster: InspectedCluster, released: int) -> None:
     """The other holders stay, so the last waiters get their turn although the keys before theirs were never first."""
     clerk = cluster.clerk()
     locks = [clerk.semaphore(f"many-{released}", 3, ttl=1000) for _ in range(12)]
@@ -495,7 +495,7 @@ def test_each_release_of_a_semaphore_admits_one_of_many_waiters(cluster: Simulat
     cluster.run(clerk.close())
 
 
-def test_a_lock_that_is_released_during_its_first_request_leaves_no_key(cluster: SimulatedCluster) -> None:
+def test_a_lock_that_is_released_during_its_first_request_leaves_no_key(cluster: InspectedCluster) -> None:
     for moment in range(0, 60, 4):
         clerk = cluster.clerk()
         lock = clerk.lock("early", ttl=1000)

@@ -9,11 +9,11 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import Clock
 
 from tests.client.sent_requests import requests_of
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import KVError, NotAuthorized, Put
 from twisted_kv.client.calls import prefix_deletion
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_SCAN, KV_WRITE
 
 SHARDS = 16
@@ -21,23 +21,23 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(groups=2, members=1, controllers=1, shards=SHARDS) as cluster:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(groups=2, members=1, controllers=1, shards=SHARDS) as cluster:
         yield cluster
 
 
-def store(cluster: SimulatedCluster, count: int, prefix: str = "a/") -> Any:
+def store(cluster: InspectedCluster, count: int, prefix: str = "a/") -> Any:
     clerk = cluster.clerk()
     cluster.run(clerk.put_many({f"{prefix}{number}": "" for number in range(count)} | {"a": "", "a0": ""}))
     return clerk
 
 
-def key_in(cluster: SimulatedCluster, gid: int) -> str:
+def key_in(cluster: InspectedCluster, gid: int) -> str:
     owners = cluster._open_cluster.newest_configuration().shards
     return next(key for key in map("a/{}".format, range(100)) if owners[shard_of(key, SHARDS)] == gid)
 
 
-def test_few_keys_take_one_write_per_group_and_no_keys_none(cluster: SimulatedCluster) -> None:
+def test_few_keys_take_one_write_per_group_and_no_keys_none(cluster: InspectedCluster) -> None:
     clerk = store(cluster, 40)
     for deleted, writes in [(40, 2), (0, 0)]:
         with requests_of(clerk) as verbs:
@@ -46,15 +46,15 @@ def test_few_keys_take_one_write_per_group_and_no_keys_none(cluster: SimulatedCl
     assert cluster.run(clerk.count()) == 2
 
 
-def test_many_keys_are_deleted_one_shard_at_a_time(cluster: SimulatedCluster, monkeypatch: Any) -> None:
-    monkeypatch.setattr(prefix_deletion, "FEW_KEYS", 3)
-    clerk = store(cluster, 40)
+def test_many_keys_are_deleted_one_shard_at_a_time(cluster: InspectedCluster) -> None:
+    store(cluster, 40)
+    clerk = cluster.clerk(few_keys=3)
     with requests_of(clerk) as verbs:
         assert cluster.run(clerk.delete_prefix("a/")) == 40
     assert verbs.count(KV_WRITE) == SHARDS
 
 
-def test_permissions_are_those_of_the_deletion(cluster: SimulatedCluster) -> None:
+def test_permissions_are_those_of_the_deletion(cluster: InspectedCluster) -> None:
     cluster.run(cluster.controller_clerk().set_user("web", reads=["read/", "a/1"], writes=["a/"]))
     cluster.pass_time(5)
     clerk = store(cluster, 10)
@@ -69,7 +69,7 @@ def test_permissions_are_those_of_the_deletion(cluster: SimulatedCluster) -> Non
         cluster.run(clerk.delete_prefix("read/"))
 
 
-def test_keys_of_a_shard_that_has_moved_are_deleted(cluster: SimulatedCluster) -> None:
+def test_keys_of_a_shard_that_has_moved_are_deleted(cluster: InspectedCluster) -> None:
     clerk, key = cluster.clerk(), key_in(cluster, 100)
     for gid, settles in [(101, True), (100, False)]:
         cluster.run(clerk.put(key, ""))
@@ -79,7 +79,7 @@ def test_keys_of_a_shard_that_has_moved_are_deleted(cluster: SimulatedCluster) -
         assert cluster.run(clerk.delete_prefix("a/")) == 1
 
 
-def test_a_key_that_a_committed_transaction_has_yet_to_create_is_deleted(cluster: SimulatedCluster) -> None:
+def test_a_key_that_a_committed_transaction_has_yet_to_create_is_deleted(cluster: InspectedCluster) -> None:
     clerk, other, inner = cluster.clerk(), cluster.clerk(), cluster._open_cluster
     keys = [key_in(cluster, gid) for gid in (100, 101)]
     leaders = [cluster.leader(gid) for gid in (100, 101)]
@@ -112,7 +112,7 @@ def test_a_slow_read_ends_when_its_group_loses_the_leader_late() -> None:
     assert ended == [((), [0, 1])] and not clock.getDelayedCalls()
 
 
-def test_the_read_counts_toward_the_timeout_of_an_unresponsive_group(cluster: SimulatedCluster) -> None:
+def test_the_read_counts_toward_the_timeout_of_an_unresponsive_group(cluster: InspectedCluster) -> None:
     clerk = store(cluster, 40)
     cluster.pause(*cluster.groups[100])
     began = cluster.now
@@ -122,7 +122,7 @@ def test_the_read_counts_toward_the_timeout_of_an_unresponsive_group(cluster: Si
 
 
 @pytest.mark.parametrize("round_trip", [0.2, 0.3, 0.4])
-def test_the_read_takes_no_time_from_the_deletions_on_a_slow_link(cluster: SimulatedCluster, round_trip: float) -> None:
+def test_the_read_takes_no_time_from_the_deletions_on_a_slow_link(cluster: InspectedCluster, round_trip: float) -> None:
     clerk = store(cluster, 40)
     cluster.network(delay=(round_trip / 2, round_trip / 2))
     cluster.run(clerk.put_many({key_in(cluster, gid): "" for gid in (100, 101)}))

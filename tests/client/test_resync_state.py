@@ -5,14 +5,13 @@ from typing import Any
 
 import pytest
 
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import Change
-from twisted_kv.client.calls import key_scans
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.coordination.watches import ResyncState
 from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.commands import RangePage, ShardChange
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.testing import SimulatedCluster
 
 SHARDS = 8
 
@@ -74,15 +73,12 @@ def test_changes_come_after_the_keys_if_they_are_new_to_the_program() -> None:
 
 
 @pytest.mark.slow
-def test_more_changes_than_the_history_while_the_present_state_is_read(
-    limit_history: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_more_changes_than_the_history_while_the_present_state_is_read(limit_history: Any) -> None:
     """Otherwise the watch of a large store that is in use would begin again and again."""
-    limit_history(15_000)
-    monkeypatch.setattr(key_scans, "PAGE_KEYS", 5)
+    knobs = limit_history(15_000)
 
-    async def work(cluster: SimulatedCluster) -> None:
-        clerk = cluster.clerk()
+    async def work(cluster: InspectedCluster) -> None:
+        clerk = cluster.clerk(page_keys=5)
         for number in range(60):
             await clerk.put(f"large/{number:02}", "old")
         watch, copy, resyncs, writes = clerk.watch("large/", after=""), dict[str, Any](), 0, 0
@@ -103,17 +99,16 @@ def test_more_changes_than_the_history_while_the_present_state_is_read(
         assert copy == dict([item async for item in clerk.items("large/")])
         watch.close()
 
-    with SimulatedCluster(groups=1, controllers=1, shards=1) as cluster:
+    with InspectedCluster(groups=1, controllers=1, shards=1, knobs=knobs) as cluster:
         cluster.run(work(cluster))
 
 
 @pytest.mark.slow
-def test_present_keys_that_move_while_they_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_present_keys_that_move_while_they_are_read() -> None:
     """The changes meanwhile come from the old group, then from the new one."""
-    monkeypatch.setattr(key_scans, "PAGE_KEYS", 5)
 
-    async def work(cluster: SimulatedCluster) -> None:
-        clerk, admin, shard = cluster.clerk(), cluster.controller_clerk(), shard_of("{moves}/", SHARDS)
+    async def work(cluster: InspectedCluster) -> None:
+        clerk, admin, shard = cluster.clerk(page_keys=5), cluster.controller_clerk(), shard_of("{moves}/", SHARDS)
         for number in range(60):
             await clerk.put(f"{{moves}}/{number:02}", "old")
         watch, copy, resyncs = clerk.watch("{moves}/", after=""), dict[str, Any](), 0
@@ -132,17 +127,16 @@ def test_present_keys_that_move_while_they_are_read(monkeypatch: pytest.MonkeyPa
         assert copy == dict([item async for item in clerk.items("{moves}/")])
         watch.close()
 
-    with SimulatedCluster(groups=2, controllers=1, shards=SHARDS) as cluster:
+    with InspectedCluster(groups=2, controllers=1, shards=SHARDS) as cluster:
         cluster.run(work(cluster))
 
 
 @pytest.mark.slow
-def test_a_key_that_was_deleted_before_the_state_was_complete_is_not_returned(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_key_that_was_deleted_before_the_state_was_complete_is_not_returned() -> None:
     """A program would begin a job that was cancelled long before."""
-    monkeypatch.setattr(key_scans, "PAGE_KEYS", 5)
 
-    async def work(cluster: SimulatedCluster) -> None:
-        clerk = cluster.clerk()
+    async def work(cluster: InspectedCluster) -> None:
+        clerk = cluster.clerk(page_keys=5)
         for number in range(30):
             await clerk.put(f"jobs/{number:02}", "old")
         watch = clerk.watch("jobs/", after="")
@@ -154,5 +148,5 @@ def test_a_key_that_was_deleted_before_the_state_was_complete_is_not_returned(mo
         assert (await watch.next()).key == "jobs/last"
         watch.close()
 
-    with SimulatedCluster(groups=1, controllers=1, shards=SHARDS) as cluster:
+    with InspectedCluster(groups=1, controllers=1, shards=SHARDS) as cluster:
         cluster.run(work(cluster))

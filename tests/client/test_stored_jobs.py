@@ -7,29 +7,29 @@ from typing import Any
 
 import pytest
 
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import BadRequest, Enqueue, Get, Increment, Is, JobCounts, LeaseLost, Put, StoredJob, WrongType
 from twisted_kv.client.calls.new_jobs import ID_SECONDS
 from twisted_kv.client.coordination import stored_jobs
 from twisted_kv.client.coordination.stored_queue import count_queues
-from twisted_kv.testing import SimulatedCluster
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(seed=6, groups=2, members=1, controllers=1, shards=4) as cluster:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(seed=6, groups=2, members=1, controllers=1, shards=4) as cluster:
         cluster.pass_time(1)  # the groups raise their feature level
         yield cluster
 
 
 @pytest.fixture
-def clerk(cluster: SimulatedCluster) -> Iterator[Any]:
-    clerk = cluster.clerk()
+def clerk(cluster: InspectedCluster, knobs: Any) -> Iterator[Any]:
+    clerk = cluster.clerk(client=knobs.client)
     cluster.run(clerk.delete_prefix("", everything=True))
     yield clerk
     cluster.run(clerk.close())
 
 
-def states(cluster: SimulatedCluster, queue: Any) -> tuple[int, int, int, int]:
+def states(cluster: InspectedCluster, queue: Any) -> tuple[int, int, int, int]:
     """Return the counts, which the lists must confirm."""
     counts = cluster.run(queue.counts())
     numbers = counts.waiting, counts.running, counts.delayed, counts.failed
@@ -44,7 +44,7 @@ async def fail_next(queue: Any, text: str = "no disk") -> None:
             raise ValueError(text)
 
 
-def test_a_delayed_job_begins_when_it_is_due(cluster: SimulatedCluster, clerk: Any) -> None:
+def test_a_delayed_job_begins_when_it_is_due(cluster: InspectedCluster, clerk: Any) -> None:
     queue, begun = clerk.queue("q"), cluster.now
     id = cluster.run(queue.put("later", delay=5))
     (listed,) = cluster.run(queue.jobs())
@@ -56,7 +56,7 @@ def test_a_delayed_job_begins_when_it_is_due(cluster: SimulatedCluster, clerk: A
     assert cluster.run(clerk.count("queue/")) == 0
 
 
-def test_a_due_job_waits_and_ages_without_any_worker(cluster: SimulatedCluster, clerk: Any) -> None:
+def test_a_due_job_waits_and_ages_without_any_worker(cluster: InspectedCluster, clerk: Any) -> None:
     queue = clerk.queue("q")
     cluster.run(queue.put("far", delay=1000))
     cluster.run(queue.put("near", delay=2, id="near"))
@@ -66,7 +66,7 @@ def test_a_due_job_waits_and_ages_without_any_worker(cluster: SimulatedCluster, 
     assert 5 <= cluster.run(queue.counts()).oldest_seconds < 5.5
 
 
-def test_a_job_that_has_used_its_attempts_is_kept_and_can_be_retried(cluster: SimulatedCluster, clerk: Any) -> None:
+def test_a_job_that_has_used_its_attempts_is_kept_and_can_be_retried(cluster: InspectedCluster, clerk: Any) -> None:
     queue = clerk.queue("q", attempts_max=2)
     assert cluster.run(queue.put(b"\xff", id="a/%2F-b")) == "a/%2F-b"
     cluster.run(fail_next(queue))
@@ -80,7 +80,7 @@ def test_a_job_that_has_used_its_attempts_is_kept_and_can_be_retried(cluster: Si
     assert (job.id, job.value, job.attempt) == ("a/%2F-b", b"\xff", 1) and states(cluster, queue) == (0, 1, 0, 0)
 
 
-def test_a_job_whose_workers_die_fails(cluster: SimulatedCluster, clerk: Any) -> None:
+def test_a_job_whose_workers_die_fails(cluster: InspectedCluster, clerk: Any) -> None:
     queue = clerk.queue("q", attempts_max=2)
     cluster.run(queue.put("poison"))
     for attempt in (1, 2):
@@ -94,7 +94,7 @@ def test_a_job_whose_workers_die_fails(cluster: SimulatedCluster, clerk: Any) ->
 
 
 def test_a_last_attempt_that_is_given_back_fails_unless_its_worker_is_replaced(
-    cluster: SimulatedCluster, clerk: Any
+    cluster: InspectedCluster, clerk: Any
 ) -> None:
     queue = clerk.queue("q", attempts_max=1)
     cluster.run(queue.put("job"))
@@ -107,7 +107,7 @@ def test_a_last_attempt_that_is_given_back_fails_unless_its_worker_is_replaced(
     assert [job.error for job in cluster.run(queue.jobs())] == ["the worker has given the job back"]
 
 
-def test_every_job_but_a_running_one_can_be_cancelled(cluster: SimulatedCluster, clerk: Any) -> None:
+def test_every_job_but_a_running_one_can_be_cancelled(cluster: InspectedCluster, clerk: Any) -> None:
     queue = clerk.queue("q", attempts_max=1)
     for has_id in (False, True):
         ids = [cluster.run(queue.put(state, id=state if has_id else None)) for state in ("failed", "run", "wait")]
@@ -124,7 +124,7 @@ def test_every_job_but_a_running_one_can_be_cancelled(cluster: SimulatedCluster,
     assert [job.id for job in cluster.run(queue.jobs())] == ["wait"]
 
 
-def test_a_job_is_found_after_the_key_of_its_id_has_expired(cluster: SimulatedCluster, clerk: Any) -> None:
+def test_a_job_is_found_after_the_key_of_its_id_has_expired(cluster: InspectedCluster, clerk: Any) -> None:
     queue = clerk.queue("q", attempts_max=1)
     for id in ("failed", "old"):
         cluster.run(queue.put("job", id=id))
@@ -137,13 +137,13 @@ def test_a_job_is_found_after_the_key_of_its_id_has_expired(cluster: SimulatedCl
     assert [cluster.run(queue.cancel(id)) for id in ("failed", "old", "old")] == [True, True, False]
 
 
-def test_a_long_id_still_adds_one_job(cluster: SimulatedCluster, clerk: Any) -> None:
+def test_a_long_id_still_adds_one_job(cluster: InspectedCluster, clerk: Any) -> None:
     queue = clerk.queue("q")
     ids = [cluster.run(queue.put("job", id="/" * 4000)) for _ in range(2)]
     assert [job.id for job in cluster.run(queue.jobs())] == ids[:1] and cluster.run(queue.cancel(ids[1]))
 
 
-def test_clear_removes_all_jobs_but_no_idle_worker(cluster: SimulatedCluster, clerk: Any) -> None:
+def test_clear_removes_all_jobs_but_no_idle_worker(cluster: InspectedCluster, clerk: Any) -> None:
     queue = clerk.queue("q", attempts_max=1)
     for delay in (0, 0, 100):
         cluster.run(queue.put("job", delay=delay, id=str(cluster.now)))
@@ -158,8 +158,8 @@ def test_clear_removes_all_jobs_but_no_idle_worker(cluster: SimulatedCluster, cl
     assert cluster.run(idle).value == "new"
 
 
-def test_a_list_has_pages_and_a_limit(cluster: SimulatedCluster, clerk: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr(stored_jobs, "PAGE_JOBS", 2)
+@pytest.mark.knobs(page_jobs=2)
+def test_a_list_has_pages_and_a_limit(cluster: InspectedCluster, clerk: Any) -> None:
     queue, ids = clerk.queue("q"), [f"order-{number}" for number in range(7, 12)]
     cluster.run(clerk.transact(then=[Enqueue("q", "job", id=id) for id in ids] + [Enqueue("q", "late", delay=100)]))
     assert [job.id for job in cluster.run(queue.jobs("waiting"))] == ids
@@ -167,7 +167,7 @@ def test_a_list_has_pages_and_a_limit(cluster: SimulatedCluster, clerk: Any, mon
     assert [cluster.run(queue.next()).id for _ in ids] == ids
 
 
-def test_a_transaction_leaves_out_a_job_whose_id_is_in_use(cluster: SimulatedCluster, clerk: Any) -> None:
+def test_a_transaction_leaves_out_a_job_whose_id_is_in_use(cluster: InspectedCluster, clerk: Any) -> None:
     def steps(*ids: str) -> list[Any]:
         return [*[Enqueue("q", id, delay=100, id=id) for id in ids], *map(Increment, "abcd")]
 
@@ -191,7 +191,7 @@ def test_a_transaction_leaves_out_a_job_whose_id_is_in_use(cluster: SimulatedClu
         cluster.run(clerk.transact(then=steps("a", "e")))
 
 
-def test_invalid_arguments_are_refused(cluster: SimulatedCluster, clerk: Any) -> None:
+def test_invalid_arguments_are_refused(cluster: InspectedCluster, clerk: Any) -> None:
     queue = clerk.queue("q")
     calls = [queue.put("job", **bad) for bad in ({"delay": -1}, {"delay": "1"}, {"id": ""}, {"id": 1})]
     calls += [queue.cancel(None), queue.cancel("\ud800"), queue.retry(""), queue.jobs("done"), queue.jobs(limit=-1)]
@@ -205,7 +205,7 @@ def test_invalid_arguments_are_refused(cluster: SimulatedCluster, clerk: Any) ->
     assert cluster.run(clerk.count()) == 0
 
 
-def test_queues_are_found_by_their_keys(cluster: SimulatedCluster, clerk: Any) -> None:
+def test_queues_are_found_by_their_keys(cluster: InspectedCluster, clerk: Any) -> None:
     cluster.run(clerk.put_many(dict.fromkeys(["queue/{", "queue/{a}", "queue/{}/x", "queue/{b}x"], "")))
     for name in ("a", "a/b", "a", "c"):
         cluster.run(clerk.queue(name).put("job"))
@@ -214,7 +214,7 @@ def test_queues_are_found_by_their_keys(cluster: SimulatedCluster, clerk: Any) -
     assert len(cluster.run(count_queues(clerk, 2))) == 2
 
 
-def test_a_worker_with_a_limit_finds_a_job_although_the_idle_one_is_dead(cluster: SimulatedCluster, clerk: Any) -> None:
+def test_a_worker_with_a_limit_finds_a_job_although_the_idle_one_is_dead(cluster: InspectedCluster, clerk: Any) -> None:
     dead = cluster.clerk()
     cluster.run(dead.queue("q", ttl=30)._make_idle_lock(inf).acquire())
     cluster.kill(dead.name)
@@ -225,7 +225,7 @@ def test_a_worker_with_a_limit_finds_a_job_although_the_idle_one_is_dead(cluster
 
 
 @pytest.mark.parametrize("delay", [0, 2])
-def test_a_job_is_given_back_with_another_value(cluster: SimulatedCluster, clerk: Any, delay: float) -> None:
+def test_a_job_is_given_back_with_another_value(cluster: InspectedCluster, clerk: Any, delay: float) -> None:
     async def work() -> None:
         queue = clerk.queue("q", attempts_max=2)
         await queue.put("first", id="own")
@@ -244,7 +244,7 @@ def test_a_job_is_given_back_with_another_value(cluster: SimulatedCluster, clerk
 
 
 @pytest.mark.parametrize("way", ["block", "give_back", "argument", "fail"])
-def test_a_failed_job_tells_when_where_and_why(cluster: SimulatedCluster, clerk: Any, way: str) -> None:
+def test_a_failed_job_tells_when_where_and_why(cluster: InspectedCluster, clerk: Any, way: str) -> None:
     clerk.router.process_name = lambda: "web-1:77"
     queue = clerk.queue("q", attempts_max=None if way == "fail" else 1)
 
@@ -281,8 +281,8 @@ def test_the_end_of_a_long_traceback_is_kept() -> None:
     assert len(traceback) == 4000 and traceback.endswith("ValueError: number 999\n")
 
 
-def test_all_failed_jobs_are_retried(cluster: SimulatedCluster, clerk: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr(stored_jobs, "PAGE_JOBS", 2)
+@pytest.mark.knobs(page_jobs=2)
+def test_all_failed_jobs_are_retried(cluster: InspectedCluster, clerk: Any) -> None:
     queue = clerk.queue("q", attempts_max=1)
     for id in "cbade":
         cluster.run(queue.put(id, id=id))

@@ -15,12 +15,12 @@ import pytest
 from twisted.internet.defer import ensureDeferred
 
 import twisted_kv
+from tests.support.inspected_cluster import InspectedCluster
+from tests.support.settings import knobs_with
 from twisted_kv import Enqueue, Get, Is, KVError, LockHeld, Put
-from twisted_kv.client.calls import key_scans
 from twisted_kv.client.calls.key_scans import KeyIterator
 from twisted_kv.client.calls.leases import RELEASE_SECONDS
 from twisted_kv.common.scheduling.waiting import gather
-from twisted_kv.testing import SimulatedCluster
 
 SHORT, LONG, UNREACHED = 0.5, 3.0, 60.0
 """Timeouts, in seconds."""
@@ -38,7 +38,7 @@ class Caller:
         it: the result of the row's ``prepare``.
     """
 
-    def __init__(self, cluster: SimulatedCluster, other: Any, name: str, default_timeout: float) -> None:
+    def __init__(self, cluster: InspectedCluster, other: Any, name: str, default_timeout: float) -> None:
         self.cluster, self.other, self.name = cluster, other, name
         self.key, self.prefix, self.tag = name, f"{name}/", f"{{{name}}}/"
         self.values = {f"{name}/{number}": "1" for number in range(4)}
@@ -360,19 +360,19 @@ NO_ROW = {
 }
 
 
-def freeze_all(cluster: SimulatedCluster) -> None:
+def freeze_all(cluster: InspectedCluster) -> None:
     cluster.pause(*cluster.servers)
 
 
-def kill_all(cluster: SimulatedCluster) -> None:
+def kill_all(cluster: InspectedCluster) -> None:
     cluster.kill(*cluster.servers)
 
 
-def freeze_groups(cluster: SimulatedCluster) -> None:
+def freeze_groups(cluster: InspectedCluster) -> None:
     cluster.pause(*[name for name in cluster.servers if name not in cluster.controllers])
 
 
-def freeze_followers(cluster: SimulatedCluster) -> None:
+def freeze_followers(cluster: InspectedCluster) -> None:
     leaders = [*map(cluster._open_cluster.leader, cluster._open_cluster.groups)]
     cluster.pause(*[name for name in cluster.servers if name not in leaders])
 
@@ -386,7 +386,7 @@ class Scenario(NamedTuple):
         is_midway: whether the servers stop during the call. Each row then runs once for each of its requests.
     """
 
-    fault: Callable[[SimulatedCluster], None]
+    fault: Callable[[InspectedCluster], None]
     timeout: float
     is_warm: bool
     is_argument: bool
@@ -419,7 +419,7 @@ class Trial:
         self.seconds_max = self.row.limit(0.0, lead, scenario.timeout)
         self.error: type[KVError] | None = None
 
-    async def prepare(self, cluster: SimulatedCluster, other: Any, number: int) -> None:
+    async def prepare(self, cluster: InspectedCluster, other: Any, number: int) -> None:
         timeout, has_argument = self.scenario.timeout, len(signature(self.row.call).parameters) == 2
         self._arguments = [timeout if self.scenario.is_argument else None] if has_argument else []
         c = self._caller = Caller(cluster, other, f"c{number}", UNREACHED if any(self._arguments) else timeout)
@@ -449,7 +449,7 @@ class Trial:
 
 
 def run(scenario: Scenario, trials: Sequence[Trial]) -> None:
-    with SimulatedCluster(shards=4) as cluster:
+    with InspectedCluster(shards=4, knobs=knobs_with(page_keys=2)) as cluster:
         cluster.network(delay=(ROUND_TRIP / 2, ROUND_TRIP / 2))
         other = cluster._open_cluster.clerk("other")
         cluster.run(gather([ensureDeferred(each.prepare(cluster, other, n)) for n, each in enumerate(trials)]))
@@ -479,17 +479,15 @@ def leads_within(seconds: float) -> list[float]:
 def trials() -> dict[str, list[Trial]]:
     """Run all scenarios, and return the trials of each row."""
     by_row = defaultdict(list)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(key_scans, "PAGE_KEYS", 2)
-        for scenario in SCENARIOS:
-            if scenario.is_midway:
-                durations = healthy_seconds(scenario)
-                some = [Trial(name, scenario, lead) for name in ROWS for lead in leads_within(durations[name])]
-            else:
-                some = [Trial(name, scenario) for name in ROWS]
-            run(scenario, some)
-            for trial in some:
-                by_row[trial.name].append(trial)
+    for scenario in SCENARIOS:
+        if scenario.is_midway:
+            durations = healthy_seconds(scenario)
+            some = [Trial(name, scenario, lead) for name in ROWS for lead in leads_within(durations[name])]
+        else:
+            some = [Trial(name, scenario) for name in ROWS]
+        run(scenario, some)
+        for trial in some:
+            by_row[trial.name].append(trial)
     return by_row
 
 

@@ -9,24 +9,26 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, gat
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
+from tests.support.inspected_cluster import InspectedCluster
+from tests.support.settings import knobs_with
 from twisted_kv import BadRequest, Change, Closed, Delete, NotAuthorized, Put, WrongType
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watched_changes import encode_position
 from twisted_kv.client.coordination.watches import KeyWatch
+from twisted_kv.client.settings import CLIENT_SETTINGS
 from twisted_kv.common.constants import WATCH_POLL_SECONDS
 from twisted_kv.common.entry import Entry
-from twisted_kv.replica.handlers import watch_handlers
 from twisted_kv.state_machine.commands import FROM_NOW_ON, WATCHES, ChangesPage, RangePage, ShardChange, ShardPosition
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.testing import SimulatedClerk, SimulatedCluster
+from twisted_kv.testing import SimulatedClerk
 from twisted_kv.transport.protocol import ErrorAnswer
 
 SHARDS = 8
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(seed=5, groups=2, controllers=1, shards=SHARDS) as cluster:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(seed=5, groups=2, controllers=1, shards=SHARDS) as cluster:
         yield cluster
 
 
@@ -38,7 +40,7 @@ def facts(changes: list[Change]) -> list[tuple[Any, ...]]:
     return [(change.key, change.value, change.previous) for change in changes]
 
 
-def test_changes_of_one_shard_come_in_order(cluster: SimulatedCluster) -> None:
+def test_changes_of_one_shard_come_in_order(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
 
     async def work() -> None:
@@ -73,7 +75,7 @@ def test_changes_of_one_shard_come_in_order(cluster: SimulatedCluster) -> None:
 
 
 @pytest.mark.slow
-def test_nothing_is_missed_while_leaders_die_and_the_shard_moves(cluster: SimulatedCluster) -> None:
+def test_nothing_is_missed_while_leaders_die_and_the_shard_moves(cluster: InspectedCluster) -> None:
     writer, watcher, admin = cluster.clerk(), cluster.clerk(), cluster.controller_clerk()
     shard, count = shard_of("{moved}", SHARDS), 120
     seen: list[Change] = []
@@ -114,10 +116,10 @@ def test_nothing_is_missed_while_leaders_die_and_the_shard_moves(cluster: Simula
 
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
-def test_a_member_that_leads_again_keeps_the_history(consensus: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_that_leads_again_keeps_the_history(consensus: str) -> None:
     """It got its last watch long ago, but another leader has got one since then."""
     kept_seconds = 40
-    monkeypatch.setattr(watch_handlers, "HISTORY_KEPT_SECONDS", kept_seconds)
+    knobs = knobs_with(history_seconds=kept_seconds)
 
     def watch_a_change() -> Change:
         watch = clerk.watch("k")
@@ -135,7 +137,7 @@ def test_a_member_that_leads_again_keeps_the_history(consensus: str, monkeypatch
         cluster.heal()
         cluster.pass_time(1)
 
-    with SimulatedCluster(groups=1, controllers=1, shards=1, consensus=consensus) as cluster:
+    with InspectedCluster(groups=1, controllers=1, shards=1, consensus=consensus, knobs=knobs) as cluster:
         clerk = cluster.clerk()
         watch_a_change()
         first = cluster.leader(100)
@@ -157,7 +159,7 @@ def test_a_member_that_leads_again_keeps_the_history(consensus: str, monkeypatch
 def test_a_leader_that_hangs_delays_changes_for_seconds_only() -> None:
     """It would hold the request of the watch for a minute. The watch is the only call of its client."""
 
-    async def work(cluster: SimulatedCluster) -> None:
+    async def work(cluster: InspectedCluster) -> None:
         watch = cluster.clerk().watch("{hung}/")
         await watch.started
         waiting = watch.next()
@@ -171,15 +173,15 @@ def test_a_leader_that_hangs_delays_changes_for_seconds_only() -> None:
         assert cluster.now - paused_at < 12
         watch.close()
 
-    with SimulatedCluster(groups=1, controllers=1, shards=2) as cluster:
+    with InspectedCluster(groups=1, controllers=1, shards=2) as cluster:
         cluster.run(work(cluster))
 
 
 @pytest.mark.slow
 def test_who_was_away_for_too_long_gets_the_present_state(limit_history: Any) -> None:
-    limit_history(2000)
+    knobs = limit_history(2000)
 
-    async def work(cluster: SimulatedCluster) -> None:
+    async def work(cluster: InspectedCluster) -> None:
         clerk = cluster.clerk()
         watch = clerk.watch("{late}/")
         await watch.started
@@ -199,11 +201,11 @@ def test_who_was_away_for_too_long_gets_the_present_state(limit_history: Any) ->
         late.close()
         watch.close()
 
-    with SimulatedCluster(groups=1, controllers=1, shards=1) as cluster:
+    with InspectedCluster(groups=1, controllers=1, shards=1, knobs=knobs) as cluster:
         cluster.run(work(cluster))
 
 
-def test_a_watch_can_begin_with_the_present_state(cluster: SimulatedCluster) -> None:
+def test_a_watch_can_begin_with_the_present_state(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
 
     async def work() -> None:
@@ -231,7 +233,7 @@ def test_a_watch_can_begin_with_the_present_state(cluster: SimulatedCluster) -> 
     cluster.run(work())
 
 
-def test_cancelling_loses_nothing(cluster: SimulatedCluster) -> None:
+def test_cancelling_loses_nothing(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
 
     async def work() -> None:
@@ -252,7 +254,7 @@ def test_cancelling_loses_nothing(cluster: SimulatedCluster) -> None:
     cluster.run(work())
 
 
-def test_a_change_can_be_given_back(cluster: SimulatedCluster) -> None:
+def test_a_change_can_be_given_back(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
 
     async def work() -> None:
@@ -273,7 +275,7 @@ def test_a_change_can_be_given_back(cluster: SimulatedCluster) -> None:
     cluster.run(work())
 
 
-def test_invalid_arguments(cluster: SimulatedCluster) -> None:
+def test_invalid_arguments(cluster: InspectedCluster) -> None:
     clerk: SimulatedClerk = cluster.clerk()
     for after in ("x", "[]", '["c", 5]', "\ud800"):
         with pytest.raises(BadRequest, match="not the position of a change"):
@@ -284,7 +286,7 @@ def test_invalid_arguments(cluster: SimulatedCluster) -> None:
         clerk.watch("b", end="a")
 
 
-def test_a_position_of_another_cluster_gives_the_present_state(cluster: SimulatedCluster) -> None:
+def test_a_position_of_another_cluster_gives_the_present_state(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
 
     async def work() -> None:
@@ -296,7 +298,7 @@ def test_a_position_of_another_cluster_gives_the_present_state(cluster: Simulate
     cluster.run(work())
 
 
-def test_a_closed_clerk_ends_its_watches(cluster: SimulatedCluster) -> None:
+def test_a_closed_clerk_ends_its_watches(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
 
     async def work() -> None:
@@ -310,7 +312,7 @@ def test_a_closed_clerk_ends_its_watches(cluster: SimulatedCluster) -> None:
     cluster.run(work())
 
 
-def test_many_first_watches_share_their_requests(cluster: SimulatedCluster) -> None:
+def test_many_first_watches_share_their_requests(cluster: InspectedCluster) -> None:
     """A program often begins with all of its watches. At first its Clerk does not know the groups."""
     clerk = cluster.clerk()
     requests: list[str] = []
@@ -355,6 +357,7 @@ class ScriptedLeader:
 class ScriptedRoutes:
     """Two shards in two groups."""
 
+    settings = CLIENT_SETTINGS
     caller = cluster = ""
     is_closed = False
 

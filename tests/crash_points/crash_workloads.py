@@ -22,9 +22,10 @@ from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.members import Membership, formed_members
 from twisted_kv.state_machine.rows import Batch, Row, SpaceKey
 from twisted_kv.state_machine.runs import Run, decode_run
-from twisted_kv.storage import directory, run_table, sqlite_file
+from twisted_kv.storage import directory, sqlite_file
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.schema import DATA
+from twisted_kv.storage.settings import StorageSettings
 
 WAL_CHECKPOINT_BYTES: Final = 48 * 1024
 ATTEMPTS: Final = 3
@@ -398,8 +399,7 @@ def installs(stores: Stores) -> None:
 
 def merges(stores: Stores) -> None:
     """Runs are merged in several transactions, with deleted, replaced and large values."""
-    run_table.MERGED_BYTES = 8_000
-    run_table.MERGED_ROWS = 10
+    stores.directory.data.file.settings = StorageSettings(merged_rows=10, merged_bytes=8_000)
     stores.append(1, 9, 1, hard_state=HardState(1, 1))
     for number in range(1, 10):
         stores.checkpoint(number, 1, keys(5 * number, 30, f"m{number}", size=300), deletions(3 * number, 2))
@@ -429,7 +429,8 @@ def before_shrinking(recorder: Recorder, path: str) -> None:
 
 def shrinks(stores: Stores) -> None:
     """The start has replaced the data file. It then shrinks in several transactions, and the log in one."""
-    sqlite_file.SHRUNK_BYTES = 64 * 1024
+    for store in (stores.directory.log, stores.directory.data):
+        store.file.settings = StorageSettings(shrunk_bytes=64 * 1024)
     stores.checkpoint(19, 1, deletions(0, 32))
     stores.trim(19, 1)
     stores.compact()

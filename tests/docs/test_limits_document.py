@@ -37,8 +37,8 @@ SOURCES = {
     "Default call timeout": ("common.constants.CALL_TIMEOUT_SECONDS",),
     "History age by default (`--history-seconds`)": ("common.constants.HISTORY_SECONDS_DEFAULT",),
     "History size across all shards, by default (`--history-bytes`)": ("common.constants.HISTORY_BYTES_DEFAULT",),
-    "History retention after a shard's last watch ends": ("replica.handlers.watch_handlers.HISTORY_KEPT_SECONDS",),
-    "Session idle timeout (no writes)": ("state_machine.group.group_state.SESSION_PERIOD_MS",),
+    "History retention after a shard's last watch ends": ("replica.settings.MEMBER_SETTINGS.history_seconds",),
+    "Session idle timeout (no writes)": ("state_machine.settings.MACHINE_SETTINGS.replicated.session_period_ms",),
     "Sessions per shard": ("common.constants.SESSIONS_PER_SHARD_MAX",),
     "Users": ("state_machine.users.USERS_MAX",),
     "Quotas": ("state_machine.quotas.QUOTAS_MAX",),
@@ -149,7 +149,7 @@ def test_figures_are_equal_to_the_constants(what: str) -> None:
     shown, values = LIMITS[what], [value_of(source) for source in SOURCES[what]]
     if SOURCES[what][0].endswith("_TICKS"):
         values = [value * constants.TICK_SECONDS for value in values]
-    if SOURCES[what][0].endswith("_MS"):
+    if SOURCES[what][0].upper().endswith("_MS"):
         values = [value / 1000 for value in values]
     flat = [part for value in values for part in (value if isinstance(value, tuple) else (value,))]
     assert figures_of(shown) == flat

@@ -10,15 +10,13 @@ from tests.dramatiq.workers import AT_ONCE, LIMIT_SECONDS, SteppedWorker, wait_u
 from twisted_kv import Put, QuotaExceeded
 from twisted_kv.blocking import Clerk, ControllerClerk
 from twisted_kv.dramatiq import Broker
-from twisted_kv.replica.tasks import quota_watch
 from twisted_kv.testing import RealStore
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("has_reserve", [True, False])
-def test_retries_are_counted_and_failures_are_kept(has_reserve: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quota_watch, "RESERVE_BYTES_MIN", 100_000)
+def test_retries_are_counted_and_failures_are_kept(has_reserve: bool) -> None:
     with RealStore() as store, Clerk(store.endpoint, timeout=LIMIT_SECONDS) as clerk:
         broker, runs, numbers = Broker(clerk), Counter[int](), count()
 

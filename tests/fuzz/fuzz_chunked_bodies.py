@@ -19,7 +19,6 @@ from twisted_kv.common.constants import WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.transport.chunks import (
-    PARTS_MAX,
     TRANSFER_IDLE_SECONDS,
     UNFINISHED_MAX,
     Answers,
@@ -27,6 +26,7 @@ from twisted_kv.transport.chunks import (
     Uploads,
     UploadSlots,
     part_count,
+    parts_max,
 )
 from twisted_kv.transport.transfers import Window, fetch_parts
 
@@ -76,7 +76,7 @@ class Parts(Target):
         upload = one_of(random, NUMBERS)
         if verb == "part":
             known = self._model.get((at, upload))
-            index, count = one_of(random, NUMBERS), one_of(random, (*NUMBERS, PARTS_MAX, PARTS_MAX + 1))
+            index, count = one_of(random, NUMBERS), one_of(random, (*NUMBERS, parts_max(), parts_max() + 1))
             if random.random() < 0.8:
                 index = len(known or ())
                 count = self._counts.get((at, upload), 1 + up_to(random, 4))
@@ -206,7 +206,7 @@ class Parts(Target):
         held = sum(size for size, _ in self._taken) + sum(map(len, self._kept.values()))
         for key, pieces in self._model.items():
             held += sum(map(len, pieces))
-            if len(pieces) > PARTS_MAX or sum(map(len, pieces)) > WIRE_BODY_BYTES_MAX:
+            if len(pieces) > parts_max() or sum(map(len, pieces)) > WIRE_BODY_BYTES_MAX:
                 raise Finding(f"{len(pieces)} parts of one body are held")
             if key[1] not in self._ends[key[0]][0]._unfinished:
                 raise Finding("a valid upload was dropped")

@@ -10,7 +10,8 @@ import msgspec
 import pytest
 
 from tests.growth.growth_meter import Meter
-from twisted_kv.state_machine import large_dict, rows, slices
+from tests.support.settings import machine_settings
+from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdvanceClock,
@@ -28,7 +29,6 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.commit_commands import CommitSteps, FinishPart, LockPart
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.keys import history, key_order, key_table
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, Work, finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Condition, Step, Transaction
@@ -40,13 +40,14 @@ DELETE = Step("d", "k", end="l")
 LOCK = (0, 1, 1)
 SMALL_SLICE = 30 * KEY_WORK
 SHARE_MAX = 0.15
+SMALL_STEPS = machine_settings(sorted_keys=100, large_keys=100, part_changes=100, deleted_keys=100)
 
 
 class Filled:
     """A group with one shard that has NAMES. Its methods return work that has not begun."""
 
     def __init__(self) -> None:
-        self.machine, self.index = GroupMachine(1), 0
+        self.machine, self.index = GroupMachine(1, settings=SMALL_STEPS), 0
         configuration = next_configuration(empty_configuration(1), (GroupEntry(1, 1, ("e",)),), (1,))
         finish(self.apply(Configure("cluster", configuration, True)))
         self.session = finish(self.apply(Open((0,), bytes(16))))[0].value
@@ -185,11 +186,7 @@ KINDS: dict[str, Callable[[Filled], Work[Any]]] = {
 
 
 @pytest.fixture
-def group(monkeypatch: pytest.MonkeyPatch) -> Filled:
-    sizes = {rows: "SORTED_AT_ONCE", slices: "SORTED_AT_ONCE", large_dict: "LARGE_KEYS", history: "PART_CHANGES"}
-    sizes[key_table] = "DELETED_AT_ONCE"
-    for module, name in [*sizes.items(), (key_order, "RUN_KEYS"), (key_order, "STEP_KEYS"), (key_table, "SPLIT_KEYS")]:
-        monkeypatch.setattr(module, name, 100)
+def group() -> Filled:
     return Filled()
 
 

@@ -360,7 +360,7 @@ async def test_invalid_input_does_no_harm(tmp_path):
             for answer in await harness.call(harness.node, *calls):
                 if verb == protocol.PEER_ROWS and isinstance(answer, tuple):
                     # Some of these requests are valid, and the writer has made the snapshot too large for one message.
-                    assert answer[1] > chunks.PART_BYTES, answer
+                    assert answer[1] > chunks.WIRE_PART_BYTES, answer
                     continue
                 refused = isinstance(answer, pb.RemoteError) and answer.remoteType == b"twisted_kv.errors.BadRequest"
                 assert (

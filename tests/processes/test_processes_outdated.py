@@ -7,7 +7,7 @@ from twisted.internet import reactor
 from twisted.internet.task import deferLater
 
 from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test, run_command
-from twisted_kv.replica.tasks.reporter import REPORT_SECONDS
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -23,7 +23,7 @@ async def set_back(harness, tmp_path):
     harness.restart(*servers)
     for number in range(9):
         await harness.clerk.put("key", str(number), timeout=TIMEOUT_SECONDS)
-    await deferLater(reactor, REPORT_SECONDS + 3)
+    await deferLater(reactor, MEMBER_SETTINGS.report_seconds + 3)
     await harness.kill(*servers)
     for server in servers:
         (tmp_path / server.name).rename(tmp_path / f"{server.name}.today")

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.process_harness import TIMEOUT_SECONDS, ProcessHarness, process_test
 from tests.support.real_processes import run_kv
-from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 
 pytestmark = pytest.mark.process
 
@@ -48,7 +48,7 @@ async def test_a_group_of_another_cluster_is_refused_and_can_be_removed(tmp_path
         shards = (await staging.clerk.configuration(timeout=TIMEOUT_SECONDS)).shards
         await staging.clerk.put_many(dict.fromkeys(KEYS, "staging"), timeout=TIMEOUT_SECONDS)
         await staging.admin.move(shards.index(1), 100, timeout=TIMEOUT_SECONDS)
-        until = time.monotonic() + NEW_OWNER_TIMEOUT_SECONDS + 2
+        until = time.monotonic() + MEMBER_SETTINGS.new_owner_seconds + 2
         while time.monotonic() < until:
             for key in KEYS:
                 assert await staging.clerk.get(key, timeout=TIMEOUT_SECONDS) == "staging"

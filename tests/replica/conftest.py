@@ -7,11 +7,11 @@ from tests.replica.member_group import Group
 
 
 @pytest.fixture
-def make_group(tmp_path):
+def make_group(tmp_path, knobs):
     groups = []
 
     def make(**facts):
-        groups.append(Group(tmp_path / f"group-{len(groups)}", **facts))
+        groups.append(Group(tmp_path / f"group-{len(groups)}", settings=knobs.member, **facts))
         return groups[-1]
 
     yield make

@@ -15,6 +15,7 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import NotSent
 from twisted_kv.replica.member import Member, Service
 from twisted_kv.replica.member_parts import MemberParts
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 from twisted_kv.replica.tasks.claim_check import ClaimCheck
 from twisted_kv.replica.tasks.reconciler import ClaimState, Tasks
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Done, Open, Operation, Write
@@ -116,7 +117,9 @@ class Group:
         levels=(),
         started=None,
         seed=0,
+        settings=MEMBER_SETTINGS,
     ):
+        self.settings = settings
         self.levels = dict(levels)
         """The feature level of each node that runs an earlier release."""
         self.path = path
@@ -138,7 +141,7 @@ class Group:
     def start(self, node, gid=GID, path=None, joins=False, ask_controllers=None):
         """``joins``: it waits to be added to the group."""
         self._starts += 1
-        machine = WithoutTasks(GroupMachine(gid))
+        machine = WithoutTasks(GroupMachine(gid, settings=self.settings.machine))
         core, codec = CORES[self.consensus]
         self.data_disks[node] = Closable()
         parts = MemberParts(
@@ -161,6 +164,7 @@ class Group:
             feature_level=self.levels.get(node, FEATURE_LEVEL),
             joins=joins,
             ask_controllers=ask_controllers,
+            settings=self.settings,
         )
 
         def make_tasks(replica):

@@ -127,7 +127,7 @@ def test_a_long_merge_does_not_hold_up_the_next_checkpoint(env, monkeypatch):
 
 
 def test_rows_of_a_refused_checkpoint_are_combined_with_later_ones_of_any_kind():
-    older = {(0, 1, "key"): LargeDict({"a": "1", "b": "1"}), (0, 1, "expiry"): EncodedRows({"a": 1, "b": 1}, str)}
+    older = {(0, 1, "key"): LargeDict({"a": "1", "b": "1"}, 10), (0, 1, "expiry"): EncodedRows({"a": 1, "b": 1}, str)}
     newer = {(0, 1, "key"): {"b": None}, (0, 1, "expiry"): EncodedRows({"b": 2}, str)}
     merged = merge(Changes([], ChangedRows(older)), Changes([], ChangedRows(newer)))
     assert [*merged.rows.values()] == ["1", "2", "1", None]

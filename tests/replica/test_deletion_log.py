@@ -9,6 +9,7 @@ from twisted.logger import Logger, formatEvent
 from tests.listeners.etcd.etcd_server import EtcdTestServer
 from tests.operations.admin.test_restore import no_preparation, take_backup
 from tests.support.handler_context import context_of
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import NotAuthorized
 from twisted_kv.operations.admin.restore import restore
 from twisted_kv.operations.admin.restore_comparison import KeySelection
@@ -17,13 +18,13 @@ from twisted_kv.replica.handlers.deletion_counts import DeletedKeys
 from twisted_kv.replica.handlers.deletion_log import BURST_LINES, SUMS_MAX, DeletionLog
 from twisted_kv.simulation.cluster.authenticated_clients import authenticated_user
 from twisted_kv.state_machine.commands import RestoreReport
-from twisted_kv.state_machine.group import extents
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.testing import SimulatedCluster
 
 pytestmark = pytest.mark.slow
 
 KEYS = [f"app/cart/secret{number}" for number in range(600)]
+
+LONG = pytest.mark.knobs(long_keys=40, many_steps=10)
 
 
 @pytest.fixture
@@ -34,8 +35,8 @@ def events(monkeypatch):
 
 
 @pytest.fixture
-def cluster():
-    with SimulatedCluster(groups=2, members=1, controllers=1, shards=4) as made:
+def cluster(knobs):
+    with InspectedCluster(groups=2, members=1, controllers=1, shards=4, knobs=knobs) as made:
         yield made
 
 
@@ -60,11 +61,11 @@ CALLS = {
 }
 
 
-@pytest.mark.parametrize(("name", "is_long"), [*[(name, False) for name in CALLS], ("prefix", True), ("atomic", True)])
-def test_a_call_is_logged_once_per_group(cluster, clerk, events, monkeypatch, name, is_long):
+@pytest.mark.parametrize(
+    "name", [*CALLS, *[pytest.param(name, marks=LONG, id=f"long {name}") for name in ("prefix", "atomic")]]
+)
+def test_a_call_is_logged_once_per_group(cluster, clerk, events, name):
     call, prefix, lines = CALLS[name]
-    if is_long:
-        monkeypatch.setattr(extents, "LONG_KEYS", 40)
     assert cluster.run(call(clerk)) == len(KEYS)
     cluster.pass_time(2)
     assert [(each["caller"], each["prefix"]) for each in events] == [("user:app", prefix)] * lines
@@ -101,12 +102,10 @@ def test_small_empty_and_rejected_deletions_are_not_logged(cluster, clerk, event
     assert not events
 
 
-@pytest.mark.parametrize("is_long", [False, True])
-def test_revoking_a_lease_is_logged_with_its_keys_in_all_shards(cluster, clerk, events, monkeypatch, is_long):
+@pytest.mark.parametrize("is_long", [False, pytest.param(True, marks=LONG)])
+def test_revoking_a_lease_is_logged_with_its_keys_in_all_shards(cluster, clerk, events, is_long):
     lease = cluster.run(clerk.lease(600))
     cluster.run(gatherResults([clerk.put(key, "x", lease=lease) for key in KEYS[:300]]))
-    if is_long:
-        monkeypatch.setattr(extents, "LONG_KEYS", 40)
     cluster.network(duplicates=0.9)
     cluster.run(lease.revoke())
     cluster.pass_time(2)

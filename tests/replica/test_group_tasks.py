@@ -9,7 +9,7 @@ from twisted.internet.task import deferLater
 
 from tests.replica.task_fakes import INSTALL, LAST, PULL, Env, FakeLeader, chunk_at, configuration, old_owner_at
 from twisted_kv.errors import Unavailable
-from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 from twisted_kv.replica.tasks.reconciler import PAUSE_SECONDS, TASKS_AT_ONCE
 from twisted_kv.replica.tasks.recovered_shards import NO_ROWS
 from twisted_kv.state_machine.claims import GroupVoters
@@ -349,7 +349,7 @@ def test_shards_are_frozen_when_their_new_owner_sends_no_request():
         [HandOver(shard, 4, ShardOwner(gid, 1, 5)) for shard in range(4 * TASKS_AT_ONCE) for gid in (8, 9)]
     )
     env.reconciler.poke()
-    env.clock.advance(NEW_OWNER_TIMEOUT_SECONDS - 0.1)
+    env.clock.advance(MEMBER_SETTINGS.new_owner_seconds - 0.1)
     assert env.logged() == []
     env.asked_at[8] = env.clock.seconds()
     env.clock.advance(0.2)
@@ -368,10 +368,10 @@ def test_a_shard_is_not_frozen_while_its_new_owner_copies_it():
     env = handing_over([HandOver(3, 4, ShardOwner(9, 1, 5))])
     env.reconciler.poke()
     for _ in range(5):
-        env.clock.advance(NEW_OWNER_TIMEOUT_SECONDS - 0.1)
+        env.clock.advance(MEMBER_SETTINGS.new_owner_seconds - 0.1)
         env.asked_at[9] = env.clock.seconds()
     assert env.logged() == []
-    env.clock.advance(NEW_OWNER_TIMEOUT_SECONDS)
+    env.clock.advance(MEMBER_SETTINGS.new_owner_seconds)
     assert env.logged() == [Freeze(3, 4, destination=ShardOwner(9, 1, 5))]
     assert env.asked_at == {}
 
@@ -395,7 +395,7 @@ def test_old_owners_get_requests_for_shards_that_wait_for_others_to_be_copied():
     env.clock.pump([0.5] * 60)
     env.reconciler.stop()
     times = [0.0, *[time for time, *_ in announced], 30.0]
-    assert max(later - time for time, later in pairwise(times)) < NEW_OWNER_TIMEOUT_SECONDS
+    assert max(later - time for time, later in pairwise(times)) < MEMBER_SETTINGS.new_owner_seconds
     assert {(shard, freeze) for _, shard, freeze in announced} == {(100, False)}
     assert env.clock.getDelayedCalls() == []
 

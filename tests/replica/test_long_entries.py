@@ -5,30 +5,28 @@ from twisted.internet.defer import ensureDeferred
 
 from tests.replica.changing_group import ChangingGroup
 from twisted_kv.consensus.types import TransferLeadership
-from twisted_kv.replica.log import work_queue
 from twisted_kv.replica.log.pending import LeadershipLost
-from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Operation, Read, Write
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.slices import KEY_WORK
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTIONS, Step, Transaction
 
 NAMES = [f"{{tag}}/{number:03}" for number in range(1000)]
 FIRST_AND_LAST = Read((NAMES[0], NAMES[-1]))
 
+pytestmark = pytest.mark.knobs(slice_work=10 * KEY_WORK, step_work=KEY_WORK, deleted_keys=1)
+
 
 class Deleting(ChangingGroup):
     """A group whose leader has deleted some of NAMES, in the middle of one entry."""
 
-    def begin(self, monkeypatch):
-        self.group.submit(self.transaction([Step("p", name, "v") for name in NAMES]))
+    def begin(self):
         self.leader = self.group.leader()
         self.follower = next(node for node in self.group.members if node != self.leader)
         self.replica = self.group.members[self.leader].replica
-        monkeypatch.setattr(work_queue, "SLICE_WORK", 10 * KEY_WORK)
-        monkeypatch.setattr(slices, "LARGER_STEP_WORK", KEY_WORK)
-        monkeypatch.setattr(key_table, "DELETED_AT_ONCE", 1)
+        self.replica.submit(GROUP_COMMANDS.encode(self.transaction([Step("p", name, "v") for name in NAMES])))
+        last = self.replica.status().last
+        self.wait_until(lambda: all(each.replica.applied > last for each in self.group.members.values()))
         self.deletion = self.transaction([Step("d", "{tag}/", end="{tag}0")])
         self.results = []
         self.replica.submit(GROUP_COMMANDS.encode(self.deletion)).addBoth(self.results.append)
@@ -64,9 +62,9 @@ class Deleting(ChangingGroup):
 
 
 @pytest.fixture(params=["raft", "paxos"])
-def deleting(make_group, request, monkeypatch):
+def deleting(make_group, request):
     made = Deleting(make_group(consensus=request.param, log_bytes_max=100_000))
-    made.begin(monkeypatch)
+    made.begin()
     return made
 
 

@@ -2,8 +2,9 @@
 
 from twisted.internet.task import Clock
 
-from twisted_kv.replica.handlers import long_poll
+from twisted_kv.common.constants import LONG_POLLS_MAX
 from twisted_kv.replica.handlers.long_poll import LongPolls
+from twisted_kv.simulation.world.world import World
 
 
 def test_conditions_are_checked_when_the_state_has_changed():
@@ -45,9 +46,8 @@ def test_a_poll_can_be_cancelled_during_a_check():
     assert first.called and len(polls) == 0 and not clock.getDelayedCalls()
 
 
-def test_the_number_of_polls_is_limited(monkeypatch):
-    monkeypatch.setattr(long_poll, "POLLS_MAX", 1)
-    polls = LongPolls(Clock())
-    first, second = polls.wait_until(lambda: False, 5.0), polls.wait_until(lambda: False, 5.0)
-    assert not first.called and second.result is True
+def test_the_number_of_polls_is_limited():
+    polls = LongPolls(World(1).host("member").clock)
+    *allowed, last = [polls.wait_until(lambda: False, 5.0) for _ in range(LONG_POLLS_MAX + 1)]
+    assert not any(each.called for each in allowed) and last.result is True
     polls.close()

@@ -10,8 +10,8 @@ from twisted_kv.common.scheduling.callers import Caller, UserUsage
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers import long_work
 from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.replica.handlers.long_work import PIECES_MAX, Lane, LongWork, WaitBudget, lane_keys
-from twisted_kv.state_machine.group.extents import piece_keys
+from twisted_kv.replica.handlers.long_work import Lane, LongWork, WaitBudget
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 
 
 class Leader:
@@ -26,7 +26,7 @@ class Leader:
         self.clock.advance(0.001)
         budget = WaitBudget(self.clock.seconds() + seconds, deadline, blocks_locks)
         asking = ensureDeferred(
-            self.work.begin(caller, name, Lane.KEYS if keys else Lane.VALUES, keys or lane_keys(), budget)
+            self.work.begin(caller, name, Lane.KEYS if keys else Lane.VALUES, keys or MEMBER_SETTINGS.lane_keys, budget)
         )
         return asking.addBoth(lambda result: self.results.update({name: getattr(result, "type", result)}))
 
@@ -68,7 +68,7 @@ def test_a_call_keeps_its_place_between_its_attempts():
 def test_a_few_smaller_requests_run_together():
     leader = Leader()
     for number in range(5):
-        leader.ask(Caller(), number, keys=PIECES_MAX * piece_keys() / 3)
+        leader.ask(Caller(), number, keys=MEMBER_SETTINGS.lane_keys / 3)
     assert leader.results == dict.fromkeys(range(3), True)
 
 
@@ -112,9 +112,8 @@ def test_no_request_waits_at_a_former_leader():
     assert leader.results == {0: True, 1: False, 2: False}
 
 
-def test_abandoned_calls_are_not_remembered_for_ever(monkeypatch):
-    monkeypatch.setattr(long_work, "REMEMBERED_MAX", 3)
+def test_abandoned_calls_are_not_remembered_for_ever():
     leader, caller = Leader(), Caller()
-    for number in range(10):
+    for number in range(long_work.REMEMBERED_MAX + 7):
         leader.ask(caller, number, seconds=0)
-    assert [*caller.long_calls] == [7, 8, 9]
+    assert [*caller.long_calls] == [*range(7, long_work.REMEMBERED_MAX + 7)]

@@ -35,7 +35,7 @@ from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.log.log_writer import STALL_SECONDS
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.log.ready_loop import Replica
-from twisted_kv.replica.log.work_queue import PAUSE_SECONDS
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import SetMembers
 from twisted_kv.state_machine.members import Members, formed_members
@@ -427,5 +427,5 @@ def test_the_bytes_applied_in_one_turn_are_limited(env):
     for _ in range(3):
         one_iteration(env.clock)
         applied.append(env.replica.applied)
-        env.clock.rightNow += PAUSE_SECONDS
+        env.clock.rightNow += MEMBER_SETTINGS.pause_seconds
     assert applied == [2, 4, 6]

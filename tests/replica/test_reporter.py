@@ -10,7 +10,8 @@ from twisted.internet.task import Clock
 from tests.replica.task_fakes import FakeClient, FakeLeader, configuration
 from twisted_kv.consensus.types import PeerStatus, Role, SoftState
 from twisted_kv.errors import Unavailable
-from twisted_kv.replica.tasks.reporter import REPORT_SECONDS, STALLED_SECONDS, Reporter
+from twisted_kv.replica.settings import MEMBER_SETTINGS
+from twisted_kv.replica.tasks.reporter import STALLED_SECONDS, Reporter
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, ConfigurationAnswer
 from twisted_kv.state_machine.members import GroupMember, formed_members
@@ -55,7 +56,7 @@ def test_regular_reports_are_rare():
     leader = Leader()
     for _ in range(4):
         ensureDeferred(leader.reporter.report(leader.answer))
-        leader.clock.advance(REPORT_SECONDS / 2)
+        leader.clock.advance(MEMBER_SETTINGS.report_seconds / 2)
     assert len(leader.reports_after(0)) == 2
 
 

@@ -11,9 +11,9 @@ from tests.replica.replica_fakes import InlineDisk, RecordingListener, one_itera
 from tests.support.row_helpers import read_rows
 from twisted_kv.consensus.types import Entry
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.replica.log import checkpoints
 from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.retention import LogRetention
+from twisted_kv.replica.settings import MemberSettings
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.rows import ChangedRows, Changes
 from twisted_kv.storage.directory import open_directory
@@ -85,16 +85,23 @@ def loaded(data):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("seed", "refused"), [(1, 0.0), (2, 0.0), (3, 0.1), (4, 0.1)])
-def test_stored_keys_are_those_of_one_index(tmp_path, monkeypatch, logged_errors, seed, refused):
+def test_stored_keys_are_those_of_one_index(tmp_path, logged_errors, seed, refused):
     """At every moment, also after writes that a full disk has refused; deleted keys do not return."""
-    monkeypatch.setattr(checkpoints, "BATCH_ROWS", 1)  # so each shard is written in a turn of its own
     random, clock, machine, failures = Random(seed), Clock(), Tables(), []
     disk = SometimesFull(random)
     directory = open_directory(str(tmp_path / "d"), synchronous="OFF", ballast_bytes=0)
     data, log = directory.data, directory.log
     replica = RecordingListener([])
+    settings = MemberSettings(checkpoint_rows=1)  # so each shard is written in a turn of its own
     parts = some_parts(
-        log, data, machine=machine, log_disk=InlineDisk(), data_disk=disk, clock=clock, log_bytes_max=1000
+        log,
+        data,
+        machine=machine,
+        log_disk=InlineDisk(),
+        data_disk=disk,
+        clock=clock,
+        log_bytes_max=1000,
+        settings=settings,
     )
     written = Checkpoints(parts, replica, LogRetention(parts, tuple), lambda index: None, failures.append)
     states, positions = {0: {}}, set()

@@ -14,12 +14,13 @@ from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transactio
 TAG = "{a}"
 KEYS, VALUE = 40, "v" * 50 * KIB
 
+RECLAIMING = pytest.mark.knobs(reclaimed_bytes_min=100 * KIB)
+
 
 @pytest.fixture
 def trims(monkeypatch):
     """Return a list that grows whenever memory is given back."""
     calls = []
-    monkeypatch.setattr(space_reclaimer, "DELETED_BYTES_MIN", 100 * KIB)
     monkeypatch.setattr(space_reclaimer, "return_free_memory", lambda: calls.append(None))
     return calls
 
@@ -49,6 +50,7 @@ def file_sizes(group, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["command", "expiry"])
+@RECLAIMING
 def test_both_files_of_each_member_shrink(make_group, trims, way):
     group = filled(make_group, ttl_ms=5000 if way == "expiry" else 0)
     assert min(file_sizes(group, "data")) > 1.4 * MIB and not trims
@@ -64,6 +66,7 @@ def test_both_files_of_each_member_shrink(make_group, trims, way):
     assert len(group.digests()) == 1 and not group.failures
 
 
+@RECLAIMING
 def test_a_small_part_is_not_worth_it_but_small_parts_add_up(make_group, trims):
     group = filled(make_group, size=1)
     delete(group, 6)
@@ -75,6 +78,7 @@ def test_a_small_part_is_not_worth_it_but_small_parts_add_up(make_group, trims):
     assert group.members[1].parts.directory.log.restore().entries, "a snapshot would cost a follower more than the log"
 
 
+@RECLAIMING
 def test_a_start_continues_what_was_interrupted(make_group, trims, monkeypatch):
     """Or what an older release has never done."""
     group = filled(make_group, size=1)
@@ -89,6 +93,7 @@ def test_a_start_continues_what_was_interrupted(make_group, trims, monkeypatch):
     assert max(file_sizes(group, "data")) < 300 * KIB
 
 
+@RECLAIMING
 def test_a_member_that_never_writes_checkpoints_gives_only_memory_back(make_group, trims):
     group = filled(make_group, size=1, log_bytes_max=-1)
     delete(group, KEYS)

@@ -8,9 +8,9 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
 from twisted_kv.common.constants import WATCH_POLL_SECONDS
-from twisted_kv.replica.handlers import watch_handlers as watch_polls
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
-from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_ITERATION, HISTORY_KEPT_SECONDS, WatchPolls
+from twisted_kv.replica.handlers.watch_handlers import ANSWERS_PER_ITERATION, WatchPolls
+from twisted_kv.replica.settings import MEMBER_SETTINGS, MemberSettings
 from twisted_kv.state_machine.commands import ChangesPage, ReadChanges, ShardChange, ShardPosition
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.slices import finish, returning
@@ -20,7 +20,7 @@ from twisted_kv.state_machine.users import Users
 class FakeGroup:
     """Shards with revisions. The key "k" changes in every tenth revision, "other" in the rest."""
 
-    def __init__(self, limits: HistoryLimits = DEFAULT_LIMITS) -> None:
+    def __init__(self, limits: HistoryLimits = DEFAULT_LIMITS, settings: MemberSettings = MEMBER_SETTINGS) -> None:
         self.clock = Clock()
         self.present = {1: 5, 2: 5}
         self.beginning = 0
@@ -36,6 +36,7 @@ class FakeGroup:
             lambda query: returning(self.answer(query)),
             lambda command: self.stopped.append(command.shards),
             limits,
+            settings,
         )
 
     def revisions(self, shards: Iterable[int]) -> tuple[int, ...]:
@@ -209,8 +210,8 @@ def test_a_request_can_be_cancelled(group: FakeGroup) -> None:
     group.change(1, 5)
 
 
-def test_the_number_is_limited(group: FakeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch_polls, "POLLS_MAX", 1)
+def test_the_number_is_limited() -> None:
+    group = FakeGroup(settings=MemberSettings(watch_polls_max=1))
     waiting = group.watch(ShardPosition(1, 6))
     assert revisions_of(group.watch(ShardPosition(1, 6))) == []
     waiting.cancel()
@@ -220,7 +221,7 @@ def test_the_number_is_limited(group: FakeGroup, monkeypatch: pytest.MonkeyPatch
 def test_a_history_ends_when_nobody_has_watched_for_a_while(group: FakeGroup) -> None:
     group.watch(ShardPosition(1, 6))
     group.clock.advance(WATCH_POLL_SECONDS)
-    group.clock.advance(HISTORY_KEPT_SECONDS)
+    group.clock.advance(MEMBER_SETTINGS.history_seconds)
     waiting = group.watch(ShardPosition(2, 6))
     group.change(1)
     assert group.stopped == [(1,)]
@@ -234,9 +235,9 @@ def test_a_new_leader_begins_to_count(group: FakeGroup, has_led_before: bool) ->
     if has_led_before:
         group.watch(ShardPosition(1, 6))
         group.polls.release()
-    group.clock.advance(HISTORY_KEPT_SECONDS)
+    group.clock.advance(MEMBER_SETTINGS.history_seconds)
     group.change(1)
     assert group.stopped == []
-    group.clock.advance(HISTORY_KEPT_SECONDS)
+    group.clock.advance(MEMBER_SETTINGS.history_seconds)
     group.change(1)
     assert group.stopped == [(1, 2)]

@@ -6,7 +6,8 @@ from twisted.internet.task import Clock
 
 from tests.replica.replica_fakes import one_iteration
 from twisted_kv.replica.log.pending import ReadAbandoned
-from twisted_kv.replica.log.work_queue import PAUSE_SECONDS, WorkQueue
+from twisted_kv.replica.log.work_queue import WorkQueue
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 from twisted_kv.state_machine.slices import SLICE_WORK
 
 
@@ -32,7 +33,7 @@ class Jobs:
 
     def turn(self):
         self.steps += " "
-        self.clock.rightNow += PAUSE_SECONDS
+        self.clock.rightNow += MEMBER_SETTINGS.pause_seconds
         one_iteration(self.clock)
 
 
@@ -61,7 +62,9 @@ def test_short_jobs_share_a_slice(jobs):
 def test_the_network_gets_some_turns_between_two_whole_slices(jobs):
     jobs.add("a", 12)
     jobs.clock.advance(0)
-    assert jobs.steps == "a" * 8 and [call.getTime() for call in jobs.clock.getDelayedCalls()] == [PAUSE_SECONDS]
+    assert jobs.steps == "a" * 8 and [call.getTime() for call in jobs.clock.getDelayedCalls()] == [
+        MEMBER_SETTINGS.pause_seconds
+    ]
 
 
 def test_an_error_fails_only_its_job(jobs):

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from twisted_kv._version import __version__
-from twisted_kv.simulation.runner.neighbours_run import SCALED_LIMITS
 
 ROOT = Path(__file__).resolve().parents[2]
 SERVICES = ("kv-controller", "kv-group", "kv-host", "kv-node")
@@ -119,13 +118,6 @@ def test_compiled_functions_name_each_kind_of_error_differently() -> None:
                 handlers = [each for each in ast.walk(function) if isinstance(each, ast.ExceptHandler) and each.name]
                 kinds = {(each.name, ast.unparse(each.type)) for each in handlers}
                 assert len(dict(kinds)) == len(kinds), f"{file}: {function.name}"
-
-
-def test_no_limit_that_the_simulator_scales_is_final() -> None:
-    """mypyc would put its real value into the code, and the plan overload would then report violations."""
-    files = [file for folder in ("state_machine", "replica") for file in (ROOT / "twisted_kv" / folder).rglob("*.py")]
-    final = {name for file in files for name in re.findall(r"^(\w+): Final", file.read_text(), re.MULTILINE)}
-    assert "KEY_WORK" in final and not final & {*SCALED_LIMITS}
 
 
 def test_the_plugin_imports_nothing_from_the_package() -> None:

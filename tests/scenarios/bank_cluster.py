@@ -2,13 +2,11 @@
 
 from contextlib import contextmanager
 from itertools import count
-from unittest.mock import patch
 
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import Increment
-from twisted_kv.replica import assembly
-from twisted_kv.replica.contention_settings import CONTENTION
+from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.testing import SimulatedCluster
 
 SHARDS = 6
 
@@ -59,9 +57,6 @@ class Bank:
 
 
 @contextmanager
-def opened_bank(members=1, settings=CONTENTION, groups=3):
-    with (
-        patch.object(assembly, "CONTENTION", settings),
-        SimulatedCluster(groups=groups, members=members, controllers=1, shards=SHARDS) as cluster,
-    ):
+def opened_bank(members=1, knobs=DEFAULT_KNOBS, groups=3):
+    with InspectedCluster(groups=groups, members=members, controllers=1, shards=SHARDS, knobs=knobs) as cluster:
         yield Bank(cluster)

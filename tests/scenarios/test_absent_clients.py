@@ -6,20 +6,17 @@ from math import inf
 import pytest
 
 from tests.support.limited_cluster import CAPACITY, limited_cluster
+from tests.support.settings import knobs_with
 from twisted_kv import OutcomeUnknown
 from twisted_kv.client.batching import key_router
 from twisted_kv.replica.tasks import session_eviction
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, EvictSessions
-from twisted_kv.state_machine.group import group_state
 
 PERIOD = 10
 
 
-@pytest.fixture
-def short_period(monkeypatch):
-    monkeypatch.setattr(group_state, "SESSION_PERIOD_MS", 1000 * PERIOD)
-    # As a Clerk of 0.2.0, which uses its sessions for ever.
-    monkeypatch.setattr(key_router, "SESSION_IDLE_SECONDS", inf)
+# The Clerks use their sessions for ever.
+SHORT_PERIOD = knobs_with(session_period_ms=1000 * PERIOD, session_idle_seconds=inf)
 
 
 def sessions(cluster, gid=100):
@@ -27,8 +24,8 @@ def sessions(cluster, gid=100):
 
 
 @pytest.mark.slow
-def test_old_sessions_are_evicted_and_their_clients_go_on(short_period, consensus):
-    with limited_cluster(members=3, groups=1, consensus=consensus) as cluster:
+def test_old_sessions_are_evicted_and_their_clients_go_on(consensus):
+    with limited_cluster(members=3, groups=1, consensus=consensus, knobs=SHORT_PERIOD) as cluster:
         idle, busy = cluster.clerk(), cluster.clerk()
         cluster.run(idle.append("k", "a"))
         for second in range(2 * PERIOD + 3):
@@ -41,8 +38,8 @@ def test_old_sessions_are_evicted_and_their_clients_go_on(short_period, consensu
 
 
 @pytest.mark.slow
-def test_the_age_of_a_session_outlasts_restarts(short_period):
-    with limited_cluster(groups=1) as cluster:
+def test_the_age_of_a_session_outlasts_restarts():
+    with limited_cluster(groups=1, knobs=SHORT_PERIOD) as cluster:
         cluster.run(cluster.clerk().put("k", "v"))
         for _ in range(8):
             cluster.pass_time(PERIOD / 2)
@@ -71,11 +68,10 @@ def test_a_session_that_was_used_after_the_leader_chose_it_stays():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("knows_the_age", [True, False])
-def test_a_lost_answer_after_a_long_pause(short_period, monkeypatch, knows_the_age):
+def test_a_lost_answer_after_a_long_pause(knows_the_age):
     """In an evicted session its outcome would be unknown, so the Clerk opens a new one first."""
-    if knows_the_age:
-        monkeypatch.setattr(key_router, "SESSION_IDLE_SECONDS", PERIOD / 2)
-    with limited_cluster(groups=1) as cluster:
+    knobs = SHORT_PERIOD.changed(session_idle_seconds=PERIOD / 2) if knows_the_age else SHORT_PERIOD
+    with limited_cluster(groups=1, knobs=knobs) as cluster:
         clerk = cluster.clerk("idle")
         cluster.run(clerk.append("k", "a"))
         cluster.pass_time(2 * PERIOD + 3)
@@ -89,9 +85,9 @@ def test_a_lost_answer_after_a_long_pause(short_period, monkeypatch, knows_the_a
         assert cluster.run(clerk.get("k")) == ("ab" if knows_the_age else "a")
 
 
-def test_the_session_of_an_older_client_is_not_evicted_by_its_age(short_period, monkeypatch):
+def test_the_session_of_an_older_client_is_not_evicted_by_its_age(monkeypatch):
     """Such a client would still write in it, and could not repeat a write whose connection breaks."""
-    with limited_cluster(groups=1) as cluster:
+    with limited_cluster(groups=1, knobs=SHORT_PERIOD) as cluster:
         cluster.run(cluster.clerk().put("k", "of a new client"))
         monkeypatch.setattr(key_router, "draw_nonce", lambda random: random.randbytes(16))
         cluster.run(cluster.clerk().put("k", "of an older one"))
@@ -101,9 +97,8 @@ def test_the_session_of_an_older_client_is_not_evicted_by_its_age(short_period, 
 
 
 @pytest.mark.slow
-def test_killed_programs_do_not_fill_a_group(monkeypatch):
-    monkeypatch.setattr(session_eviction, "COMMAND_OBJECTS_MAX", 20)
-    with limited_cluster(groups=1) as cluster:
+def test_killed_programs_do_not_fill_a_group():
+    with limited_cluster(groups=1, knobs=knobs_with(evicted_objects=20)) as cluster:
         cluster.limit()
         values, busy = dict.fromkeys(islice(cluster.keys_in(100), 100), "v"), cluster.clerk()
         cluster.run(busy.put("k", "v"))
@@ -119,8 +114,7 @@ def test_killed_programs_do_not_fill_a_group(monkeypatch):
 
 def test_the_session_of_an_open_transaction_is_not_evicted(monkeypatch):
     monkeypatch.setattr(session_eviction.SessionEviction, "_is_memory_short", lambda self: True)
-    monkeypatch.setattr(session_eviction, "CHECK_SECONDS", 0.05)
-    with limited_cluster() as cluster:
+    with limited_cluster(knobs=knobs_with(session_check_seconds=0.05)) as cluster:
         clerk, values = cluster.clerk(), {next(cluster.keys_in(gid)): "v" for gid in (100, 101)}
         machine = cluster._open_cluster.machine("g100-1")
         cluster.pass_time(2)

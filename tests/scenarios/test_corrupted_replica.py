@@ -5,7 +5,6 @@ The tests change a value in the memory of one server without a log entry, like a
 
 from typing import Any
 
-import msgspec
 import pytest
 
 from tests.scenarios.cluster_harness import SHARDS, ClusterHarness
@@ -13,7 +12,7 @@ from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
 from twisted_kv.state_machine.configuration import shard_of
 
 GID = 100
-KNOBS = msgspec.structs.replace(DEFAULT_KNOBS, compare_seconds=2.0)
+KNOBS = DEFAULT_KNOBS.changed(compare_seconds=2.0)
 
 
 def start_group(make_harness: Any, log_bytes_max: int = 1 << 20) -> ClusterHarness:

@@ -5,25 +5,24 @@ from types import SimpleNamespace
 import pytest
 from twisted.internet.defer import gatherResults
 
-from tests.scenarios.test_long_work_beside_calls import GID, HELD, NAMES, OTHER, SHARDS, Store
+from tests.scenarios.test_long_work_beside_calls import GID, HELD, NAMES, OTHER, SHARDS, SLOW, Store
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import Enqueue, Put
-from twisted_kv.replica.log import work_queue
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, Open, Read
 from twisted_kv.state_machine.shards.migration import Serving
 from twisted_kv.state_machine.shards.shard_table import ShardTable
-from twisted_kv.testing import SimulatedCluster
 from twisted_kv.web.queue_counts import QueueCounts
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.knobs(**SLOW)]
 
 FORBIDDEN = "is accessed by a job that must not use it"
 OPEN_HELD = GROUP_COMMANDS.encode(Open((HELD,), b"n" * 16))
 
 
 @pytest.fixture
-def store(monkeypatch):
-    with SimulatedCluster(groups=1, members=3, controllers=1, shards=SHARDS) as cluster:
-        yield Store(cluster, monkeypatch)
+def store(knobs):
+    with InspectedCluster(groups=1, members=3, controllers=1, shards=SHARDS, knobs=knobs) as cluster:
+        yield Store(cluster)
         cluster.settle()
 
 
@@ -76,10 +75,10 @@ def test_a_transaction_waits_for_a_held_shard_that_does_not_coordinate_it(store)
     assert store.run(store.light.get_many([OTHER, *NAMES])) == {OTHER: "new", NAMES[-1]: "new"}
 
 
-def test_entries_of_the_next_leader_wait_for_the_long_job(store, monkeypatch):
+@pytest.mark.knobs(pause_seconds=0.05)
+def test_entries_of_the_next_leader_wait_for_the_long_job(store):
     store.begin_deletion()
     machine, replica = store.machine, leading_replica(store)
-    monkeypatch.setattr(work_queue, "PAUSE_SECONDS", 0.05)
     store.run(replica.transfer_leadership())
     store.wait_until(lambda: replica.soft_state.leader and not replica.is_leader)
     opening, index = leading_replica(store).submit(OPEN_HELD), leading_replica(store).status().last

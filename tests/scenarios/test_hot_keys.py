@@ -12,7 +12,6 @@ from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.replica.contention_settings import ContentionSettings, CoordinatorSettings
 from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN
-from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
 pytestmark = pytest.mark.slow
@@ -24,8 +23,8 @@ def settings():
 
 
 @pytest.fixture
-def bank(settings):
-    with opened_bank(settings=settings) as opened:
+def bank(settings, knobs):
+    with opened_bank(knobs=knobs.changed(contention=settings)) as opened:
         opened.cluster.pass_time(1)  # until the groups have raised their feature level
         yield opened
 
@@ -218,14 +217,14 @@ def test_a_short_timeout_aborts_no_other_transaction_of_its_batch(bank):
     assert [succeeded for succeeded, _ in ended] == [True] * 30 + [False] and count_aborts(bank) == 1
 
 
-def test_a_burst_that_exceeds_the_room_in_its_home_is_retried_soon(bank, monkeypatch):
-    monkeypatch.setattr(cross_shard_transactions, "OPEN_MAX", 10)
+@pytest.mark.knobs(open_max=10)
+def test_a_burst_that_exceeds_the_room_in_its_home_is_retried_soon(bank):
     calls = [bank.transfer(bank.ann, bank.key_in(101, f"order{n}-"), timeout=0.6) for n in range(25)]
     assert all(bank.cluster.run(gatherResults(calls)))
 
 
-def test_a_burst_that_exceeds_the_room_in_its_coordinator_is_retried_on_a_slow_link(bank, monkeypatch):
-    monkeypatch.setattr(cross_shard_transactions, "OPEN_MAX", 10)
+@pytest.mark.knobs(open_max=10)
+def test_a_burst_that_exceeds_the_room_in_its_coordinator_is_retried_on_a_slow_link(bank):
     bank.cluster.network(delay=(0.2, 0.22))
     for _ in range(3):
         bank.cluster.run(bank.clerk.increment(bank.ann))

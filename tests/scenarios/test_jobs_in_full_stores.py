@@ -6,10 +6,10 @@ import pytest
 from twisted.internet.defer import fail
 
 from tests.support.limited_cluster import CAPACITY, VALUE, limited_cluster
+from tests.support.settings import knobs_with
 from twisted_kv import Enqueue, GroupFull, Put, Unavailable
 from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.common.memory.disk_space import DiskReading
-from twisted_kv.replica.tasks import memory_watch, quota_watch
 
 pytestmark = pytest.mark.slow
 
@@ -18,11 +18,10 @@ JOBS = 6
 
 
 @pytest.fixture(params=["quota", "memory", "disk"])
-def full(request, monkeypatch):
+def full(request):
     """Return a cluster with a full group or quota, and a queue with jobs in it."""
-    monkeypatch.setattr(quota_watch, "RESERVE_BYTES_MIN", CAPACITY // 16)
-    monkeypatch.setattr(memory_watch, "DISK_RESERVE_BYTES", CAPACITY // 16)
-    with limited_cluster(groups=1) as cluster:
+    knobs = knobs_with(quota_reserve_bytes=CAPACITY // 16, disk_reserve_bytes=CAPACITY // 16)
+    with limited_cluster(groups=1, knobs=knobs) as cluster:
         queue = cluster.clerk().queue("shop")
         cluster.run(cluster.clerk().transact(then=[Enqueue("shop", "x" * 500)] * JOBS))
         if request.param == "quota":

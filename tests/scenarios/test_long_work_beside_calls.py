@@ -9,15 +9,13 @@ import pytest
 from twisted.internet.defer import gatherResults
 
 from tests.scenarios.test_two_phase_commit import results_of_suite
+from tests.support.inspected_cluster import InspectedCluster
+from tests.support.settings import knobs_with
 from twisted_kv import Get, Increment, Is, Put
 from twisted_kv.errors import WrongType
-from twisted_kv.replica.log import proposals, work_queue
-from twisted_kv.state_machine import slices
-from twisted_kv.state_machine.group import extents
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.state_machine.keys import key_table
+from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK
 from twisted_kv.state_machine.transactions import Step, Transaction
-from twisted_kv.testing import SimulatedCluster
 
 SHARDS, GID = 32, 100
 NAMES = [f"{{large}}/{number:03}" for number in range(200)]
@@ -25,21 +23,20 @@ HELD = shard_of(NAMES[0], SHARDS)
 OTHER = next(key for number in count() if shard_of(key := f"other{number}", SHARDS) != HELD)
 DELETION = Transaction((), (Step("d", "{large}/", end="{large}0"),))
 
+SLOW = {"long_keys": 20, "slice_work": 10 * KEY_WORK, "pause_seconds": 0.01, "step_work": KEY_WORK, "deleted_keys": 1}
+
+pytestmark = pytest.mark.knobs(**SLOW)
+
 
 class Store:
     """One group of three, in which the work on NAMES takes about two seconds."""
 
-    def __init__(self, cluster, monkeypatch):
+    def __init__(self, cluster):
         self.cluster, self.large, self.light = cluster, cluster.clerk(), cluster.clerk()
         self.run = cluster.run
         self.run(self.large.put_many(dict.fromkeys(NAMES, "v")))
         self.run(self.light.put(OTHER, "0"))
         self.wait_until(lambda: self.machine.level >= 3)
-        monkeypatch.setattr(extents, "LONG_KEYS", 20)
-        monkeypatch.setattr(work_queue, "SLICE_WORK", 10 * slices.KEY_WORK)
-        monkeypatch.setattr(work_queue, "PAUSE_SECONDS", 0.01)
-        monkeypatch.setattr(slices, "LARGER_STEP_WORK", slices.KEY_WORK)
-        monkeypatch.setattr(key_table, "DELETED_AT_ONCE", 1)
 
     @property
     def machine(self):
@@ -59,9 +56,11 @@ class Store:
 
 
 @pytest.fixture(params=["raft", "paxos"])
-def store(request, monkeypatch):
-    with SimulatedCluster(groups=1, members=3, controllers=1, shards=SHARDS, consensus=request.param) as cluster:
-        yield Store(cluster, monkeypatch)
+def store(request, knobs):
+    with InspectedCluster(
+        groups=1, members=3, controllers=1, shards=SHARDS, consensus=request.param, knobs=knobs
+    ) as cluster:
+        yield Store(cluster)
         cluster.settle()
 
 
@@ -122,10 +121,9 @@ def test_a_long_transaction_that_is_refused_in_one_shard_changes_none(store):
 
 
 @pytest.mark.slow
-def test_pieces_give_the_same_results_as_one_entry(monkeypatch):
-    whole = results_of_suite(1)
-    monkeypatch.setattr(extents, "LONG_KEYS", 1)
-    assert results_of_suite(1) == whole == results_of_suite(3)
+def test_pieces_give_the_same_results_as_one_entry():
+    whole, knobs = results_of_suite(1), knobs_with(long_keys=1, many_steps=1)
+    assert results_of_suite(1, knobs=knobs) == whole == results_of_suite(3, knobs=knobs)
 
 
 @pytest.mark.slow
@@ -135,13 +133,13 @@ def test_keys_of_many_shards_expire_a_few_shards_at_a_time(store):
     while counts[-1] > len(NAMES) + 1:
         store.wait_until(lambda: store.machine.status().keys != counts[-1])
         counts.append(store.machine.status().keys)
-    assert max(before - after for before, after in pairwise(counts)) <= extents.LONG_KEYS
+    assert max(before - after for before, after in pairwise(counts)) <= SLOW["long_keys"]
 
 
+@pytest.mark.knobs(slice_work=SLICE_WORK)
 @pytest.mark.slow
-def test_a_large_write_is_executed_once_if_its_leader_fails_between_its_fragments(store, monkeypatch):
-    monkeypatch.setattr(work_queue, "SLICE_WORK", slices.SLICE_WORK)
-    value = "v" * (2 * proposals.LARGE_BYTES)
+def test_a_large_write_is_executed_once_if_its_leader_fails_between_its_fragments(store):
+    value = "v" * (2 * store.cluster.knobs.member.large_bytes)
     appending, leader = store.large.append("blob", value), store.cluster.leader(GID)
     store.wait_until(lambda: store.machine.group_state.fragments.digest())
     store.cluster.kill(leader)

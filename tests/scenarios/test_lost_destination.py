@@ -8,20 +8,20 @@ from unittest.mock import patch
 import pytest
 from twisted.internet.defer import ensureDeferred, succeed
 
+from tests.support.inspected_cluster import InspectedCluster
+from tests.support.settings import knobs_with
 from twisted_kv import Increment, Unavailable
 from twisted_kv.client.controller_clerk import abandon_group
 from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.lost_groups import find_loss
 from twisted_kv.operations.cluster_status.collector import StatusCollector
 from twisted_kv.operations.cluster_status.report import ClusterReport, ConfigurationStatus, MemberStatus
-from twisted_kv.replica.tasks import group_tasks
 from twisted_kv.replica.tasks.freeze_barrier import STALLED_SECONDS
 from twisted_kv.replica.tasks.group_tasks import GroupTasks
 from twisted_kv.replica.tasks.reconciler import NotReady
 from twisted_kv.replica.tasks.shard_pulls import ShardPulls
 from twisted_kv.state_machine.controller.moves import Moves
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.testing import SimulatedCluster
 
 SHARDS = 6
 SOURCE, THIRD, DESTINATION = 100, 101, 102
@@ -91,9 +91,9 @@ class Store:
 
 
 @contextmanager
-def opened(seed=1, members=1, consensus="raft"):
-    with SimulatedCluster(
-        seed, groups=3, members=members, controllers=1, shards=SHARDS, consensus=consensus
+def opened(seed=1, members=1, consensus="raft", **named):
+    with InspectedCluster(
+        seed, groups=3, members=members, controllers=1, shards=SHARDS, consensus=consensus, **named
     ) as cluster:
         cluster.network(delay=(0.002, 0.004))
         yield Store(cluster)
@@ -190,7 +190,7 @@ def test_an_abandoned_group_never_serves_a_rescued_shard(answers):
 
 @pytest.mark.parametrize("share", [0.2, 0.5, 0.8])
 def test_a_new_group_that_dies_during_the_copy_of_many_shards_has_none_of_them(share):
-    with SimulatedCluster(1, groups=2, members=1, controllers=1, shards=64) as cluster:
+    with InspectedCluster(1, groups=2, members=1, controllers=1, shards=64) as cluster:
         clerk, admin, inner = cluster.clerk(), cluster.controller_clerk(), cluster._open_cluster
         cluster.run(admin.leave([THIRD]))
         values = {f"k{number}": "v" * 100 for number in range(640)}
@@ -207,7 +207,7 @@ def test_a_new_group_that_dies_during_the_copy_of_many_shards_has_none_of_them(s
 
 @pytest.mark.parametrize("order", ["drain", "parked"])
 def test_the_shards_of_a_source_that_has_left_do_not_wait_for_a_large_one(order):
-    with SimulatedCluster(1, groups=2, members=1, controllers=1, shards=SHARDS) as cluster:
+    with InspectedCluster(1, groups=2, members=1, controllers=1, shards=SHARDS) as cluster:
         admin, inner = cluster.controller_clerk(), cluster._open_cluster
         cluster.run(admin.leave([THIRD]))
         cluster.run(cluster.clerk().put_many({f"{{large}}{number}": "v" * 100_000 for number in range(60)}))
@@ -337,7 +337,7 @@ def test_unfrozen_shards_stay_available_while_configurations_keep_changing(seed)
 
 
 def test_only_the_first_shards_of_an_abandoned_group_wait_for_a_timeout():
-    with SimulatedCluster(1, groups=2, members=1, controllers=1, shards=64) as cluster:
+    with InspectedCluster(1, groups=2, members=1, controllers=1, shards=64) as cluster:
         admin = cluster.controller_clerk()
         cluster.pass_time(5)  # until all have the feature level
         cluster.kill(*cluster.groups[THIRD])
@@ -367,8 +367,7 @@ def test_the_source_is_found_while_the_new_owner_still_names_the_dead_destinatio
 
 def test_a_source_does_not_wait_for_an_abandoned_destination(monkeypatch):
     monkeypatch.setattr(Moves, "is_open", lambda *_: False)
-    monkeypatch.setattr(group_tasks, "NEW_OWNER_TIMEOUT_SECONDS", 60.0)
-    with opened() as store:
+    with opened(knobs=knobs_with(new_owner_seconds=60.0)) as store:
         store.kill_destination_when("before")
         store.wait_until(lambda: store.phases(SOURCE) == ["handing"])
         store.abandon()

@@ -6,37 +6,34 @@ from itertools import count, islice
 import pytest
 from twisted.internet.defer import DeferredList, ensureDeferred
 
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import Get, Increment, Put
 from twisted_kv.client.batching import batcher
 from twisted_kv.errors import KVError, OutcomeUnknown, Overloaded, Unavailable, WrongType
 from twisted_kv.replica.handlers import long_work
 from twisted_kv.replica.handlers.long_parts import LongParts
 from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
-from twisted_kv.replica.log import work_queue
-from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.commit_commands import WaitRequest
-from twisted_kv.state_machine.group import extents
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.state_machine.keys import key_table
+from twisted_kv.state_machine.slices import KEY_WORK
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
-from twisted_kv.testing import SimulatedCluster
 
 SHARDS, KEYS, TAG = 16, 12, "{busy}"
+SLOW_DELETION = pytest.mark.knobs(step_work=KEY_WORK, deleted_keys=1)
+
+pytestmark = pytest.mark.knobs(long_keys=8, many_steps=2, slice_work=10 * KEY_WORK, pause_seconds=0.02)
 
 
 class Store:
     """Two groups, in which a transaction of KEYS keys is long and takes about 0.3 s."""
 
-    def __init__(self, cluster, monkeypatch):
+    def __init__(self, cluster):
         self.cluster, self.run, self.clerk = cluster, cluster.run, cluster.clerk()
         self.owners = self.run(cluster.controller_clerk().query()).shards
         self.gid = self.owners[shard_of(TAG, SHARDS)]
         (self.other_gid,) = {*self.owners} - {self.gid}
         self.wait_until(lambda: all(self.machine(gid).level >= 3 for gid in self.owners), 30)
         self.is_running = True
-        monkeypatch.setattr(extents, "LONG_KEYS", 8)
-        monkeypatch.setattr(work_queue, "SLICE_WORK", 10 * slices.KEY_WORK)
-        monkeypatch.setattr(work_queue, "PAUSE_SECONDS", 0.02)
 
     def machine(self, gid=0):
         return self.cluster._open_cluster.machine(self.cluster.groups[gid or self.gid][0])
@@ -80,9 +77,9 @@ class Store:
 
 
 @pytest.fixture
-def store(monkeypatch):
-    with SimulatedCluster(groups=2, members=1, controllers=1, shards=SHARDS) as cluster:
-        store = Store(cluster, monkeypatch)
+def store(knobs):
+    with InspectedCluster(groups=2, members=1, controllers=1, shards=SHARDS, knobs=knobs) as cluster:
+        store = Store(cluster)
         yield store
         store.is_running = False
 
@@ -117,13 +114,13 @@ def test_many_keys_of_one_shard_expire_while_another_one_is_nearly_always_held(s
     assert store.run(store.clerk.count(tag)) == 0
 
 
+@pytest.mark.knobs(pause_seconds=0.05)
 @pytest.mark.parametrize("due", [5, 40])
-def test_a_key_expires_during_a_long_hold_beside_a_shard_with_many_due_keys(store, monkeypatch, due):
+def test_a_key_expires_during_a_long_hold_beside_a_shard_with_many_due_keys(store, due):
     """Five keys are more than one piece, and forty need a hold of their own."""
     _, crowded, quiet, *_ = sorted(other_tags(store), key=lambda tag: shard_of(tag, SHARDS))
     call = store.cluster.start(store.clerk.transact((), store.puts(TAG, store.gid, number=600), timeout=60))
     store.wait_until(lambda: store.machine().held, 20)
-    monkeypatch.setattr(work_queue, "PAUSE_SECONDS", 0.05)
     store.run(DeferredList([store.clerk.put(f"{crowded}{number}", "", ttl=1) for number in range(due)]))
     store.run(store.clerk.put(quiet, "", ttl=1))
     replica = store.cluster._open_cluster.replica(store.cluster.leader(store.gid))
@@ -176,15 +173,21 @@ def test_large_text_that_is_not_ascii_waits_for_a_permit_and_is_refused_in_time(
     assert {succeeded or result.type for succeeded, result in results} == {True, Overloaded}
 
 
-@pytest.mark.parametrize("work", ["one shard", "large", "all shards", "deletion", "deletion with a large value"])
-def test_a_large_value_does_not_wait_for_unrelated_long_work(store, monkeypatch, work):
+@pytest.mark.parametrize(
+    "work",
+    [
+        "one shard",
+        "large",
+        "all shards",
+        *[pytest.param(each, marks=SLOW_DELETION) for each in ("deletion", "deletion with a large value")],
+    ],
+)
+def test_a_large_value_does_not_wait_for_unrelated_long_work(store, work):
     """Nor does it wait behind another large value that has to wait for that work."""
     (free, other, *_), large = other_tags(store), "x" * 700_000
     steps = store.puts("key" if work == "all shards" else TAG, store.gid, number=400)
     if work.startswith("deletion"):
         store.run(store.clerk.transact((), steps, timeout=60))
-        monkeypatch.setattr(slices, "LARGER_STEP_WORK", slices.KEY_WORK)
-        monkeypatch.setattr(key_table, "DELETED_AT_ONCE", 1)
         deletion = (Step("d", TAG, end=TAG + "~"), Step("p", TAG, large if "large" in work else ""))
         call = store.clerk.router.execute(TAG, Transaction((), deletion), 60)
     else:
@@ -206,7 +209,7 @@ def test_a_large_value_leaves_the_keys_lane_when_its_shard_is_released(store, mo
     store.run(clerk.put(TAG, ""))
     store.run(other_clerk.put(other, ""))
     full_lanes, blocked = long_work._full_lanes, [long_work.Lane.VALUES]
-    monkeypatch.setattr(long_work, "_full_lanes", lambda permitted: full_lanes(permitted) + blocked)
+    monkeypatch.setattr(long_work, "_full_lanes", lambda *given: full_lanes(*given) + blocked)
     put = clerk.put(TAG, "x" * 700_000)
     store.cluster.pass_time(0.1)
     holder = store.clerk.transact((), store.puts(TAG, store.gid, number=150), timeout=60)
@@ -375,9 +378,9 @@ def test_no_kind_of_call_starves_another_one_on_the_same_key(store, streams, loc
     check_beside_streams(store, streams)
 
 
-def test_decisions_that_share_a_slow_command_match_the_model(store, monkeypatch):
+@pytest.mark.knobs(long_keys=1000, many_steps=250)
+def test_decisions_that_share_a_slow_command_match_the_model(store):
     """The cluster's checks fail if another group finishes a transaction before that command has ended."""
-    monkeypatch.setattr(extents, "LONG_KEYS", 1000)
     steps = [store.puts(f"{number}/", store.other_gid, store.gid, number=2) for number in range(40)]
     assert all(
         succeeded for succeeded, _ in store.run(DeferredList([store.clerk.transact((), each) for each in steps]))
@@ -395,8 +398,8 @@ def lock_for_a_group_that_is_down(store, key):
     store.cluster.pass_time(2)
 
 
-def test_long_reads_behind_the_lock_of_a_group_that_is_down_keep_no_permit(store, monkeypatch):
-    monkeypatch.setattr(long_work, "PIECES_MAX", 1)
+@pytest.mark.knobs(lane_pieces=1)
+def test_long_reads_behind_the_lock_of_a_group_that_is_down_keep_no_permit(store):
     keys, free = [step.key for step in store.puts(TAG, store.gid)], store.puts(other_tags(store)[0], store.gid)
     store.run(store.clerk.transact((), free))
     lock_for_a_group_that_is_down(store, keys[0])
@@ -434,7 +437,7 @@ def test_a_write_with_a_large_result_is_not_reported_as_locked_beside_a_locked_a
     keys = [f"{TAG}large{number}" for number in range(3)]
     store.run(store.clerk.put_many(dict.fromkeys(keys, "x" * 1_500_000)))
     lock_for_a_group_that_is_down(store, TAG)
-    monkeypatch.setattr(long_work, "PIECES_MAX", 0)  # there is no permit
+    monkeypatch.setattr(long_work.LongWork, "_give_permits", lambda _: None)  # there is no permit
     began = store.cluster.now
     store.clerk.put(TAG, "", timeout=20).addErrback(lambda _: None)
     call = store.clerk.transact((), [Increment(f"{TAG}count"), *map(Get, keys)])
@@ -512,10 +515,10 @@ def test_many_long_transactions_commit_one_after_the_other(store, groups):
     assert store.machine().cross_shard.aborted == 0
 
 
+@pytest.mark.knobs(lane_pieces=1)
 @pytest.mark.parametrize("has_range", [False, True])
-def test_the_long_calls_of_one_batch_do_not_wait_behind_all_later_calls_of_their_clerk(store, monkeypatch, has_range):
+def test_the_long_calls_of_one_batch_do_not_wait_behind_all_later_calls_of_their_clerk(store, has_range):
     """A later call may begin while the rest of the batch is sent again, so the two kinds take turns."""
-    monkeypatch.setattr(long_work, "PIECES_MAX", 1)
     prefixes, finished = [f"{TAG}{number}/" for number in range(9)], []
 
     def call(prefix):

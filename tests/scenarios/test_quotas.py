@@ -25,8 +25,8 @@ KEY_BYTES = len(VALUE) + 270
 
 
 @pytest.fixture
-def cluster():
-    with limited_cluster() as made:
+def cluster(knobs):
+    with limited_cluster(knobs=knobs) as made:
         made.pass_time(1)
         yield made
 
@@ -120,8 +120,8 @@ def test_every_group_of_a_transaction_can_reject_it(cluster):
         assert cluster.run(clerk.get_many(keys)) == {}
 
 
-def test_locks_cannot_grow_without_a_limit(cluster, monkeypatch):
-    monkeypatch.setattr(quota_watch, "RESERVE_BYTES_MIN", 20_000)
+@pytest.mark.knobs(quota_reserve_bytes=20_000)
+def test_locks_cannot_grow_without_a_limit(cluster):
     set_quota(cluster)
     fill(cluster)
     cluster.pass_time(1)
@@ -240,8 +240,8 @@ def test_eviction_keeps_up_with_a_flood_of_small_keys():
         assert admin.quotas()[0].rejections == 0
 
 
-def test_lowering_the_limit_of_a_cache_evicts_no_more_than_needed(cluster, monkeypatch):
-    monkeypatch.setattr(quota_watch, "CACHE_MARGIN_BYTES_MIN", 20_000)
+@pytest.mark.knobs(cache_margin_bytes=20_000)
+def test_lowering_the_limit_of_a_cache_evicts_no_more_than_needed(cluster):
     clerk = cluster.clerk()
     cluster.run(clerk.put_many(dict.fromkeys([f"shop/{number}" for number in range(200)], VALUE)))
     changing = cluster.start(cluster.controller_clerk().set_quota("shop", ["shop/"], memory=LIMIT, evict=True))
@@ -264,8 +264,8 @@ def test_groups_do_not_each_evict_a_large_key_for_a_small_excess():
         assert sum(sizes[-20:]) / 20 > LIMIT - 3 * KEY_BYTES, "one key from each of 8 groups would lose 4 on average"
 
 
-def test_a_cache_with_nothing_to_evict_rejects_writes(cluster, monkeypatch):
-    monkeypatch.setattr(quota_watch, "CACHE_MARGIN_BYTES_MIN", 0)
+@pytest.mark.knobs(cache_margin_bytes=0)
+def test_a_cache_with_nothing_to_evict_rejects_writes(cluster):
     set_quota(cluster, evict=True)
     queue = cluster.clerk().queue("shop")
     with pytest.raises(QuotaExceeded):

@@ -7,15 +7,16 @@ from typing import Any
 import pytest
 from twisted.internet.defer import DeferredList
 
+from tests.support.inspected_cluster import InspectedCluster
 from tests.support.old_user_tables import old_user_tables
 from twisted_kv import Clerk, Get, LeaseLost, Put
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import Closed, Overloaded
 from twisted_kv.replica.handlers import rate_limits
 from twisted_kv.simulation.cluster.authenticated_clients import authenticated_user
+from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
 from twisted_kv.state_machine.keys.leases import LeaseChange
 from twisted_kv.state_machine.transactions import READ_STEP, Step, Transaction
-from twisted_kv.testing import SimulatedCluster
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +27,7 @@ KEYS = [f"{{tag}}/{number:03}" for number in range(100)]
 class Shared:
     """A cluster with the users "shop", who is limited to RATE, and "api"."""
 
-    def __init__(self, cluster: SimulatedCluster) -> None:
+    def __init__(self, cluster: InspectedCluster) -> None:
         self.cluster, self.run, self.admin = cluster, cluster.run, cluster.controller_clerk()
         self.clerks: list[Clerk] = []
         cluster.pass_time(5)
@@ -61,8 +62,8 @@ class Shared:
         ]
 
 
-def start(groups: int = 1) -> Iterator[Shared]:
-    with SimulatedCluster(groups=groups, members=1, controllers=1, shards=4) as cluster:
+def start(groups: int = 1, knobs: Any = DEFAULT_KNOBS) -> Iterator[Shared]:
+    with InspectedCluster(groups=groups, members=1, controllers=1, shards=4, knobs=knobs) as cluster:
         shared = Shared(cluster)
         yield shared
         for clerk in shared.clerks:
@@ -70,8 +71,8 @@ def start(groups: int = 1) -> Iterator[Shared]:
 
 
 @pytest.fixture
-def shared() -> Iterator[Shared]:
-    yield from start()
+def shared(knobs: Any) -> Iterator[Shared]:
+    yield from start(1, knobs)
 
 
 @pytest.fixture
@@ -180,27 +181,25 @@ def test_a_write_that_waits_for_a_lock_is_charged_once() -> None:
     assert rate_limits._correction(operations, [1, 1], 16_400, answer) == -3
 
 
+@pytest.mark.knobs(throttled_bytes_max=2 * rate_limits.REQUEST_BYTES_MIN)
 def test_the_waiting_requests_are_limited(shared: Shared, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rate_limits, "WAITING_BYTES_MAX", 2 * rate_limits.REQUEST_BYTES_MIN)
     most, wait = [], rate_limits.Allowance.wait
     monkeypatch.setattr(
         rate_limits.Allowance, "wait", lambda self, *a: (wait(self, *a), most.append(self._waiting_bytes))[0]
     )
     assert all(is_done for is_done, _ in shared.run(shared.flood(700)))
-    assert max(most) == rate_limits.WAITING_BYTES_MAX
+    assert max(most) == 2 * rate_limits.REQUEST_BYTES_MIN
 
 
+@pytest.mark.knobs(throttled_bytes_max=0)
 @pytest.mark.parametrize("kind", ["writes", "reads"])
-def test_a_renewal_is_not_delayed_while_no_more_requests_may_wait(
-    shared: Shared, monkeypatch: pytest.MonkeyPatch, kind: str
-) -> None:
+def test_a_renewal_is_not_delayed_while_no_more_requests_may_wait(shared: Shared, kind: str) -> None:
     def renew() -> Any:
         return shared.shop.router.change_lease(KEYS[0], LeaseChange("renew", 7))
 
     shared.run(shared.shop.router.change_lease(KEYS[0], LeaseChange("grant", 7, 60_000)))
     usual, read = max(shared.seconds(renew) for _ in range(10)), partial(shared.shop.get, KEYS[0], timeout=1.2)
     shared.run(shared.shop.put("large", "x" * 1000 * 1024))
-    monkeypatch.setattr(rate_limits, "WAITING_BYTES_MAX", 0)
     ended = shared.flood(700, 1.2) if kind == "writes" else DeferredList([read()], consumeErrors=True)
     shared.cluster.pass_time(0.1)
     while not ended.called:
@@ -208,11 +207,8 @@ def test_a_renewal_is_not_delayed_while_no_more_requests_may_wait(
     assert {type(result.value) for _, result in shared.run(ended)} == {Overloaded}
 
 
-@pytest.mark.parametrize("waiting_bytes_max", [rate_limits.WAITING_BYTES_MAX, 0])
-def test_a_throttled_clerk_does_not_keep_resending_its_backlog(
-    shared: Shared, monkeypatch: pytest.MonkeyPatch, waiting_bytes_max: int
-) -> None:
-    monkeypatch.setattr(rate_limits, "WAITING_BYTES_MAX", waiting_bytes_max)
+@pytest.mark.parametrize("knobs", [DEFAULT_KNOBS, DEFAULT_KNOBS.changed(throttled_bytes_max=0)], ids=["usual", "none"])
+def test_a_throttled_clerk_does_not_keep_resending_its_backlog(shared: Shared, monkeypatch: pytest.MonkeyPatch) -> None:
     value, sizes, attempt = "x" * 300_000, [], LeaderClient.attempt
     puts = DeferredList([shared.shop.put(f"{{tag}}/{n}", value, timeout=9) for n in range(60)], consumeErrors=True)
     shared.cluster.pass_time(2)

@@ -3,10 +3,9 @@
 import pytest
 
 from tests.scenarios.bank_cluster import SHARDS, opened_bank
+from tests.support.settings import knobs_with
 from twisted_kv import Increment, Put, Unavailable
-from twisted_kv.replica.log import work_queue
 from twisted_kv.state_machine import slices
-from twisted_kv.state_machine.group import extents
 from twisted_kv.state_machine.key_shards import shard_of
 
 
@@ -80,11 +79,9 @@ def test_a_source_that_has_been_shut_down_gets_no_call_and_delays_none(fault):
         assert cluster.run(bank.clerk.increment(bank.ann, timeout=3)) == 12
 
 
-def test_a_shard_that_is_held_for_long_work_is_found_at_its_source(monkeypatch):
-    monkeypatch.setattr(extents, "LONG_KEYS", 8)
-    monkeypatch.setattr(work_queue, "SLICE_WORK", 10 * slices.KEY_WORK)
-    monkeypatch.setattr(work_queue, "PAUSE_SECONDS", 0.02)
-    with opened_bank() as bank:
+def test_a_shard_that_is_held_for_long_work_is_found_at_its_source():
+    knobs = knobs_with(long_keys=8, many_steps=2, slice_work=10 * slices.KEY_WORK, pause_seconds=0.02)
+    with opened_bank(knobs=knobs) as bank:
         cluster, is_running = bank.cluster, True
         cluster.pass_time(10)  # the groups reach their feature level
         cluster.kill(*cluster.groups[102])

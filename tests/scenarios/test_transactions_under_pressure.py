@@ -9,19 +9,18 @@ from msgspec.structs import replace
 from twisted.internet.defer import DeferredList, gatherResults
 
 from tests.scenarios.bank_cluster import opened_bank
+from tests.support.inspected_cluster import InspectedCluster
+from tests.support.settings import knobs_with
 from twisted_kv import Delete, Increment, Put
 from twisted_kv.client.batching import batcher, pending_calls
-from twisted_kv.client.calls import attempts, key_scans
 from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable
 from twisted_kv.operations.admin.backup import Backup
 from twisted_kv.operations.admin.backup_directory import ArchiveWriter
 from twisted_kv.replica.contention_settings import ContentionSettings, CoordinatorSettings, QueueSettings
-from twisted_kv.replica.log import proposals
 from twisted_kv.simulation.checkers.behaviour_during_faults import waiting_calls
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, WaitRequest
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import SHARD_FINISH, SHARD_LOCK
 
 
@@ -31,8 +30,8 @@ def settings():
 
 
 @pytest.fixture
-def bank(settings):
-    with opened_bank(settings=settings) as opened:
+def bank(settings, knobs):
+    with opened_bank(knobs=knobs.changed(contention=settings)) as opened:
         yield opened
         for running in opened.background:
             running.cancel()
@@ -185,8 +184,7 @@ def test_a_function_that_reads_for_ever_ends_with_its_timeout(bank, step):
         bank.cluster.run(bank.clerk.transaction(endless, timeout=0.1), 0.2)
 
 
-def test_a_function_that_writes_for_ever_ends_at_the_limit(bank, monkeypatch):
-    monkeypatch.setattr(attempts, "STEPS_MAX", 50)
+def test_a_function_that_writes_for_ever_ends_at_the_limit(bank):
 
     def endless(tx):
         while True:
@@ -374,7 +372,7 @@ def test_a_write_that_has_time_waits_for_a_slow_function(bank):
 
 
 def test_a_turn_behind_a_write_that_is_never_committed_does_not_stay_at_a_former_leader():
-    with SimulatedCluster(groups=1, controllers=1) as cluster:
+    with InspectedCluster(groups=1, controllers=1) as cluster:
         clerk, [(gid, servers)] = cluster.clerk(), cluster.groups.items()
         cluster.run(clerk.put("key", "1"))
         leader = cluster.leader(gid)
@@ -444,16 +442,15 @@ def test_a_scan_is_repeated_after_a_change_that_it_would_have_seen(bank, writes)
         assert repeated == seen_by.split()
 
 
-def test_a_scan_has_the_writes_of_its_function_on_every_page(bank, monkeypatch):
-    monkeypatch.setattr(key_scans, "PAGE_KEYS", 2)
-    monkeypatch.setattr(key_scans, "LONG_PAGES", 1)
-    stored = {f"{{t}}/{name}": "1" for name in "bdfhj"}
+@pytest.mark.knobs(page_keys=1)
+def test_a_scan_has_the_writes_of_its_function_on_every_page(bank):
+    stored = {f"{{t}}/{name}": "1" for name in "bdfhjlnp"}
     bank.cluster.run(bank.clerk.put_many(stored))
-    expected = sorted((stored | {"{t}/a": "new", "{t}/c": "new", "{t}/k": "new", "{t}/f": "2"}).items())
+    expected = sorted((stored | {"{t}/a": "new", "{t}/c": "new", "{t}/k": "new", "{t}/o": "new", "{t}/f": "2"}).items())
     expected.remove(("{t}/h", "1"))
 
     async def function(tx):
-        for name in "ack":
+        for name in "acko":
             tx.put("{t}/" + name, "new")
         tx.increment("{t}/f")
         tx.delete("{t}/h")
@@ -505,7 +502,7 @@ def test_a_function_reads_and_writes_thousands_of_keys_and_more_than_4_mib(bank)
 @pytest.mark.long
 @pytest.mark.parametrize("delay", [0.002, 0.05])
 def test_transactions_and_atomic_reads_succeed_over_32_groups(delay):
-    with SimulatedCluster(groups=32, members=1, controllers=1, shards=32) as cluster:
+    with InspectedCluster(groups=32, members=1, controllers=1, shards=32) as cluster:
         clerk = cluster.clerk()
         values = dict.fromkeys({shard_of(f"key{number}", 32): f"key{number}" for number in range(500)}.values(), "1")
         assert len(values) == 32
@@ -519,11 +516,10 @@ def test_transactions_and_atomic_reads_succeed_over_32_groups(delay):
 @pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("in_fragments", [False, True])
-def test_a_group_keeps_its_leader_while_its_disks_take_long_for_a_large_entry(consensus, in_fragments, monkeypatch):
+def test_a_group_keeps_its_leader_while_its_disks_take_long_for_a_large_entry(consensus, in_fragments):
     """The disks need 1.2 s for the command. Below feature level 3 it is one entry."""
-    if not in_fragments:
-        monkeypatch.setattr(proposals, "LARGE_BYTES", 1 << 30)
-    with SimulatedCluster(groups=1, controllers=1, shards=2, consensus=consensus) as cluster:
+    knobs = knobs_with() if in_fragments else knobs_with(large_bytes=1 << 30)
+    with InspectedCluster(groups=1, controllers=1, shards=2, consensus=consensus, knobs=knobs) as cluster:
         clerk, inner = cluster.clerk(), cluster._open_cluster
         cluster.run(clerk.put_many({"{a}1": "", "{a}2": ""}))
         cluster.pass_time(0.3)

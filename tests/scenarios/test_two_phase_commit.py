@@ -10,7 +10,9 @@ import pytest
 from twisted.internet.defer import DeferredList, fail, gatherResults
 
 from tests.scenarios.bank_cluster import SHARDS, opened_bank
-from twisted_kv import Append, Delete, Enqueue, Get, Increment, Is, Put, testing
+from tests.support.inspected_cluster import InspectedCluster
+from tests.support.settings import knobs_with
+from twisted_kv import Append, Delete, Enqueue, Get, Increment, Is, Put
 from twisted_kv.errors import (
     BadRequest,
     Conflict,
@@ -24,18 +26,14 @@ from twisted_kv.errors import (
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.operations.admin.backup import Backup
 from twisted_kv.operations.admin.backup_directory import ArchiveWriter, open_archive
-from twisted_kv.replica.handlers import backup_pauses
 from twisted_kv.replica.tasks import coordinator
 from twisted_kv.replica.tasks.step_sender import StepSender
-from twisted_kv.simulation.cluster.cluster import ClusterOptions
-from twisted_kv.simulation.nemesis.random_limits import Knobs
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, AskHome, CommitSteps
 from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.slices import returning
 from twisted_kv.state_machine.transactions import STEPS_MAX
-from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import (
     ADM_CUT,
     ADM_PAUSE,
@@ -84,9 +82,9 @@ SUITE = [
 ]
 
 
-def results_of_suite(groups):
+def results_of_suite(groups, **named):
     results = []
-    with SimulatedCluster(groups=groups, members=1, controllers=1, shards=SHARDS) as cluster:
+    with InspectedCluster(groups=groups, members=1, controllers=1, shards=SHARDS, **named) as cluster:
         clerk = cluster.clerk()
         owners = cluster.run(clerk.configuration()).shards
         assert len({owners[shard_of(key, SHARDS)] for key in (A, B, C, D)}) == groups
@@ -205,10 +203,8 @@ def test_a_deposed_leader_does_not_answer_for_the_home():
         assert type(ANSWERS.decode(cluster.run(network.call(endpoint, SHARD_ASK, question, 30.0)))) is not Outcomes
 
 
-def test_a_session_that_is_lost_after_undecided_means_an_unknown_outcome(monkeypatch):
-    knobs = Knobs(sessions_max=1)
-    monkeypatch.setattr(testing, "ClusterOptions", partial(ClusterOptions, knobs=knobs))
-    with knobs.patched(), opened_bank() as bank:
+def test_a_session_that_is_lost_after_undecided_means_an_unknown_outcome():
+    with opened_bank(knobs=knobs_with(sessions_max=1, session_period_ms=1500)) as bank:
         bank.withheld |= {KV_WAIT}
         transfer = bank.transfer(bank.ann, bank.bob)
         bank.cluster.pass_time(0.2)
@@ -464,8 +460,7 @@ def test_a_backup_pauses_no_further_group_once_one_is_silent(bank, tmp_path):
     assert cluster.run(backup) == [9, 11, 10]
 
 
-def test_a_backup_is_repeated_if_a_pause_has_not_lasted(bank, tmp_path, monkeypatch):
-    monkeypatch.setattr(backup_pauses, "PAUSE_SECONDS", 1.0)
+def test_a_backup_is_repeated_if_a_pause_has_not_lasted(bank, tmp_path):
     backup = backup_with_one_snapshot(bank, tmp_path)
     bank.cluster.run(bank.transfer(bank.ann, bank.bob, timeout=20.0))
     bank.cluster.pass_time(0.2)

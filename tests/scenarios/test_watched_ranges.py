@@ -5,7 +5,7 @@ from twisted.internet.defer import ensureDeferred
 
 from tests.scenarios.joining_groups import joining_groups
 from twisted_kv.client.coordination import shard_changes
-from twisted_kv.replica.handlers.watch_handlers import HISTORY_KEPT_SECONDS
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ReadChanges, ShardPosition
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.job_partitions import partition_prefix
@@ -71,7 +71,7 @@ def test_a_range_is_no_longer_recorded_some_time_after_its_last_watch(cluster):
     start(cluster, clerk, "").close()
     lasting = start(cluster, clerk, "config/")
     waiting = lasting.next()
-    cluster.pass_time(HISTORY_KEPT_SECONDS - 10)
+    cluster.pass_time(MEMBER_SETTINGS.history_seconds - 10)
     assert is_recorded(cluster, "other")
     cluster.pass_time(140)
     assert not is_recorded(cluster, "other")
@@ -138,7 +138,7 @@ def test_a_watch_continues_in_a_shard_that_skips_its_range(tmp_path):
             return [change.key for change in answer.changes], [*answer.lost]
 
         following = ensureDeferred(follow())
-        store.wait(HISTORY_KEPT_SECONDS + 130)
+        store.wait(MEMBER_SETTINGS.history_seconds + 130)
         store.join(101)
         store.leave(100)
         store.wait(3)

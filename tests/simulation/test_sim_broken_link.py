@@ -11,9 +11,9 @@ from twisted.python.failure import Failure
 from twisted_kv.client.routing.leader_client import LeaderClient
 from twisted_kv.errors import OutcomeUnknown, Unavailable
 from twisted_kv.operations.admin.backup_snapshots import GroupSnapshots, ask_server
-from twisted_kv.replica.handlers import relay
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.cluster.cluster import Cluster, ClusterOptions
+from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
 from twisted_kv.simulation.runner.recovery import RecoveryPhase
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.world import World
@@ -38,9 +38,9 @@ READ = READS.encode(Read(("k",)))
 class Setup:
     """A cluster with the groups 100 and 101."""
 
-    def __init__(self, path: Path, wire: bool, consensus: str = "raft") -> None:
+    def __init__(self, path: Path, wire: bool, consensus: str = "raft", knobs: Any = DEFAULT_KNOBS) -> None:
         self.world = World(1)
-        options = ClusterOptions(1, {100: 3, 101: 3}, wire=wire, consensus={100: consensus})
+        options = ClusterOptions(1, {100: 3, 101: 3}, wire=wire, consensus={100: consensus}, knobs=knobs)
         self.cluster = Cluster(self.world, str(path), options)
         self.hub = self.cluster.hub
         RecoveryPhase(self.world, self.cluster, {100, 101}, CallHistory(), []).form_cluster()
@@ -82,9 +82,9 @@ class Setup:
 
 
 @pytest.fixture(params=[False, True], ids=["messages", "tcp"])
-def setup(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Setup]:
+def setup(request: pytest.FixtureRequest, tmp_path: Path, knobs: Any) -> Iterator[Setup]:
     """With messages, a broken link also refuses connections. With TCP it is silent."""
-    found = Setup(tmp_path, request.param)
+    found = Setup(tmp_path, request.param, knobs=knobs)
     yield found
     found.close()
 
@@ -237,12 +237,14 @@ def test_a_member_passes_on_only_requests_for_a_leader(setup: Setup, request_: R
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("limit", "value"), [("CALLS_MAX", 1), ("BYTES_MAX", len(RELAYS.encode(Relay(KV_READ, READ, 0.2))))]
+    "knobs",
+    [
+        DEFAULT_KNOBS.changed(relayed_calls_max=1),
+        DEFAULT_KNOBS.changed(relayed_bytes_max=len(RELAYS.encode(Relay(KV_READ, READ, 0.2)))),
+    ],
+    ids=["calls", "bytes"],
 )
-def test_a_member_limits_what_it_passes_on(
-    setup: Setup, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
-) -> None:
-    monkeypatch.setattr(relay, limit, value)
+def test_a_member_limits_what_it_passes_on(setup: Setup) -> None:
     request, follower = Relay(KV_READ, READ, 0.2), setup.followers[0]
     setup.result(setup.relay(follower, request))  # this makes the connection to the leader
     others = setup.leader, setup.followers[1]  # both, so that there is no election
@@ -279,9 +281,9 @@ def test_a_follower_that_cannot_reach_its_leader_disturbs_nobody(
     setup.close()
 
 
-def test_a_watch_counts_as_long_as_the_leader_holds_it(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.knobs(relayed_calls_max=2)
+def test_a_watch_counts_as_long_as_the_leader_holds_it(setup: Setup) -> None:
     """Its caller may give up at once, and send the next one."""
-    monkeypatch.setattr(relay, "WATCHES_MAX", 1)
     setup.cluster.pause(setup.leader)
     request = Relay(protocol.KV_WATCH, b"", 0.01)
     setup.relay(setup.followers[0], request).addErrback(lambda _: None)

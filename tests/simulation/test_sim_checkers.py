@@ -15,6 +15,7 @@ from tests.scenarios.joining_groups import JoiningGroups
 from tests.simulation.core_harness import observed_core, observed_machine
 from tests.simulation.seeded_errors import SEEDED_ERRORS
 from tests.simulation.small_runs import SHORT
+from tests.support.settings import knobs_with
 from twisted_kv import Increment
 from twisted_kv.client.batching.key_router import KeyRouter
 from twisted_kv.client.calls.attempts import Attempt
@@ -29,8 +30,6 @@ from twisted_kv.consensus.types import Entry, HardState, Restored, TransferLeade
 from twisted_kv.errors import Unavailable
 from twisted_kv.operations.admin.member_admin import MemberAdmin
 from twisted_kv.operations.placement import occupancy, rules
-from twisted_kv.replica import assembly
-from twisted_kv.replica.contention_settings import ContentionSettings, CoordinatorSettings
 from twisted_kv.replica.handlers import long_work
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.log import checkpoints
@@ -47,8 +46,7 @@ from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.invariants import InvariantChecker, check_exactly_once
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import PLANS
-from twisted_kv.simulation.nemesis.random_limits import Knobs
-from twisted_kv.simulation.runner import neighbours_run, recovery, single_run
+from twisted_kv.simulation.runner import recovery, single_run
 from twisted_kv.simulation.runner.core_run import CorePlan, run_cores
 from twisted_kv.simulation.runner.hosts_run import HOSTS_PLAN, run_hosts
 from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, run_neighbours
@@ -269,7 +267,7 @@ def install_chunks_in_any_order(monkeypatch):
         return Pulling(state.source, state.endpoints, state.chunk + 1, event.cursor, event.caught_up)
 
     monkeypatch.setitem(migration.TRANSITIONS, (Pulling, ChunkReceived), goes_on)
-    return run(monkeypatch, "echoes", seconds=6.0, shard_moves=True, knobs=Knobs(chunk_bytes=100))
+    return run(monkeypatch, "echoes", seconds=6.0, shard_moves=True, knobs=knobs_with(chunk_bytes=100))
 
 
 def let_everybody_write(monkeypatch):
@@ -298,7 +296,9 @@ def leave_deletions_out(monkeypatch):
         return batch._replace(values={name: value for name, value in batch.values.items() if value is not None})
 
     monkeypatch.setattr(Shard, "install", lambda self, batches: install(self, map(without_deletions, batches)))
-    return run(monkeypatch, "moves", shard_moves=True, full_mix=True, knobs=Knobs(chunk_bytes=100, inline_bytes=-1))
+    return run(
+        monkeypatch, "moves", shard_moves=True, full_mix=True, knobs=knobs_with(chunk_bytes=100, inline_bytes=-1)
+    )
 
 
 def log_writes_of_other_groups(monkeypatch):
@@ -315,7 +315,9 @@ def reuse_a_session_id(monkeypatch):
         self._nonce = nonce
 
     monkeypatch.setattr(KeyRouter, "on_session_lost", session_lost)
-    return run(monkeypatch, "sessions", random_clients=4, keys=1, knobs=Knobs(sessions_max=2))
+    return run(
+        monkeypatch, "sessions", random_clients=4, keys=1, knobs=knobs_with(sessions_max=2, session_period_ms=1500)
+    )
 
 
 def move_all_shards(monkeypatch):
@@ -423,13 +425,11 @@ def break_in_apply(monkeypatch):
         return apply(self, index, command)
 
     monkeypatch.setattr(GroupMachine, "apply_in_slices", applied)
-    monkeypatch.setattr(recovery, "RECOVERY_SECONDS", 3.0)
     return run(monkeypatch, "calm", seconds=1.0)
 
 
 def break_a_handler(monkeypatch):
     monkeypatch.setattr(GroupHandlers, "read", lambda self, body: 1 / 0)
-    monkeypatch.setattr(recovery, "RECOVERY_SECONDS", 3.0)
     return run(monkeypatch, "calm", seconds=1.0)
 
 
@@ -458,8 +458,14 @@ def read_keys_one_by_one(monkeypatch):
 
 def lock_keys_for_a_group_that_is_down(monkeypatch):
     """A coordinator forgets that a group is down, and keeps its other locks for long while it waits for that group."""
-    settings = CoordinatorSettings(suspect_seconds=0.0, other_votes_seconds=2.0, unordered_seconds_min=1.9)
-    monkeypatch.setattr(assembly, "CONTENTION", ContentionSettings(coordinator=settings))
+    draw = single_run.draw_shape
+
+    def draw_forgetful(random, plan):
+        shape = draw(random, plan)
+        knobs = shape.knobs.changed(suspect_seconds=0.0, other_votes_seconds=2.0, unordered_seconds_min=1.9)
+        return msgspec.structs.replace(shape, knobs=knobs)
+
+    monkeypatch.setattr(single_run, "draw_shape", draw_forgetful)
     return first_violations("outages", runs=24)  # about one run in four finds this fault
 
 
@@ -499,9 +505,8 @@ def keep_open_transactions(monkeypatch):
 
 
 def do_work_in_one_slice(monkeypatch):
-    knobs = msgspec.structs.replace(neighbours_run.DEFAULT_KNOBS, slice_work=1 << 60)
-    monkeypatch.setattr(neighbours_run, "DEFAULT_KNOBS", knobs)
-    return run_neighbours(1, NEIGHBOURS_PLANS["range-deletion"]).violations
+    plan = msgspec.structs.replace(NEIGHBOURS_PLANS["range-deletion"], slice_work=1 << 60)
+    return run_neighbours(1, plan).violations
 
 
 def never_send_a_snapshot(monkeypatch):
@@ -510,7 +515,7 @@ def never_send_a_snapshot(monkeypatch):
 
 
 def give_permits_to_all(monkeypatch):
-    monkeypatch.setattr(long_work, "PIECES_MAX", 1 << 30)
+    monkeypatch.setattr(long_work, "_full_lanes", lambda *_: [])
     return run_overload(1, OverloadPlan("overload", ("one group",))).violations
 
 
@@ -559,7 +564,6 @@ def lose_an_acknowledged_token(monkeypatch):
 
 
 def lose_calls(monkeypatch):
-    monkeypatch.setattr(recovery, "RECOVERY_SECONDS", 1.0)
     monkeypatch.setattr(Nemesis, "calm", lambda self: [self._cluster.kill(name) for name in self._cluster.alive])
     return run(monkeypatch, "lossy", seconds=1.0)
 
@@ -594,7 +598,6 @@ def never_delete_a_copy(monkeypatch):
         raise NotReady
 
     monkeypatch.setattr(ShardPulls, "delete_at_source", ask_drop)
-    monkeypatch.setattr(recovery, "RECOVERY_SECONDS", 5.0)
     return run(monkeypatch, "churn")
 
 
@@ -639,7 +642,7 @@ def fail_to_end_the_faults(monkeypatch):
 
 def keep_buffers_of_transfers(monkeypatch):
     monkeypatch.setattr(Uploads, "_release", lambda self, upload: None)
-    return run(monkeypatch, "calm", wire=True, knobs=Knobs(part_bytes=150))
+    return run(monkeypatch, "calm", wire=True, knobs=knobs_with(part_bytes=150))
 
 
 FAULTS = {

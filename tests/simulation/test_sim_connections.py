@@ -2,12 +2,11 @@
 
 from collections import Counter
 from collections.abc import Iterator
-from functools import partial
 from typing import Any
 
 import pytest
 
-from twisted_kv import testing
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.replica.handlers.group_reports import GroupReports
 from twisted_kv.simulation.world.tcp_reactor import TcpConnections
 from twisted_kv.state_machine.key_shards import shard_of
@@ -16,7 +15,7 @@ GROUPS, SHARDS = 5, 10
 pytestmark = pytest.mark.slow
 
 
-class Cluster(testing.SimulatedCluster):
+class Cluster(InspectedCluster):
     """A cluster on simulated TCP that records the connections that were opened, as (client, server)."""
 
     opened: list[tuple[str, str]]
@@ -37,7 +36,8 @@ class Cluster(testing.SimulatedCluster):
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    cluster, record = Cluster(groups=GROUPS, controllers=1, shards=SHARDS), TcpConnections.opened
+    cluster = Cluster(groups=GROUPS, controllers=1, shards=SHARDS, options={"wire": True})
+    record = TcpConnections.opened
     cluster.opened = []
 
     def opened(streams: TcpConnections, end: Any) -> None:
@@ -46,7 +46,6 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
         record(streams, end)
 
     monkeypatch.setattr(TcpConnections, "opened", opened)
-    monkeypatch.setattr(testing, "ClusterOptions", partial(testing.ClusterOptions, wire=True))
     with cluster:
         cluster.pass_time(3)
         yield cluster

@@ -31,7 +31,7 @@ def results(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
     def draw_with_checks(random: Any, plan: Any) -> Any:
         shape = draw(random, plan)
-        return msgspec.structs.replace(shape, knobs=msgspec.structs.replace(shape.knobs, compare_seconds=OFTEN))
+        return msgspec.structs.replace(shape, knobs=shape.knobs.changed(compare_seconds=OFTEN))
 
     def recorded_finding(hashes: Any, voters: Any) -> Any:
         result = find(hashes, voters)

@@ -7,7 +7,7 @@ from twisted_kv.consensus.types import Entry, HardState, Position, Restored
 from twisted_kv.errors import Unavailable
 from twisted_kv.operations.cluster_status.availability import find_outages
 from twisted_kv.operations.cluster_status.report import MemberStatus
-from twisted_kv.replica.tasks.reporter import REPORT_SECONDS
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 from twisted_kv.simulation.world.directory_copies import DirectoryCopies
 from twisted_kv.testing import SimulatedCluster
 
@@ -76,7 +76,7 @@ def test_outdated_directories_of_a_majority_are_noticed(tmp_path, consensus, res
         assert cluster.settle()
     for number in range(5):
         harness.wait(harness.clerk.put("k", str(number)))
-    world.run_for(REPORT_SECONDS + 3)
+    world.run_for(MEMBER_SETTINGS.report_seconds + 3)
     admin = cluster.controller_clerk("administrator")
     if has_left:  # it keeps its data for the next group
         harness.wait(admin.leave([100]))
@@ -109,7 +109,7 @@ def test_outdated_directories_are_noticed_when_the_controllers_start_later(tmp_p
     paths = {name: cluster.copy_for_stray(name) for name in names}
     for number in range(9):
         harness.wait(harness.clerk.put("k", str(number)))
-    world.run_for(REPORT_SECONDS + 3)
+    world.run_for(MEMBER_SETTINGS.report_seconds + 3)
     for name in cluster.alive:
         cluster.lose(name)
     for name in names:

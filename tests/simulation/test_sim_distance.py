@@ -1,6 +1,5 @@
 """Members that are far apart, or connected by slow links."""
 
-import msgspec
 import pytest
 
 from tests.simulation.test_sim_cluster import ClusterSetup
@@ -15,7 +14,7 @@ FAR = Conditions(request_seconds=(0.2, 0.22), reply_seconds=(0.2, 0.22))
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize(("settings", "is_stable"), [(DEFAULTS, False), (settings_for(0.44), True)])
 def test_a_leader_stays_if_the_round_trip_is_set(tmp_path, consensus, settings, is_stable):
-    knobs = msgspec.structs.replace(DEFAULT_KNOBS, settings=settings)
+    knobs = DEFAULT_KNOBS.changed(settings=settings)
     harness = ClusterSetup(tmp_path, groups={100: 3}, controllers=1, consensus={100: consensus}, knobs=knobs)
     harness.cluster.hub.conditions = FAR
     harness.world.run_for(5)
@@ -33,20 +32,17 @@ def test_a_leader_stays_if_the_round_trip_is_set(tmp_path, consensus, settings, 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 def test_entries_that_take_longer_than_a_heartbeat_do_not_flood_a_slow_link(tmp_path, consensus):
     """With parts of 400 bytes, a link carries about 130 kB a second, so each value needs four heartbeats."""
-    knobs = msgspec.structs.replace(DEFAULT_KNOBS, part_bytes=400)
-    with knobs.patched():
-        harness = ClusterSetup(
-            tmp_path, groups={100: 3}, controllers=1, consensus={100: consensus}, knobs=knobs, wire=True
-        )
-        for number in range(5):
-            assert harness.wait(harness.clerk.put(f"k{number}", "v" * 50_000, timeout=3)) is None
-        harness.end()
+    knobs = DEFAULT_KNOBS.changed(part_bytes=400)
+    harness = ClusterSetup(tmp_path, groups={100: 3}, controllers=1, consensus={100: consensus}, knobs=knobs, wire=True)
+    for number in range(5):
+        assert harness.wait(harness.clerk.put(f"k{number}", "v" * 50_000, timeout=3)) is None
+    harness.end()
 
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 @pytest.mark.parametrize("slow", ["network", "disks"])
 def test_puts_and_transactions_over_groups_succeed_if_the_round_trip_is_set(tmp_path, consensus, slow):
-    knobs = msgspec.structs.replace(DEFAULT_KNOBS, settings=settings_for(1.5))
+    knobs = DEFAULT_KNOBS.changed(settings=settings_for(1.5))
     groups = {100: 3, 101: 3}
     harness = ClusterSetup(
         tmp_path, groups=groups, controllers=1, consensus=dict.fromkeys(groups, consensus), knobs=knobs

@@ -7,7 +7,7 @@ import pytest
 from twisted.internet.defer import ensureDeferred
 
 from tests.simulation.test_sim_broken_link import Setup
-from twisted_kv.client.calls import key_scans
+from tests.support.settings import knobs_with
 from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.tcp_reactor import HostReactor
@@ -182,10 +182,8 @@ def test_a_check_that_waits_behind_an_upload_does_not_cancel_it(tmp_path, size):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("event", ["failover", "new endpoints", "slow link"])
-def test_a_live_dict_may_load_for_longer_than_its_timeout(tmp_path, monkeypatch, event):
-    setup = Setup(tmp_path, wire=True)
-    if event != "slow link":
-        monkeypatch.setattr(key_scans, "PAGE_KEYS", 1)
+def test_a_live_dict_may_load_for_longer_than_its_timeout(tmp_path, event):
+    setup = Setup(tmp_path, wire=True, knobs=knobs_with() if event == "slow link" else knobs_with(page_keys=1))
     setup.result(setup.clerk.put_many({f"c/{number}": bytes(10_000) for number in range(100)}))
     limit_bandwidth(setup, 100_000 if event == "slow link" else inf)
     setup.clerk.timeout = 1

@@ -5,6 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests.support.settings import machine_settings
 from twisted_kv.simulation.checkers.checkers import MATCHES_MODEL
 from twisted_kv.simulation.checkers.reference_model import ReferenceModel
 from twisted_kv.state_machine.commands import (
@@ -22,7 +23,7 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.keys import history
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.slices import finish
 
 QUERY = ReadChanges((ShardPosition(0, 2),), "", None)
@@ -31,10 +32,11 @@ QUERY = ReadChanges((ShardPosition(0, 2),), "", None)
 class Group:
     """A group that serves one shard, and keeps three changes of it from revision 2 on."""
 
-    def __init__(self) -> None:
+    def __init__(self, settings: Any = MACHINE_SETTINGS) -> None:
         self.found: list[str] = []
         self.model = ReferenceModel(lambda checker, text: self.found.append(f"{checker}: {text}"))
-        self.machine = GroupMachine(1)
+        self.model.limits = settings.replicated
+        self.machine = GroupMachine(1, settings=settings)
         self.index = 0
         members = [GroupEntry(1, 1, ("sim:1",))]
         self.apply(Configure("c", next_configuration(empty_configuration(1, 100), members, (1,)), True))
@@ -97,8 +99,8 @@ def test_wrong_answers_are_found(group: Group, altered: Any, text: str) -> None:
     assert any(text in line and line.startswith(MATCHES_MODEL) for line in group.found), group.found
 
 
-def test_changes_may_be_lost_if_there_are_too_many(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1000)
+def test_changes_may_be_lost_if_there_are_too_many() -> None:
+    group = Group(machine_settings(history_bytes=1000))
     group.check(lost=(0,))
     assert group.found == []
 

@@ -46,14 +46,14 @@ def test_counted_work_keeps_its_host_busy_slice_by_slice(has_queue):
     clock, other = world.host("busy").clock, world.host("other").clock
     clock.set_processor(SLICE_WORK)
     work = (SLICE_WORK // 4 for _ in range(12))
+    settings = taking_time(world.clock, 1).member
     if has_queue:
-        clock.callLater(0, WorkQueue(clock).add, work, done)
+        clock.callLater(0, WorkQueue(clock, settings).add, work, done)
     else:
-        clock.callLater(0, lambda: ensureDeferred(run_in_slices(work, clock)).chainDeferred(done))
+        clock.callLater(0, lambda: ensureDeferred(run_in_slices(work, clock, settings.machine)).chainDeferred(done))
     for each in (clock, other):
         each.callLater(0.5, lambda: served.append(world.clock.seconds()))
-    with taking_time(world.clock, 1):
-        assert world.run_until(lambda: done.called, 10.0)
+    assert world.run_until(lambda: done.called, 10.0)
     assert served == [0.5, 1.0] and 3.0 <= clock.seconds() < 3.01
 
 

@@ -1,15 +1,18 @@
 """Randomized settings reach the production classes, and only for one run."""
 
+from collections import Counter
+from dataclasses import fields, is_dataclass
+
+import pytest
+
+from tests.support.inspected_cluster import InspectedCluster
 from tests.support.scripted_network import ScriptedNetwork
 from twisted_kv.common.constants import ROWS_CHUNK_BYTES
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs, draw_knobs
 from twisted_kv.simulation.world.world import World
-from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.move_commands import PULLS, PullRows
 from twisted_kv.state_machine.rows import BEGINNING
-from twisted_kv.state_machine.sessions import Sessions
 from twisted_kv.state_machine.shards.shard import Shard
-from twisted_kv.storage import run_table
 from twisted_kv.transport.protocol import PEER_ROWS, ROWS_REQUEST, SHARD_PULL, RowsRequest
 
 
@@ -19,29 +22,29 @@ def opened(shard, count):
     return len(shard.sessions)
 
 
-def test_small_session_tables_are_patched_for_one_run():
-    with Knobs(sessions_max=2).patched():
-        small = Shard()
-    usual = Shard()
-    assert (opened(small, 5), opened(usual, 5)) == (2, 5)
+def test_the_members_and_clerks_of_a_cluster_get_its_knobs():
+    knobs = DEFAULT_KNOBS.changed(sessions_max=2, lane_pieces=3, page_keys=4)
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=1, knobs=knobs) as cluster:
+        member = cluster.member("g100-1")
+        assert (opened(member.machine.copies[0].contents, 5), opened(Shard(), 5)) == (2, 5)
+        assert member.parts.settings.lane_pieces == 3
+        assert cluster.clerk().router.settings.page_keys == 4
 
 
-def test_separate_rows_for_results_are_patched_for_one_run():
-    def rows():
-        table = Sessions()
-        table.record(table.open(b"n"), 1, 7, Done("x"))
-        return len(list(table.rows()))
+def test_each_name_belongs_to_one_setting():
+    def names(settings):
+        for each in fields(settings):
+            yield each.name
+            yield from names(value) if is_dataclass(value := getattr(settings, each.name)) else ()
 
-    with Knobs(inline_bytes=-1).patched():
-        apart = rows()
-    assert (apart, rows()) == (3, 2)
+    assert max(Counter(names(DEFAULT_KNOBS)).values()) == 1
+    with pytest.raises(AssertionError, match="unknown settings"):
+        DEFAULT_KNOBS.changed(session_max=2)
 
 
-def test_small_merges_are_patched_for_one_run():
-    before = run_table.MERGED_ROWS, run_table.MERGED_BYTES
-    with Knobs(merged_rows=2).patched():
-        assert (run_table.MERGED_ROWS, run_table.MERGED_BYTES) == (2, 100)
-    assert before == (run_table.MERGED_ROWS, run_table.MERGED_BYTES)
+def test_inconsistent_settings_are_rejected():
+    with pytest.raises(AssertionError, match="a fragment must not itself be large"):
+        DEFAULT_KNOBS.changed(large_bytes=1000)
 
 
 def test_rows_are_requested_in_small_chunks():
@@ -60,15 +63,17 @@ def test_rows_are_requested_in_small_chunks():
 def test_every_setting_is_changed_in_some_runs_and_none_in_others():
     drawn = [draw_knobs(World(seed).random_for("knobs"), (0.0, 0.5)) for seed in range(100)]
     assert DEFAULT_KNOBS in drawn
-    for name in ("chunk_bytes", "sessions_max", "results_max", "inline_bytes", "drift"):
+    for name in ("chunk_bytes", "drift", "storage"):
         assert len({getattr(knobs, name) for knobs in drawn}) > 1
+    for name in ("sessions_max", "results_max", "inline_bytes"):
+        assert len({getattr(knobs.member.machine.replicated, name) for knobs in drawn}) > 1
     for name in ("election_ticks", "window_messages", "window_bytes", "append_bytes_max", "entry_bytes_max"):
         assert len({getattr(knobs.settings, name) for knobs in drawn}) > 1
 
 
 def test_a_plan_can_require_small_session_tables():
     drawn = [draw_knobs(World(seed).random_for("knobs"), (0.0,), (1, 2)) for seed in range(50)]
-    assert {knobs.sessions_max for knobs in drawn} == {1, 2}
+    assert {knobs.member.machine.replicated.sessions_max for knobs in drawn} == {1, 2}
     assert any(knobs.settings == DEFAULT_KNOBS.settings for knobs in drawn)
 
 

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from tests.support.settings import machine_settings
 from twisted_kv.simulation.checkers.checkers import MATCHES_MODEL
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.checkers.reference_model import ReferenceModel
@@ -28,10 +29,11 @@ from twisted_kv.state_machine.configuration import GroupEntry, empty_configurati
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.move_commands import PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING
-from twisted_kv.state_machine.shards import shard
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, ReplicatedLimits
 from twisted_kv.state_machine.users import User, Users
 
 SHARDS = 2
+SMALL_TABLES = machine_settings(sessions_max=3, results_max=2)
 KEYS = ("a", "b", "{}c", "{a}d", "{e", "}{f")
 VALUE_BYTES_MAX = 40
 
@@ -43,11 +45,11 @@ class Group:
         answers: outcomes to report instead of the real ones, one after another.
     """
 
-    def __init__(self, *answers, sessions_max=3, results_max=2):
+    def __init__(self, *answers, sessions_max=3, results_max=2, settings=MACHINE_SETTINGS):
         self.found = []
         self.book = ReferenceModel(lambda checker, text: self.found.append((checker, text)))
-        self.book.sessions_max, self.book.results_max = sessions_max, results_max
-        self.machine = GroupMachine(1)
+        self.book.limits = ReplicatedLimits(sessions_max, results_max)
+        self.machine = GroupMachine(1, settings=settings)
         self.index = 0
         self.answers = deque(answers)
         configuration = next_configuration(
@@ -72,17 +74,11 @@ class Group:
         return outcomes
 
 
-@pytest.fixture
-def small_tables(monkeypatch):
-    monkeypatch.setattr(shard, "SESSIONS_MAX", 3)
-    monkeypatch.setattr(shard, "RESULTS_MAX", 2)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_a_real_group_agrees_with_the_model(seed, small_tables):
+def test_a_real_group_agrees_with_the_model(seed):
     """Includes retries, late requests, reused sequence numbers, and forgotten and full sessions."""
-    random, group, kinds = Random(seed), Group(), set()
+    random, group, kinds = Random(seed), Group(settings=SMALL_TABLES), set()
     for _ in range(400):
         if random.random() < 0.1:
             group.open(bytes([int(random.random() * 6)]) * 16)
@@ -107,9 +103,9 @@ PREFIXES = ("", "a", "{", "{}", "b", "}")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
-def test_a_real_group_with_users_agrees_with_the_model(seed, small_tables):
+def test_a_real_group_with_users_agrees_with_the_model(seed):
     """Includes changing permissions, sessions of other callers, and the eviction of sessions."""
-    random, group, kinds, latest = Random(seed), Group(), set(), 1
+    random, group, kinds, latest = Random(seed), Group(settings=SMALL_TABLES), set(), 1
 
     def some(choices):
         return tuple(each for each in choices if random.random() < 0.4)

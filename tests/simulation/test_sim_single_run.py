@@ -130,9 +130,7 @@ def test_calls_return_although_all_groups_have_left(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "warm", "why"), [(0.1, 0.5, "during the faults"), (3.0, 0.0, "before the faults")])
 def test_a_run_with_too_little_load_is_void(seconds, warm, why, small_runs, monkeypatch):
-    monkeypatch.setattr(single_run, "WARMUP_SECONDS", warm)
-    monkeypatch.setattr(single_run, "EXTRA_SECONDS_MAX", 0.0)
-    shape = msgspec.structs.replace(SMALL, seconds=seconds)
+    shape = msgspec.structs.replace(SMALL, seconds=seconds, warmup_seconds=warm, extra_seconds_max=0.0)
     monkeypatch.setattr(single_run, "draw_shape", lambda random, plan: shape)
     report = run_seed(1, PLANS["calm"])
     assert (report.verdict, report.violations) == ("void", ())
@@ -177,7 +175,8 @@ def test_log_events_of_a_killed_process_are_ignored(tmp_path):
 @pytest.mark.slow
 def test_faults_begin_after_some_writes(small_runs, monkeypatch):
     """Otherwise a run with few clients would be void."""
-    monkeypatch.setattr(single_run, "WARMUP_SECONDS", 0.0)
+    shape = msgspec.structs.replace(SMALL, warmup_seconds=0.0)
+    monkeypatch.setattr(single_run, "draw_shape", lambda random, plan: shape)
     assert run_seed(1, PLANS["lossy"]).verdict == "ok"
 
 

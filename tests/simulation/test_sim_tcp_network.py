@@ -10,7 +10,6 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.nemesis.plans import PLANS, Plan, ShapeHints
-from twisted_kv.simulation.nemesis.random_limits import Knobs
 from twisted_kv.simulation.runner.run_parameters import draw_shape
 from twisted_kv.simulation.runner.single_run import run_seed
 from twisted_kv.simulation.world.links import Conditions
@@ -165,14 +164,6 @@ def test_a_cluster_works_on_the_production_transport(tmp_path):
     assert cluster.close()
     assert cluster.alive == []
     assert cluster.hub.leaks == cluster.checker.violations == []
-
-
-def test_small_parts_are_patched_for_one_run():
-    with Knobs(part_bytes=100).patched():
-        assert chunks.PART_BYTES == 100
-        assert chunks.part_count(101) == 2
-        assert chunks.PARTS_MAX * 100 >= chunks.WIRE_BODY_BYTES_MAX
-    assert chunks.PART_BYTES == WIRE_PART_BYTES
 
 
 def test_runs_on_the_production_transport_have_large_values_or_small_parts():

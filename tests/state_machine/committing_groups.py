@@ -6,6 +6,7 @@ from tests.state_machine.group_examples import serving_both
 from tests.state_machine.scripted_groups import settle
 from twisted_kv.state_machine.commands import AdvanceClock, ErrorOutcome, Operation
 from twisted_kv.state_machine.commit_commands import ABORTED, CommitSteps, FinishPart, LockPart
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.transactions import TRANSACT_CROSS_SHARD, TRANSACTIONS, Step, Transaction
 
 ID, OTHER_ID = (0, 1, 2), (0, 1, 3)
@@ -21,8 +22,8 @@ def operation(transaction=TO_BOTH, sequence=2, key=ANN, session=1):
 class Store:
     """Two groups, whose steps a test takes in place of their leaders. Both keys have the value "v"."""
 
-    def __init__(self):
-        self.history, self.groups = serving_both()
+    def __init__(self, settings=MACHINE_SETTINGS):
+        self.history, self.groups = serving_both(settings=settings)
         self.assign(1, 2)
 
     def assign(self, *gids):

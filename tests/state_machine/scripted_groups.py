@@ -21,6 +21,7 @@ from twisted_kv.state_machine.leader_tasks import AskDrop, HandOver, NextConfigu
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING, Cursor, Row
 from twisted_kv.state_machine.runs import encode_batch
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
@@ -62,9 +63,9 @@ class History:
 class Group:
     """A GroupMachine, the log that it applied, and the rows of its last checkpoint."""
 
-    def __init__(self, gid: int) -> None:
-        self.gid = gid
-        self.machine = GroupMachine(gid)
+    def __init__(self, gid: int, settings: MachineSettings = MACHINE_SETTINGS) -> None:
+        self.gid, self.settings = gid, settings
+        self.machine = GroupMachine(gid, settings=settings)
         self.log: list[GroupCommand] = []
         self.stored: dict[tuple[int, int, str, str], Any] = {}
         self._covered = 0
@@ -106,7 +107,7 @@ class Group:
     def restart(self) -> None:
         """Load the rows of the last checkpoint, and replay the rest of the log."""
         before = self.machine
-        self.machine = GroupMachine(self.gid)
+        self.machine = GroupMachine(self.gid, settings=self.settings)
         load_rows(self.machine, [Row(*key, value) for key, value in sorted(self.stored.items())])
         for index, command in enumerate(self.log[self._covered :], self._covered + 1):
             self.machine.apply(index, GROUP_COMMANDS.encode(command))
@@ -196,16 +197,16 @@ def put_ttl(key: str, value: str, ttl_ms: int, sequence: int) -> Operation:
     return put_steps(key, (Step("p", key, value, None, ttl_ms),), sequence)
 
 
-def opened() -> Shard:
+def opened(settings: MachineSettings = MACHINE_SETTINGS) -> Shard:
     """Return a copy with one session."""
-    shard = Shard()
+    shard = Shard(settings)
     assert shard.sessions.open(b"n" * 16) == 1
     return shard
 
 
-def filled(count: int) -> Shard:
+def filled(count: int, settings: MachineSettings = MACHINE_SETTINGS) -> Shard:
     """Return a copy with ``count`` + 1 keys and with results of all kinds."""
-    shard = opened()
+    shard = opened(settings)
     for number in range(1, count + 1):
         finish(
             shard.execute(Operation("p", f"é{number * 7 % count}", "v" * number, 1, number, number), VALUE_BYTES_MAX)

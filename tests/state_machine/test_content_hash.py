@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.settings import machine_settings
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, Operation, Write
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration, shard_of
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -16,7 +17,7 @@ from twisted_kv.state_machine.shards.content_hash import IDLE_TICKS_MAX, REQUEST
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import KEY_WORK
 
-pytestmark = pytest.mark.usefixtures("stored_in_parts")
+IN_PARTS = machine_settings(large_keys=2)
 
 SHARDS = 4
 KEYS = [f"k{number}" for number in range(8)]
@@ -34,7 +35,7 @@ def expected_hash(data: dict[str, Any]) -> int:
 )
 def test_writes_update_a_hash_that_is_half_done(data: dict[str, Any], steps: list[dict[str, str | None] | int]) -> None:
     """Compared with hashing everything again."""
-    keys = KeyTable()
+    keys = KeyTable(IN_PARTS)
     for key, value in data.items():
         keys.change(key, value)
     count = HashJob(keys)
@@ -58,7 +59,7 @@ class Group:
     """A GroupMachine that serves all shards."""
 
     def __init__(self) -> None:
-        self.machine = GroupMachine(1)
+        self.machine = GroupMachine(1, settings=IN_PARTS)
         self.index = 0
         self.sequences = 0
         configuration = next_configuration(empty_configuration(SHARDS), [GroupEntry(1, 1, ("e",))], (1,) * SHARDS)
@@ -164,7 +165,7 @@ def test_replacing_the_state_drops_the_requests() -> None:
 
 
 def test_received_rows_update_the_hash() -> None:
-    shard = Shard()
+    shard = Shard(IN_PARTS)
     count = shard.get_hash_job()
     for rows in ({"a": "2 2 1\n1", "b": b"3 3 1\n2"}, {"a": "4 2 2\n3", "c": None}, {"b": None}):
         shard.install([Batch(0, 1, "key", rows)])

@@ -14,6 +14,7 @@ from tests.state_machine.group_examples import K0 as ANN
 from tests.state_machine.group_examples import K1 as BOB
 from tests.state_machine.scripted_groups import CLUSTER, key_in, put, put_steps, put_ttl
 from tests.support.request_checks import check_transaction
+from tests.support.settings import machine_settings
 from twisted_kv.state_machine.commands import (
     LOCKED,
     UNDECIDED,
@@ -44,7 +45,6 @@ from twisted_kv.state_machine.commit_commands import (
     LockPart,
     Vote,
 )
-from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.slices import finish
@@ -221,8 +221,8 @@ def test_the_home_names_only_the_locks_of_its_decision(store):
     assert type(store.at_other(AskHome(ID, 1, 7))) is WrongGroup
 
 
-def test_overloaded_is_never_the_answer_for_an_open_transaction(store, monkeypatch):
-    monkeypatch.setattr(cross_shard_transactions, "OPEN_MAX", 1)
+def test_overloaded_is_never_the_answer_for_an_open_transaction():
+    store = Store(machine_settings(open_max=1))
     store.begin()
     assert store.begin(TO_BOTH, 3).error == "Overloaded"
     assert store.begin() == UNDECIDED

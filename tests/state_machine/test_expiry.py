@@ -12,7 +12,8 @@ from tests.support.request_checks import check_whole
 from twisted_kv.common.entry import Entry
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
 from twisted_kv.state_machine.commands import AdvanceClock, Done, ErrorOutcome, Read
-from twisted_kv.state_machine.keys.expiry import EXPIRED_AT_ONCE, ExpiryTable
+from twisted_kv.state_machine.keys.expiry import ExpiryTable
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import Step
 
@@ -74,13 +75,16 @@ def test_a_put_replaces_the_time_to_live_and_an_append_keeps_it() -> None:
 def test_a_large_number_of_keys_expires_in_parts() -> None:
     _, groups = ready()
     group = groups[1]
-    for sequence, first in enumerate(range(0, EXPIRED_AT_ONCE + 1, 1000), 2):
+    for sequence, first in enumerate(range(0, MACHINE_SETTINGS.replicated.expired_keys + 1, 1000), 2):
         steps = tuple(Step("p", f"{{{K0}}}{number}", "x", None, 10) for number in range(first, first + 1000))
         group.write(put_steps(f"{{{K0}}}", steps, sequence))
     group.apply(AdvanceClock(0, 1))
     count = sum(shard["keys"] for shard in group.machine.shards_status())
     group.apply(AdvanceClock(1, 100))
-    assert sum(shard["keys"] for shard in group.machine.shards_status()) == count - EXPIRED_AT_ONCE
+    assert (
+        sum(shard["keys"] for shard in group.machine.shards_status())
+        == count - MACHINE_SETTINGS.replicated.expired_keys
+    )
     deadline = group.machine.next_deadline()
     assert deadline is not None and deadline <= 100
     group.apply(AdvanceClock(100, 100))

@@ -1,12 +1,14 @@
 """The history of a shard: every change once and in order, also after a restart or a move."""
 
 from random import Random
+from typing import Any
 
 import pytest
 
 from tests.state_machine.group_examples import K0, serving_both
 from tests.state_machine.scripted_groups import Group, carry_out, settle
 from tests.state_machine.scripted_groups import History as Configurations
+from tests.support.settings import machine_settings
 from twisted_kv.common.codec import Codec
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
@@ -40,10 +42,10 @@ def move(source: History, target: History, names: list[str]) -> None:
         target.install({name: source.row_value(name)})
 
 
-def test_the_oldest_changes_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oldest_changes_are_dropped() -> None:
     """The newest one never is."""
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1500)
-    table, stored = History(), History()
+    settings = machine_settings(history_bytes=1500)
+    table, stored = History(settings), History(settings)
     table.start(5)
     for revision in range(6, 30):
         table.add(revision, change(revision))
@@ -55,13 +57,10 @@ def test_the_oldest_changes_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None
     assert finish(table.drop_up_to(30, 100)) == 4 and revisions(table) == [30]
 
 
-def test_members_that_keep_different_amounts_have_the_same_digest(
-    monkeypatch: pytest.MonkeyPatch, new_seed: int
-) -> None:
+def test_members_that_keep_different_amounts_have_the_same_digest(new_seed: int) -> None:
     """Also after restarts, and with revisions that are too large for a row."""
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 2000)
-    monkeypatch.setattr(history, "ROW_BYTES_MAX", 3000)
-    random, least, most, rows = Random(new_seed), History(), History(), {}
+    settings = machine_settings(history_bytes=2000, history_row_bytes=3000)
+    random, least, most, rows = Random(new_seed), History(settings), History(settings), {}
     for table in (least, most):
         table.start(0)
     for revision in range(1, 300):
@@ -71,15 +70,14 @@ def test_members_that_keep_different_amounts_have_the_same_digest(
             finish(table.reduce_to(limit))
             assert table.extra_bytes <= limit
         rows |= most.take_changes()
-        restarted = History()
+        restarted = History(settings)
         restarted.load({name: value for name, value in rows.items() if value is not None})
         assert least.digest() == most.digest() == restarted.digest(), new_seed
         assert restarted.last == revision and restarted.names() == most.names(), new_seed
 
 
-def test_keys_are_kept_longer_than_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1000)
-    table = History()
+def test_keys_are_kept_longer_than_values() -> None:
+    table = History(machine_settings(history_bytes=1000))
     table.start(0)
     for revision in range(1, 11):
         table.add(revision, (ChangedKey(f"k{revision}", "x" * 10_000, 0, None, 0),))
@@ -89,10 +87,9 @@ def test_keys_are_kept_longer_than_values(monkeypatch: pytest.MonkeyPatch) -> No
     assert finish(table.drop_up_to(5, 3)) == 3 and table.dropped_keys(3) is None and len([*table.dropped_keys(4)]) == 4
 
 
-def test_revisions_without_changes_are_dropped_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_revisions_without_changes_are_dropped_too() -> None:
     """A transaction can delete what it has created."""
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1000)
-    table = History()
+    table = History(machine_settings(history_bytes=1000))
     table.start(5)
     for revision in range(6, 100):
         table.add(revision, ())
@@ -115,14 +112,14 @@ def test_its_size_is_known_after_a_restart() -> None:
     assert table.bytes == 0
 
 
-def test_changes_that_the_source_drops_while_the_shard_moves_leave_no_gap(monkeypatch: pytest.MonkeyPatch) -> None:
-    source, target = History(), History()
+def test_changes_that_the_source_drops_while_the_shard_moves_leave_no_gap() -> None:
+    settings = machine_settings(history_bytes=1100)
+    source, target = History(settings), History(settings)
     source.start(0)
     for revision in range(1, 9):
         source.add(revision, change(revision))
     names = source.names()
     move(source, target, names[:4])
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1100)
     source.add(9, change(9))
     finish(source.reduce_to(0))
     move(source, target, [*names[4:], history.row_name(9)])
@@ -157,9 +154,9 @@ def test_rows_are_sorted_after_a_restart() -> None:
     assert restarted.names() == running.names() == sorted(running.names())
 
 
-def ready() -> tuple[Configurations, dict[int, Group]]:
+def ready(**changes: Any) -> tuple[Configurations, dict[int, Group]]:
     """Group 1 keeps the changes of shard 0 from revision 3 on, which has none."""
-    configurations, groups = serving_both()
+    configurations, groups = serving_both(settings=machine_settings(**changes))
     groups[1].apply(KeepHistory((0,)))
     return configurations, groups
 
@@ -287,11 +284,9 @@ def test_changes_of_keys_that_the_caller_may_not_read_are_left_out() -> None:
     assert (told(page), page.positions) == ([(4, "b", "2", None)], (ShardPosition(0, 5),))
 
 
-@pytest.mark.pure
 @pytest.mark.parametrize("seed", range(5))
-def test_pages_are_limited_and_complete(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("twisted_kv.state_machine.group.client_requests.ROWS_CHUNK_BYTES", 30)
-    random, group = Random(seed), ready()[1][1]
+def test_pages_are_limited_and_complete(seed: int) -> None:
+    random, group = Random(seed), ready(page_bytes=30)[1][1]
     for sequence in range(2, 30):
         write(group, sequence, *[Step("p", f"{TAG}{int(random.random() * 9)}", "x" * 9) for _ in range(4)])
     kept = group.machine.shard_table.serving[0].contents.keys.history

@@ -10,8 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from twisted_kv.state_machine.keys import key_order
-from twisted_kv.state_machine.keys.key_order import CHANGES_MIN, RUN_KEYS, STEP_KEYS, KeyOrder
+from twisted_kv.state_machine.keys.key_order import CHANGES_MIN, KeyOrder
 from twisted_kv.state_machine.large_dict import sublists_of
+from twisted_kv.state_machine.rows import SORTED_AT_ONCE
+
+RUN_KEYS, STEP_KEYS = 2 * SORTED_AT_ONCE, SORTED_AT_ONCE // 10
 
 KEYS = st.sampled_from(["", "a", "ab", "b", "é", "\ud7ff", "\ue000", "\U0010ffff", "z"])
 
@@ -79,11 +82,10 @@ def test_an_order_that_nobody_uses_takes_no_more_memory() -> None:
         assert order.is_outdated and not order._changed and not order._sorted
 
 
-@pytest.mark.pure
-def test_the_keys_of_a_large_order_are_left_out_of_garbage_collections(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.slow
+def test_the_keys_of_a_large_order_are_left_out_of_garbage_collections() -> None:
     """These would visit all of them. An unused order is still freed."""
-    monkeypatch.setattr(key_order, "HIDDEN_KEYS", 2 * STEP_KEYS)
-    names = [f"{number:06}" for number in range(RUN_KEYS + 1)]
+    names = [f"{number:06}" for number in range(key_order.HIDDEN_KEYS + 1)]
     order, connection = KeyOrder([names], names.__contains__), KeyOrder([], bool)
     connection.itself, closed = connection, ref(connection)
     assert [*order.range("", None)] == names

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.settings import machine_settings
 from twisted_kv.common.entry import Entry
-from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.keys.key_table import (
@@ -20,7 +20,7 @@ from twisted_kv.state_machine.keys.key_table import (
 from twisted_kv.state_machine.keys.records import next_record
 from twisted_kv.state_machine.slices import finish
 
-pytestmark = pytest.mark.usefixtures("stored_in_parts")
+IN_PARTS = machine_settings(large_keys=2)
 
 KEYS = st.sampled_from(["a", "é", "z"])
 VALUES = st.none() | st.sampled_from(["", "1", "2é", b"3", "1 1 1\n"])
@@ -60,7 +60,7 @@ def check(table: KeyTable, model: Model) -> None:
 @settings(max_examples=300)
 @given(st.lists(st.tuples(KEYS, VALUES) | st.just(SAVE), max_size=30))
 def test_every_change_gets_the_next_revision_and_checkpoints_restore_all(steps: list[Any]) -> None:
-    table, model = KeyTable(), Model()
+    table, model = KeyTable(IN_PARTS), Model()
     stored: dict[str, dict[str, Any]] = {}
     for step in [*steps, SAVE]:
         if step == SAVE:
@@ -68,7 +68,7 @@ def test_every_change_gets_the_next_revision_and_checkpoints_restore_all(steps: 
                 stored[space] = {
                     name: value for name, value in (stored.get(space, {}) | rows).items() if value is not None
                 }
-            restored = KeyTable()
+            restored = KeyTable(IN_PARTS)
             # This is stored with the copy.
             restored.revision = table.revision
             for space, rows in stored.items():
@@ -84,7 +84,7 @@ def test_every_change_gets_the_next_revision_and_checkpoints_restore_all(steps: 
 @pytest.mark.parametrize("written_at", [0, 249, 250, 600, None])
 def test_many_deletions_at_once_have_the_effect_of_single_ones(written_at: int | None) -> None:
     keys = [f"redis:{'é' * (number % 2)}{number}" for number in range(1000)]
-    at_once, singly = KeyTable(), KeyTable()
+    at_once, singly = KeyTable(IN_PARTS), KeyTable(IN_PARTS)
     for table in (at_once, singly):
         for number, key in enumerate(keys):
             table.change(key, ["", "2😀", b"3"][number % 3])
@@ -113,7 +113,7 @@ def test_many_deletions_at_once_have_the_effect_of_single_ones(written_at: int |
 
 def test_rows_of_a_change_are_those_that_the_next_checkpoint_writes() -> None:
     """Except for the revision, which is stored with the copy."""
-    table = KeyTable()
+    table = KeyTable(IN_PARTS)
     table.change("old", "1")
     table.take_changes()
     expected = {*table.rows_of("old"), *table.rows_of("new")}
@@ -128,7 +128,7 @@ def test_rows_of_a_change_are_those_that_the_next_checkpoint_writes() -> None:
 
 
 def test_received_rows_replace_what_is_there() -> None:
-    source, copy = KeyTable(), KeyTable()
+    source, copy = KeyTable(IN_PARTS), KeyTable(IN_PARTS)
     source.change("a", "1")
     source.change("b", "1")
     copy.install(KEY_SPACE, {name: source.row_value(KEY_SPACE, name) for name in "ab"})
@@ -143,7 +143,7 @@ def test_received_rows_replace_what_is_there() -> None:
 
 
 def test_memory_is_freed_in_parts() -> None:
-    table = KeyTable()
+    table = KeyTable(IN_PARTS)
     table.change("a", "1")
     for name in "bcd":
         table.change(name, "1")
@@ -152,12 +152,11 @@ def test_memory_is_freed_in_parts() -> None:
 
 
 @pytest.mark.pure
-def test_tables_that_grow_equally_fast_are_split_at_different_times(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tables_that_grow_equally_fast_are_split_at_different_times() -> None:
     """Each split blocks the reactor for some milliseconds."""
-    monkeypatch.setattr(key_table, "SPLIT_KEYS", 200)
     sizes = []
     for shard in range(32):
-        table = KeyTable()
+        table = KeyTable(machine_settings(large_keys=200))
         while len(table.records.parts) == 1:
             table.change(f"key/{len(table) * 32 + shard:09}", "v")
         sizes.append(len(table))
@@ -166,7 +165,7 @@ def test_tables_that_grow_equally_fast_are_split_at_different_times(monkeypatch:
 
 @pytest.mark.parametrize("every", [1, 10])
 def test_expiring_keys_are_found_in_order_whether_they_are_many_or_few(every: int) -> None:
-    table, names = KeyTable(), [f"{number:03}" for number in range(100)]
+    table, names = KeyTable(IN_PARTS), [f"{number:03}" for number in range(100)]
     for name in names:
         table.change(name, "v")
     for name in reversed(names[::every]):

@@ -2,7 +2,8 @@
 
 import pytest
 
-from twisted_kv.state_machine.keys.key_table import DELETED_AT_ONCE, REVISION_ROW, REVISION_SPACE, KeyTable
+from twisted_kv.state_machine.keys.key_table import REVISION_ROW, REVISION_SPACE, KeyTable
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.slices import finish
 
 
@@ -27,7 +28,7 @@ def delete_and_restart(keys):
     [
         delete_alone,
         delete_in_transaction,
-        lambda keys: delete_in_transaction(keys, DELETED_AT_ONCE),
+        lambda keys: delete_in_transaction(keys, MACHINE_SETTINGS.deleted_keys),
         delete_and_restart,
     ],
 )

@@ -2,7 +2,6 @@
 
 from collections import deque
 from sys import getsizeof
-from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -26,10 +25,9 @@ KEYS = st.text("abc", max_size=3)
 @given(st.lists(st.tuples(KEYS, st.integers())), KEYS)
 def test_it_has_the_keys_and_the_order_of_a_dict(items, asked):
     expected, mapping = {}, {}
-    with patch.object(large_dict, "LARGE_KEYS", 3):
-        for key, value in items:
-            mapping = with_room(mapping, 1)
-            expected[key] = mapping[key] = value
+    for key, value in items:
+        mapping = with_room(mapping, 1, 3)
+        expected[key] = mapping[key] = value
     assert ([*mapping.items()], [*mapping], len(mapping)) == ([*expected.items()], [*expected], len(expected))
     assert (asked in mapping, mapping.get(asked)) == (asked in expected, expected.get(asked))
 
@@ -37,11 +35,10 @@ def test_it_has_the_keys_and_the_order_of_a_dict(items, asked):
 @pytest.mark.slow
 @given(st.lists(st.dictionaries(KEYS, st.integers(), max_size=3)), st.sampled_from([list, sorted]))
 def test_it_is_updated_as_a_dict_is(updates, order):
-    expected, mapping = {"b": 0}, LargeDict({"b": 0})
-    with patch.object(large_dict, "LARGE_KEYS", 4):
-        for items in [dict(order(each.items())) for each in updates]:
-            expected.update(items)
-            mapping.update(items)
+    expected, mapping = {"b": 0}, LargeDict({"b": 0}, 4)
+    for items in [dict(order(each.items())) for each in updates]:
+        expected.update(items)
+        mapping.update(items)
     assert [*mapping.items()] == [*expected.items()] == [(key, mapping[key]) for key in expected]
 
 
@@ -58,26 +55,23 @@ def test_sortedcontainers_stores_the_items_in_its_private_sublists():
     assert [len(sublist) for sublist in large_dict._discarded] == sizes
 
 
-def test_it_grows_and_is_freed_in_parts(monkeypatch):
-    monkeypatch.setattr(large_dict, "LARGE_KEYS", 10)
-    monkeypatch.setattr(large_dict, "FREED_AT_ONCE", 20)
+def test_it_grows_and_is_freed_in_parts():
     large_dict._discarded.clear()
-    mapping = LargeDict({})
-    mapping.update({f"{number:03}": None for number in range(100)})
+    mapping = LargeDict({}, part_keys := large_dict.FREED_AT_ONCE // 2)
+    mapping.update({f"{number:06}": None for number in range(4 * part_keys)})
     del mapping
-    assert max(map(len, large_dict._discarded)) == 10
+    assert max(map(len, large_dict._discarded)) == part_keys
     free_some()
-    assert sum(map(len, large_dict._discarded)) == 80
+    assert sum(map(len, large_dict._discarded)) == 2 * part_keys
 
 
-def test_a_key_is_found_at_once_whatever_their_order(monkeypatch):
+def test_a_key_is_found_at_once_whatever_their_order():
     class Key(str):
         def __hash__(self):
             hashed.append(self)
             return super().__hash__()
 
-    monkeypatch.setattr(large_dict, "LARGE_KEYS", 10)
-    mapping, hashed = LargeDict({}), []
+    mapping, hashed = LargeDict({}, 10), []
     mapping.update({f"{number * 379 % 1000:03}": None for number in range(1000)})
     assert Key("500x") not in mapping and len(hashed) < 10
 

@@ -7,11 +7,17 @@ import pytest
 from tests.state_machine.group_examples import K0, serving_both
 from tests.state_machine.scripted_groups import Group, History, append, opened, put, settle
 from tests.support.request_checks import check_whole
+from tests.support.settings import machine_settings
 from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine import slices
 from twisted_kv.state_machine.commands import AdvanceClock, Done, ErrorOutcome, Operation, Read
-from twisted_kv.state_machine.keys import expiry, transaction_execution
-from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LEASE_MAX, LeaseChange, check_lease_change
+from twisted_kv.state_machine.keys.leases import (
+    KEYS_PER_LEASE_MAX,
+    LEASE_CHANGES,
+    LEASE_MAX,
+    LeaseChange,
+    check_lease_change,
+)
 from twisted_kv.state_machine.rows import sorted_run
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
@@ -29,9 +35,9 @@ def steps(sequence: int, *chosen: Step) -> Operation:
     return Operation("t", K0, TRANSACTIONS.encode(Transaction((), chosen)), 1, sequence, sequence)
 
 
-def ready() -> tuple[History, dict[int, Group]]:
+def ready(**changes: int) -> tuple[History, dict[int, Group]]:
     """Group 1 serves two keys that end with lease 7, whose time to live is 1000 ms and has begun at 0."""
-    history, groups = serving_both()
+    history, groups = serving_both(settings=machine_settings(**changes))
     puts = (Step("p", K0, "a", lease=7), Step("p", OTHER, "b", lease=7))
     for operation in (change("grant", 2, 1000), steps(3, *puts)):
         (outcome,) = groups[1].write(operation)
@@ -44,10 +50,9 @@ def entries(group: Group) -> list[Entry | None]:
     return [outcome.value for outcome in group.machine.query(Read((K0, OTHER), entries=True))]
 
 
-def test_many_leases_end_in_parts_but_each_as_a_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_leases_end_in_parts_but_each_as_a_whole() -> None:
     """To delete the keys of all at once would block the server."""
-    monkeypatch.setattr(expiry, "EXPIRED_AT_ONCE", 2)
-    _, groups = ready()
+    _, groups = ready(expired_keys=2)
     group, third = groups[1], f"{{{K0}}}3"
     group.write(change("grant", 4, 1000, lease=8))
     group.write(steps(5, Step("p", third, "c", lease=8)))
@@ -61,10 +66,9 @@ def test_many_leases_end_in_parts_but_each_as_a_whole(monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize("is_revoked", [False, True])
 def test_the_many_keys_of_a_lease_are_sorted_in_slices(monkeypatch: pytest.MonkeyPatch, is_revoked: bool) -> None:
-    _, groups = ready()
+    _, groups = ready(sorted_keys=100)
     group, keys, sizes = groups[1], [f"{{{K0}}}/{number}" for number in range(500)], []
     group.write(steps(4, *[Step("p", key, "", lease=7) for key in keys]))
-    monkeypatch.setattr(slices, "SORTED_AT_ONCE", 100)
     monkeypatch.setattr(slices, "sorted_run", lambda *given: sizes.append(len(run := sorted_run(*given))) or run)
     if is_revoked:
         group.write(change("revoke", 5))
@@ -170,11 +174,12 @@ def test_others_can_neither_use_nor_see_a_lease() -> None:
         assert execute(shard, change(action, sequence, 1), "user:eve") == "NotAuthorized"
 
 
-@pytest.mark.pure
-def test_the_number_of_keys_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transaction_execution, "KEYS_PER_LEASE_MAX", 1)
+@pytest.mark.slow
+def test_the_number_of_keys_is_limited() -> None:
     shard = opened()
     execute(shard, change("grant", 1, 1000))
+    for number in range(KEYS_PER_LEASE_MAX - 1):
+        shard.keys.expiries.set(f"leased{number}", 0, 7)
     assert execute(shard, steps(2, Step("p", K0, "a", lease=7))) == (None,)
     assert execute(shard, steps(3, Step("p", OTHER, "a", lease=7))) == "BadRequest"
     assert execute(shard, steps(4, Step("p", K0, "again", lease=7))) == (None,)

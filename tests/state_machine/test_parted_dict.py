@@ -4,9 +4,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from twisted_kv.state_machine.keys.key_table import SPLIT_KEYS, KeyTable
+from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.parted_dict import PARTS, PartedDict, UnchangedRows
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 
 KEYS = st.sampled_from(["", "a", "é", "\U0010ffff", *map(str, range(10))])
 
@@ -55,10 +56,12 @@ def test_keys_are_freed_in_steps() -> None:
 def test_a_large_shard_is_stored_in_parts_of_similar_size() -> None:
     """So that none of them grows for long."""
     keys = KeyTable()
-    for number in range(SPLIT_KEYS + 1):
+    for number in range(MACHINE_SETTINGS.large_keys + 1):
         keys.change(f"{number}", "")
-        assert len(keys.records.parts) == 1 or number >= SPLIT_KEYS // 2
-    assert len(keys.records.parts) == PARTS and max(map(len, keys.records.parts)) < 2 * SPLIT_KEYS / PARTS
+        assert len(keys.records.parts) == 1 or number >= MACHINE_SETTINGS.large_keys // 2
+    assert (
+        len(keys.records.parts) == PARTS and max(map(len, keys.records.parts)) < 2 * MACHINE_SETTINGS.large_keys / PARTS
+    )
 
 
 def test_unchanged_rows_are_read_while_the_table_changes() -> None:

@@ -8,17 +8,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.settings import machine_settings
 from twisted_kv.client.calls import range_reader
 from twisted_kv.simulation.cluster.authenticated_clients import authenticated_user
 from twisted_kv.state_machine.commands import OtherRange, RangePage, ReadRange
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.group.range_reads import PAGE_KEYS_MAX, read_range
-from twisted_kv.state_machine.keys.key_order import RUN_KEYS
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.shards.migration import Serving
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.testing import SimulatedCluster
 
-pytestmark = pytest.mark.usefixtures("stored_in_parts")
+IN_PARTS = machine_settings(large_keys=2)
 
 SHARDS = 4
 KEYS = st.text("ab", min_size=1, max_size=4)
@@ -27,7 +28,7 @@ READABLE = st.sampled_from([None, (), ("",), ("b",), ("aa", "abb", "ba")])
 
 def shards_with(keys: Iterable[str], served: int = SHARDS) -> ShardTable:
     """Return a group that serves the first shards of the cluster."""
-    copies = ShardTable()
+    copies = ShardTable(IN_PARTS)
     for shard in range(served):
         copies.set_state(shard, None, 1, Serving())
     for key in keys:
@@ -156,7 +157,7 @@ def test_each_value_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_page_waits_until_the_keys_are_sorted() -> None:
     """Otherwise the first scan after a large shard has arrived would block the reactor."""
-    names = [f"{number:05}" for number in range(RUN_KEYS + 1)]
+    names = [f"{number:05}" for number in range(2 * MACHINE_SETTINGS.sorted_keys + 1)]
     copies = shards_with(names)
     query = ReadRange(tuple(range(SHARDS)), "0", None, False, 2, 100, "keys")
     empty = 0

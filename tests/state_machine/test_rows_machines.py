@@ -54,10 +54,10 @@ def test_changed_rows_are_returned_in_key_order():
         changed[1, 2, "key", "c"]
 
 
-def test_changed_rows_are_sorted_in_steps(monkeypatch):
+def test_changed_rows_are_sorted_in_steps():
     """Sorting all at once would block the reactor."""
-    monkeypatch.setattr(rows_module, "SORTED_AT_ONCE", 4)
-    rows = {(shard, 1, "key", f"{name * 7 % 23:02}"): "v" for shard in (2, 0) for name in range(9)}
+    count = 2 * rows_module.SORTED_AT_ONCE + 1
+    rows = {(shard, 1, "key", f"{name * 7919 % 30_011:05}"): "v" for shard in (2, 0) for name in range(count)}
     changed = ChangedRows.from_rows(rows)
     assert len(list(changed.sort_in_steps())) == 2 * 3
     assert list(changed) == sorted(rows) and dict(changed) == rows

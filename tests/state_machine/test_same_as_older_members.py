@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from tests.state_machine.scripted_groups import Group, History
+from tests.support.settings import machine_settings
 from twisted_kv.state_machine.commands import AdvanceClock, KeepHistory, Operation, Write, WrongGroup
 from twisted_kv.state_machine.commit_commands import CommitSteps, FinishPart, LockPart
 from twisted_kv.state_machine.key_shards import shard_of
@@ -33,7 +34,11 @@ class RandomLog:
     """A group with two shards that applies random commands with ranges, times to live, leases and locks."""
 
     def __init__(self, seed: int) -> None:
-        self.random, self.group, self.history = Random(seed), Group(1), History(2)
+        self.random, self.group, self.history = (
+            Random(seed),
+            Group(1, machine_settings(large_keys=3, part_changes=3)),
+            History(2),
+        )
         self.checksum = self.sequence = self.now = 0
         self.group.configure(self.history.assign(1, 1))
         self.sessions = [self.group.open(shard).value for shard in (0, 1)]
@@ -96,7 +101,5 @@ class RandomLog:
 
 
 @pytest.mark.slow
-def test_results_and_rows_are_those_of_an_older_release(monkeypatch: Any) -> None:
-    monkeypatch.setattr("twisted_kv.state_machine.large_dict.LARGE_KEYS", 3)
-    monkeypatch.setattr("twisted_kv.state_machine.keys.history.PART_CHANGES", 3)
+def test_results_and_rows_are_those_of_an_older_release() -> None:
     assert [RandomLog(seed).run() for seed in range(4)] == EXPECTED

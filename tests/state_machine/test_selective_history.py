@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
+from tests.support.settings import machine_settings
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.state_machine.keys import history as history_module
 from twisted_kv.state_machine.keys.history import BEGINNING_ROW, History
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.recorded_ranges import (
@@ -15,6 +15,7 @@ from twisted_kv.state_machine.keys.recorded_ranges import (
     range_to_record,
     ranges_by_shard,
 )
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.slices import finish
 
 RANGES = [("a", "b"), ("b", "d"), ("c", "e"), ("", None)]
@@ -32,16 +33,16 @@ def is_in(key, bounds):
     return bounds[0] <= key and (bounds[1] is None or key < bounds[1])
 
 
-def copy_of(history, names=None):
-    copy = History()
+def copy_of(history, names=None, settings=MACHINE_SETTINGS):
+    copy = History(settings)
     copy.install({name: history.row_value(name) for name in (history.names() if names is None else names)})
     return copy
 
 
-def test_a_watch_gets_all_its_changes_or_resyncs(monkeypatch, new_seed):
+def test_a_watch_gets_all_its_changes_or_resyncs(new_seed):
     """Also from a history that was restarted from its checkpoints, or has moved."""
-    monkeypatch.setattr(history_module, "HISTORY_BYTES_MAX", 2500)
-    random, keys, made, rows, answered = Random(new_seed), KeyTable(), [], {}, 0
+    settings = machine_settings(history_bytes=2500)
+    random, keys, made, rows, answered = Random(new_seed), KeyTable(settings), [], {}, 0
     for _ in range(600):
         history, action = keys.history, random.random()
         if action < 0.06:
@@ -56,11 +57,11 @@ def test_a_watch_gets_all_its_changes_or_resyncs(monkeypatch, new_seed):
             keys.change(key := random.choice("abcdefg"), "x")
             made.append((keys.revision, key))
         rows |= history.take_changes()
-        restarted = History()
+        restarted = History(settings)
         restarted.load({name: value for name, value in sorted(rows.items()) if value is not None})
         bounds, revision = random.choice(RANGES), max(1, keys.revision - random.randrange(12))
         expected = [(at, key) for at, key in made if at >= revision and is_in(key, bounds)]
-        for each in (history, restarted, copy_of(history)):
+        for each in (history, restarted, copy_of(history, settings=settings)):
             assert each.digest() == history.digest(), new_seed
             found = changes_of(each, bounds, revision)
             assert found in (None, expected), new_seed

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from twisted_kv.common.codec import Malformed
-from twisted_kv.state_machine import sessions as sessions_module
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Expired, WrongGroup
-from twisted_kv.state_machine.sessions import COUNTER_ROW, RESULT_INLINE_BYTES, Sessions, describe_row
+from twisted_kv.state_machine.sessions import COUNTER_ROW, Sessions, describe_row
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 
 NONCE = b"n" * 16
 DIGEST = 7
@@ -42,7 +42,7 @@ def test_closing_a_session_deletes_its_results() -> None:
     """A late copy of a write in it is refused. Other sessions stay, and the next checkpoint deletes its rows."""
     sessions = Sessions()
     number, other = sessions.open(NONCE), sessions.open(b"other")
-    execute(sessions, number, 1, "x" * (RESULT_INLINE_BYTES + 1))
+    execute(sessions, number, 1, "x" * (MACHINE_SETTINGS.replicated.inline_bytes + 1))
     assert len(dict(sessions.take_changes())) == 4
     assert (sessions.close(number), sessions.close(number), sessions.close(99)) == (True, False, False)
     assert sessions.recall(number, 2, 1, DIGEST) == Expired()
@@ -169,7 +169,7 @@ def test_sessions_with_large_results_are_evicted() -> None:
     assert known == [False, False, True, True, True, True]
 
 
-LARGE = "l" * (RESULT_INLINE_BYTES + 1)
+LARGE = "l" * (MACHINE_SETTINGS.replicated.inline_bytes + 1)
 OUTCOMES = st.one_of(
     st.sampled_from([Done(None), Done(True), Done(False), Done(LARGE), Done(LARGE.encode()), Done(41)]),
     st.builds(Done, st.text(max_size=8)),
@@ -349,10 +349,9 @@ def test_sessions_equal_a_model() -> None:
     )
 
 
-def test_small_results_may_have_their_own_rows_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_results_may_have_their_own_rows_too() -> None:
     """The simulator sets the limit so low."""
-    monkeypatch.setattr(sessions_module, "RESULT_INLINE_BYTES", -1)
-    sessions = Sessions()
+    sessions = Sessions(inline_bytes=-1)
     number = sessions.open(NONCE)
     store: dict[str, Any] = {}
     for sequence, floor, value in [(1, 1, None), (2, 1, True), (3, 2, None), (4, 4, "answer")]:

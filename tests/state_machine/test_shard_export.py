@@ -7,19 +7,21 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.state_machine.scripted_groups import filled
+from tests.support.settings import machine_settings
 from twisted_kv.common.constants import MIB, ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.move_commands import Install
 from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.runs import decode_run, encode_batch
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.shards import shard_export
 from twisted_kv.state_machine.shards.shard import KEY_SPACE, Shard
-from twisted_kv.state_machine.shards.shard_export import RUN_KEYS, SKIPPED_MAX, ShardExport
+from twisted_kv.state_machine.shards.shard_export import SKIPPED_MAX, ShardExport
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 
-pytestmark = pytest.mark.usefixtures("stored_in_parts")
+IN_PARTS = machine_settings(large_keys=2)
 
 LIMIT = 1000
 
@@ -35,7 +37,7 @@ def rows_of(batches):
 
 def copied(source: Shard, bytes_max=10**6, meanwhile=lambda: None):
     """Copy a shard chunk by chunk, and call ``meanwhile`` after each. Returns the copy and the chunks."""
-    destination, export, cursor, caught_up = Shard(), ShardExport(3, 5, source), BEGINNING, False
+    destination, export, cursor, caught_up = Shard(IN_PARTS), ShardExport(3, 5, source), BEGINNING, False
     chunks = []
     while not caught_up:
         while not export.sort_some():
@@ -55,7 +57,7 @@ def copied(source: Shard, bytes_max=10**6, meanwhile=lambda: None):
 @given(st.integers(1, 400), st.integers(0, 30))
 def test_chunks_contain_everything(bytes_max, count):
     """Keys and sessions, in order and with about ``bytes_max`` in each chunk."""
-    source = filled(count)
+    source = filled(count, settings=IN_PARTS)
     destination, chunks = copied(source, bytes_max)
     seen = [(row.space, row.name) for rows in chunks for row in rows]
     assert seen == sorted(set(seen))
@@ -73,7 +75,7 @@ def test_chunks_contain_everything(bytes_max, count):
 @given(st.integers(1, 600), st.lists(st.tuples(st.sampled_from("padho"), st.integers(0, 12)), max_size=40))
 def test_a_shard_that_is_written_to_is_copied_completely(bytes_max, writes):
     """Puts, appends, deletes, hashes and new sessions between the chunks, also with large values."""
-    source = filled(8)
+    source = filled(8, settings=IN_PARTS)
     source.track_changes()
     left = list(writes)
     sequence = [20]
@@ -101,7 +103,7 @@ def test_a_shard_that_is_written_to_is_copied_completely(bytes_max, writes):
 
 
 def test_a_key_that_is_created_during_the_copy_is_sent_again_if_the_answer_is_lost():
-    source = filled(3)
+    source = filled(3, settings=IN_PARTS)
     source.track_changes()
     export = ShardExport(3, 5, source)
     assert export.sort_some()
@@ -114,14 +116,14 @@ def test_a_key_that_is_created_during_the_copy_is_sent_again_if_the_answer_is_lo
 
 def test_a_cursor_is_valid_on_every_replica_of_the_source():
     """One replica was restarted, another started to export later; each continues where the other stopped."""
-    source = filled(9)
+    source = filled(9, settings=IN_PARTS)
     source.track_changes()
-    again = Shard()
+    again = Shard(IN_PARTS)
     again.track_changes()
     first = ShardExport(3, 5, source)
     assert first.sort_some()
     rows, cursor, _ = first.chunk(BEGINNING, 60)
-    destination = Shard()
+    destination = Shard(IN_PARTS)
     destination.install(rows)
     finish(source.execute(Operation("d", "é1", None, 1, 30, 1), LIMIT))
     finish(source.execute(Operation("p", "é8", "new", 1, 31, 1), LIMIT))
@@ -146,8 +148,8 @@ def test_a_cursor_is_valid_on_every_replica_of_the_source():
 
 @pytest.mark.slow
 def test_many_keys_are_sorted_in_steps():
-    shard = Shard()
-    names = [f"{number * 7919 % 50_021}" for number in range(2 * RUN_KEYS + 1)]
+    shard = Shard(IN_PARTS)
+    names = [f"{number * 7919 % 50_021}" for number in range(2 * MACHINE_SETTINGS.sorted_keys + 1)]
     for name in names:
         shard.load(KEY_SPACE, name, "2 2 1\n")
     export = ShardExport(3, 5, shard)
@@ -162,8 +164,8 @@ def test_many_keys_are_sorted_in_steps():
 @pytest.mark.slow
 def test_many_keys_that_expire_are_sorted_in_steps() -> None:
     """Their times to live are rows, too."""
-    shard = Shard()
-    names = [f"{number * 7919 % 50_021}" for number in range(2 * RUN_KEYS + 1)]
+    shard = Shard(IN_PARTS)
+    names = [f"{number * 7919 % 50_021}" for number in range(2 * MACHINE_SETTINGS.sorted_keys + 1)]
     shard.keys.load(KEY_SPACE, dict.fromkeys(names, "2 2 1\n"))
     shard.keys.expiries.load(dict.fromkeys(names, '{"ttl_ms":1000}'))
     export, steps = ShardExport(3, 5, shard), 1
@@ -176,7 +178,12 @@ def test_many_keys_that_expire_are_sorted_in_steps() -> None:
 
 def test_an_export_continued_by_another_replica_is_complete():
     """A new leader that has not applied all changes, and one that starts to export after all changes."""
-    source, behind, late, destination = filled(9), filled(9), filled(9), Shard()
+    source, behind, late, destination = (
+        filled(9, settings=IN_PARTS),
+        filled(9, settings=IN_PARTS),
+        filled(9, settings=IN_PARTS),
+        Shard(IN_PARTS),
+    )
     for copy in (source, behind, late):
         copy.track_changes()
     changes = [Operation("p", "é4", "new", 1, 30, 1), Operation("d", "é0", None, 1, 31, 1)]
@@ -217,7 +224,7 @@ class CountedLookUps:
 
 def test_a_chunk_looks_only_at_the_keys_that_it_contains() -> None:
     """To look at a million keys blocks the server for seconds."""
-    shard = Shard()
+    shard = Shard(IN_PARTS)
     for number in range(1000):
         shard.load(KEY_SPACE, f"{number:04d}", "2 2 1\nvalue")
     counted: Any = CountedLookUps(shard)
@@ -234,7 +241,7 @@ def test_a_chunk_looks_only_at_the_keys_that_it_contains() -> None:
 
 def moved_by_commands(source: Shard) -> Shard:
     """Copy a shard as groups do: the destination logs each chunk as a command."""
-    destination, export, cursor = Shard(), ShardExport(3, 5, source), BEGINNING
+    destination, export, cursor = Shard(IN_PARTS), ShardExport(3, 5, source), BEGINNING
     while not export.sort_some():
         pass
     while not cursor.walked:
@@ -248,7 +255,7 @@ def moved_by_commands(source: Shard) -> Shard:
 
 def test_the_largest_changes_are_kept_in_memory_only() -> None:
     """Their row would be too large for a command, and even for a restart, which would stop the whole group."""
-    source = Shard()
+    source = Shard(IN_PARTS)
     finish(source.keep_history(True))
     session = source.sessions.open(b"n" * 16)
     for sequence, key in enumerate("ab", 1):
@@ -270,7 +277,7 @@ def test_the_largest_changes_are_kept_in_memory_only() -> None:
 @pytest.mark.slow
 def test_every_stored_result_fits_into_a_command() -> None:
     """Many small entries need more bytes than their keys and values have."""
-    source = Shard()
+    source = Shard(IN_PARTS)
     names = [f"k{number:06d}" for number in range(30_000)]
     source.keys.load(KEY_SPACE, {"k": "2 2 1\n" + "x" * (15 * MIB + MIB // 2), **dict.fromkeys(names, "2 2 1\n")})
     for name in names:
@@ -282,26 +289,27 @@ def test_every_stored_result_fits_into_a_command() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 6, 7, 8, 50, 300])
-def test_names_are_sorted_in_parts(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
-    monkeypatch.setattr(shard_export, "RUN_KEYS", 7)
+def test_names_are_sorted_in_parts(count: int) -> None:
     names = [f"{13 * number % 307:03}" for number in range(count)]
     parts: list[tuple[str, ...]] = []
-    steps = list(shard_export._sort([names[:40], names[40:]], parts))
+    steps = list(shard_export._sort([names[:40], names[40:]], parts, 7))
     assert len(steps) >= count // 7 - 1 and [name for part in parts for name in part] == sorted(names)
     for after in (None, "", "150", *names):
         assert [*shard_export._after(parts, after)] == [name for name in sorted(names) if after is None or name > after]
 
 
-def test_an_export_is_freed_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_export_is_freed_in_parts() -> None:
     """All names at once would block the reactor."""
-    monkeypatch.setattr(shard_export, "FREED_AT_ONCE", 1)
-    export = ShardExport(3, 5, filled(9))
-    assert export.sort_some()
-    assert [export.free() for _ in range(4)] == [True, True, False, False]  # keys, names of revisions, sessions
+    source = Shard()
+    source.keys.records.update({f"{number:06}": "" for number in range(2 * shard_export.FREED_AT_ONCE + 1)})
+    export = ShardExport(3, 5, source)
+    while not export.sort_some():
+        pass
+    assert [export.free() for _ in range(4)] == [True, True, False, False]
 
 
 def test_a_chunk_passes_over_a_limited_number_of_deleted_keys():
-    source, names = Shard(), [f"{number:05}" for number in range(SKIPPED_MAX + 2)]
+    source, names = Shard(IN_PARTS), [f"{number:05}" for number in range(SKIPPED_MAX + 2)]
     source.keys.load("key", dict.fromkeys(names, "2 2 1\nv"))
     source.track_changes()
     export = ShardExport(0, 1, source)

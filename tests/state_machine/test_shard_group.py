@@ -16,6 +16,7 @@ from tests.state_machine.scripted_groups import (
     settle,
 )
 from tests.support.row_helpers import load_rows, rows_in
+from tests.support.settings import machine_settings
 from twisted_kv.common.codec import Malformed
 from twisted_kv.common.constants import ROWS_CHUNK_BYTES
 from twisted_kv.state_machine.commands import (
@@ -748,11 +749,11 @@ def test_a_recovered_group_uses_no_number_again():
     assert group.machine.digest() == digest
 
 
-def test_the_destination_of_a_shard_uses_no_number_of_lost_servers_again(monkeypatch):
+def test_the_destination_of_a_shard_uses_no_number_of_lost_servers_again():
     """They had sent it changes that the recovered directory lacks, so it asks only for later ones."""
-    monkeypatch.setattr("twisted_kv.state_machine.shards.shard.SESSIONS_MAX", 2)
-    _, groups = moving("v" * 500)
-    lost, survivor, destination = groups[1], Group(1), groups[2]
+    settings = machine_settings(sessions_max=2)
+    _, groups = moving("v" * 500, settings)
+    lost, survivor, destination = groups[1], Group(1, settings), groups[2]
     for command in lost.log:
         survivor.apply(command)
     lost.apply(KeepHistory((0,)))

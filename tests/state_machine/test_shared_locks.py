@@ -6,9 +6,9 @@ from tests.state_machine.committing_groups import ID, OTHER_ID, TO_BOB, Store, o
 from tests.state_machine.group_examples import K0 as ANN
 from tests.state_machine.group_examples import K1 as BOB
 from tests.state_machine.scripted_groups import put, put_ttl
+from tests.support.settings import machine_settings
 from twisted_kv.state_machine.commands import LOCKED, UNDECIDED, Done, Operation, RaiseLevel
 from twisted_kv.state_machine.commit_commands import FinishPart
-from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS, Condition, Step, Transaction
 
@@ -16,8 +16,8 @@ THIRD_ID = (0, 1, 4)
 READS_BOB = Transaction((Condition(BOB, "version", ">", 0),), (Step("g", BOB),))
 
 
-def store_of(level):
-    store = Store()
+def store_of(level, **changes):
+    store = Store(machine_settings(**changes))
     for group in store.groups.values():
         group.apply(RaiseLevel(level, "test"))
     return store
@@ -75,8 +75,8 @@ def test_an_overdue_key_expires_with_its_last_reader_and_gets_no_new_one(store, 
     assert store.other.get(BOB) == Done(None)
 
 
-def test_the_bytes_of_large_open_transactions_are_limited(store, monkeypatch):
-    monkeypatch.setattr(cross_shard_transactions, "OPEN_BYTES_MAX", 30_000)
+def test_the_bytes_of_large_open_transactions_are_limited():
+    store = store_of(2, open_bytes_max=30_000)
     large = Transaction((), (Step("p", ANN, "v"), *[Step("p", BOB, "x" * 50)] * 400))
     outcomes = [store.begin(large, sequence) for sequence in (2, 3, 4)]
     assert outcomes[:2] == [UNDECIDED] * 2 and outcomes[2].error == "Overloaded"

@@ -7,10 +7,10 @@ import pytest
 
 from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.commands import Done
-from twisted_kv.state_machine.keys.key_order import RUN_KEYS, STEP_KEYS
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE, KeyTable
 from twisted_kv.state_machine.keys.transaction_checks import check_parts
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, Condition, Step, Transaction
 
@@ -50,12 +50,14 @@ def test_every_limit_of_a_read_can_be_executed(table: KeyTable, keys_max: int) -
 @pytest.mark.slow
 def test_the_keys_of_a_range_are_sorted_in_slices() -> None:
     """Every replica executes the transaction. To sort a million keys takes longer than an election timeout."""
-    names = [f"{number:05d}" for number in range(5 * RUN_KEYS)]
+    names = [f"{number:05d}" for number in range(5 * 2 * MACHINE_SETTINGS.sorted_keys)]
     table = KeyTable()
     table.load(KEY_SPACE, dict.fromkeys(reversed(names), "2 2 1\n"))
     read = Step("g", "00009", end="00012", keys_max=2)
     sizes = [len(table.order._sorted) for _ in execute_transaction(Transaction((), (read,)), table, 100)]
-    assert max(after - before for before, after in pairwise([0, *sizes])) <= STEP_KEYS and sizes[-1] == len(names)
+    assert max(
+        after - before for before, after in pairwise([0, *sizes])
+    ) <= MACHINE_SETTINGS.sorted_keys // 10 and sizes[-1] == len(names)
     count, entries = run(table, read).results[0]
     assert (count, [Entry(*entry).key for entry in entries]) == (3, ["00009", "00010"])
 

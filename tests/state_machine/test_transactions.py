@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
+from tests.support.settings import machine_settings
 from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Operation
-from twisted_kv.state_machine.keys import transaction_execution
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.operations import fnv1a
@@ -101,9 +101,8 @@ def test_a_refusal_does_not_depend_on_the_version_of_python(table: KeyTable) -> 
         assert isinstance(outcome, ErrorOutcome) and outcome.text.startswith(f"'é\\U{ord(character):08x}': ")
 
 
-@pytest.mark.pure
-def test_the_size_of_the_results_is_limited(table: KeyTable, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transaction_execution, "VALUE_BYTES_CEILING", 20)
+def test_the_size_of_the_results_is_limited() -> None:
+    table = KeyTable(machine_settings(result_bytes=20))
     table.change("large", "x" * 6)
     one, two = (
         finish(execute_transaction(Transaction((), (Step("g", "large"),) * count), table, LIMIT)) for count in (1, 2)
@@ -112,9 +111,8 @@ def test_the_size_of_the_results_is_limited(table: KeyTable, monkeypatch: pytest
     assert isinstance(two.outcome, ErrorOutcome) and two.outcome.error == "ValueTooLarge"
 
 
-@pytest.mark.pure
-def test_the_names_of_keys_count_for_the_size_of_the_results(table: KeyTable, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transaction_execution, "VALUE_BYTES_CEILING", 50)
+def test_the_names_of_keys_count_for_the_size_of_the_results() -> None:
+    table = KeyTable(machine_settings(result_bytes=50))
     table.change("x" * 50, "")
     outcome = finish(execute_transaction(Transaction((), (Step("g", "x", end="y"),)), table, LIMIT)).outcome
     assert isinstance(outcome, ErrorOutcome) and outcome.error == "ValueTooLarge"

@@ -14,7 +14,7 @@ def path(tmp_path):
 
 
 @pytest.fixture
-def data(path):
-    store = DataStore(path, "OFF")
+def data(path, knobs):
+    store = DataStore(path, "OFF", knobs.storage)
     yield store
     store.close()

@@ -152,11 +152,10 @@ def test_shards_that_change_alike_are_written_again_by_different_checkpoints(dat
     assert sum(counts) == 20 and max(counts) <= 6
 
 
+@pytest.mark.knobs(merged_bytes=20_000, merged_rows=100)
 @pytest.mark.slow
-def test_a_large_place_is_merged_in_several_transactions(data, monkeypatch):
+def test_a_large_place_is_merged_in_several_transactions(data):
     """After each of them all rows are right, and an interrupted merge is continued later."""
-    monkeypatch.setattr(run_table, "MERGED_BYTES", 20_000)
-    monkeypatch.setattr(run_table, "MERGED_ROWS", 100)
     random, expected = Random(1), {}
     for number in range(GENERATIONS_MIN + 1):
         chosen = random.sample(range(6000), 4000)
@@ -176,11 +175,10 @@ def test_a_large_place_is_merged_in_several_transactions(data, monkeypatch):
     assert len(sizes) > 2 and sizes == sorted(sizes, reverse=True) and sizes[-1] < 2 * len(expected)
 
 
+@pytest.mark.knobs(merged_bytes=3000, merged_rows=20)
 @pytest.mark.slow
-def test_a_merge_continues_between_checkpoints(data, monkeypatch, new_seed):
+def test_a_merge_continues_between_checkpoints(data, new_seed):
     """Their runs have names before and after the one at which it continues."""
-    monkeypatch.setattr(run_table, "MERGED_BYTES", 3000)
-    monkeypatch.setattr(run_table, "MERGED_ROWS", 20)
     random, expected, sizes = Random(new_seed), {}, []
     for number in range(60):
         names = [f"{each:03}" for each in random.sample(range(600), 600 if number < GENERATIONS_MIN else 20)]
@@ -213,7 +211,7 @@ def test_large_values_are_merged_in_transactions_of_limited_size(data, path):
     work, sizes = data.maintenance(key_counts(data)), []
     while work.step():
         sizes.append(os.path.getsize(f"{path}-wal"))
-    assert max(sizes) < 2 * run_table.MERGED_BYTES
+    assert max(sizes) < 2 * data.file.settings.merged_bytes
     assert stored(data) == 120 and {row.value for row in read_rows(data)} == {f"{GENERATIONS_MIN - 1}" * 100_000}
 
 
@@ -233,9 +231,9 @@ def hold_two_copies(data, path, is_installed=True):
     return rows, size
 
 
+@pytest.mark.knobs(shrunk_bytes=64 * KIB)
 @pytest.mark.parametrize("is_installed", [True, False])
-def test_the_file_shrinks_after_a_snapshot_by_a_limited_amount_per_checkpoint(data, path, monkeypatch, is_installed):
-    monkeypatch.setattr(sqlite_file, "SHRUNK_BYTES", 64 * KIB)
+def test_the_file_shrinks_after_a_snapshot_by_a_limited_amount_per_checkpoint(data, path, is_installed):
     rows, size = hold_two_copies(data, path, is_installed)
     largest = os.path.getsize(path)
     work = data.maintenance(key_counts(data))
@@ -247,8 +245,8 @@ def test_the_file_shrinks_after_a_snapshot_by_a_limited_amount_per_checkpoint(da
     assert [*read_rows(data)] == rows
 
 
+@pytest.mark.knobs(shrunk_bytes=64 * KIB)
 def test_the_file_shrinks_only_while_the_disk_has_room_for_the_pages_that_a_reader_keeps(data, path, monkeypatch):
-    monkeypatch.setattr(sqlite_file, "SHRUNK_BYTES", 64 * KIB)
     _, size = hold_two_copies(data, path)
     monkeypatch.setattr(data_store, "disk_bytes", lambda _: (2 * size, 1000 * MIB))
     with closing(data.snapshot()):

@@ -17,13 +17,14 @@ from twisted_kv.storage.directory import open_directory
 from twisted_kv.storage.errors import Damaged
 from twisted_kv.storage.migrations import conversion
 from twisted_kv.storage.schema import DATA, LOG
+from twisted_kv.storage.settings import StorageSettings
 
 NAMES = [f"k{number:03}" for number in range(200)]
 VALUE = "v" * 20 * KIB
 
 
-def opened(path):
-    return closing(open_directory(str(path), synchronous="OFF", ballast_bytes=0))
+def opened(path, **options):
+    return closing(open_directory(str(path), synchronous="OFF", ballast_bytes=0, **options))
 
 
 def fill(directory):
@@ -90,8 +91,8 @@ def test_prepared_statements_keep_no_copies_of_many_large_rows():
     assert statements[-1][0] == "INSERT INTO t VALUES (?, ?), (?, ?)"
 
 
-def test_a_data_file_shrinks_in_slices(data, path, monkeypatch):
-    monkeypatch.setattr(sqlite_file, "SHRUNK_BYTES", 256 * KIB)
+@pytest.mark.knobs(shrunk_bytes=256 * KIB)
+def test_a_data_file_shrinks_in_slices(data, path):
     write_checkpoint(data, [key_row(name, VALUE) for name in NAMES])
     write_checkpoint(data, [key_row(name, None) for name in NAMES[:180]])
     sizes = sorted(set(compact(data)))
@@ -118,9 +119,8 @@ def test_a_log_file_shrinks_when_it_is_nearly_empty(tmp_path):
         assert directory.log.restore().entries == entries[198:]
 
 
-def test_the_data_file_of_an_older_release_shrinks(old_directory, monkeypatch):
-    monkeypatch.setattr(sqlite_file, "SHRUNK_BYTES", 256 * KIB)
-    with opened(old_directory) as directory:
+def test_the_data_file_of_an_older_release_shrinks(old_directory):
+    with opened(old_directory, settings=StorageSettings(shrunk_bytes=256 * KIB)) as directory:
         write_checkpoint(directory.data, [key_row(name, None) for name in NAMES[:100]])
         assert compact(directory.data)[-1] < 2.3 * MIB
         assert read_rows(directory.data) == [key_row(name, VALUE) for name in NAMES[100:]]

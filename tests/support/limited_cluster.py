@@ -1,14 +1,11 @@
 """A simulated cluster whose groups can be given little memory."""
 
-from contextlib import contextmanager
-from functools import partial
 from itertools import count, islice
-from unittest.mock import patch
 
-from twisted_kv import GroupFull, testing
+from tests.support.inspected_cluster import InspectedCluster
+from twisted_kv import GroupFull
 from twisted_kv.common.constants import MIB
 from twisted_kv.operations.cluster_status.member_status import server_status, to_wire
-from twisted_kv.simulation.cluster.cluster import ClusterOptions
 from twisted_kv.state_machine.key_shards import shard_of
 
 SHARDS = 4
@@ -18,7 +15,7 @@ REPORT_SECONDS = 5.0
 """After this time, the members, the leader and the controllers know a new capacity."""
 
 
-class LimitedCluster(testing.SimulatedCluster):
+class LimitedCluster(InspectedCluster):
     def limit(self, *names, capacity=CAPACITY):
         """Give these servers a capacity; without names, those of group 100."""
         self._open_cluster.capacities.update(dict.fromkeys(names or self.groups[100], capacity))
@@ -51,12 +48,6 @@ class LimitedCluster(testing.SimulatedCluster):
         raise AssertionError("the group accepts more than it can hold")
 
 
-@contextmanager
-def limited_cluster(members=1, groups=2, log_bytes_max=MIB, **options):
-    with (
-        patch.object(
-            testing, "ClusterOptions", partial(ClusterOptions, limits_memory=True, log_bytes_max=log_bytes_max)
-        ),
-        LimitedCluster(groups=groups, members=members, controllers=1, shards=SHARDS, **options) as cluster,
-    ):
-        yield cluster
+def limited_cluster(members=1, groups=2, log_bytes_max=MIB, **named):
+    options = {"limits_memory": True, "log_bytes_max": log_bytes_max}
+    return LimitedCluster(groups=groups, members=members, controllers=1, shards=SHARDS, options=options, **named)

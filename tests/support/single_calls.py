@@ -5,10 +5,13 @@ from twisted.internet.task import Clock
 
 from twisted_kv.client.batching.pending_calls import ENTRY
 from twisted_kv.client.calls.transactions import Transacted
+from twisted_kv.client.settings import CLIENT_SETTINGS
 from twisted_kv.errors import BadRequest, Unavailable
 
 
 class SingleCalls:
+    settings = CLIENT_SETTINGS
+
     def __init__(self, clerk):
         self._clerk = clerk
         self.clock = Clock()

@@ -168,10 +168,10 @@ def test_the_number_of_parts_is_limited():
     memory = MemoryBudget()
     receiver = uploads(memory)
     with pytest.raises(BadRequest):
-        receiver.part(1, 0, chunks.PARTS_MAX + 1, b"ab")
+        receiver.part(1, 0, chunks.parts_max() + 1, b"ab")
     assert memory.free == TRANSFER_BYTES_MAX
-    assert part_count(WIRE_BODY_BYTES_MAX) <= chunks.PARTS_MAX
-    receiver.part(2, 0, chunks.PARTS_MAX, b"ab")
+    assert part_count(WIRE_BODY_BYTES_MAX) <= chunks.parts_max()
+    receiver.part(2, 0, chunks.parts_max(), b"ab")
 
 
 def test_uploads_begin_in_turn_and_a_slow_one_does_not_hold_up_the_others():

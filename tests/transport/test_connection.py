@@ -918,10 +918,9 @@ def test_the_reason_of_a_missing_connection_is_logged_at_growing_intervals():
     env.connection.close()
 
 
-def test_the_part_of_a_transaction_that_has_begun_waits_for_no_upload_of_a_client(monkeypatch):
+def test_the_part_of_a_transaction_that_has_begun_waits_for_no_upload_of_a_client():
     """Its home would abort the transaction before its turn, again and again."""
-    body, answered = bytes(3 * WIRE_PART_BYTES), []
-    monkeypatch.setattr(chunks, "ARRIVING_BYTES_MAX", len(body))
+    body, answered = bytes(chunks.ARRIVING_BYTES_MAX // 2 + 1), []
     env = connected(handlers={SHARD_LOCK: lambda _: succeed(b"lock")})
     for verb in ("hang", "step", SHARD_LOCK):
         env.connection.call(verb, body, 10).addCallbacks(answered.append, lambda _: None)

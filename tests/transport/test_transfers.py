@@ -71,7 +71,7 @@ def test_a_large_request_is_sent_in_parts_with_few_in_flight():
 def test_no_body_has_more_parts_than_any_server_accepts():
     root = Root()
     fired(upload_parts(root.window, 5, bytes(WIRE_BODY_BYTES_MAX), WINDOW_BYTES_MIN))
-    assert root.called[0][3] == chunks.PARTS_MAX
+    assert root.called[0][3] == chunks.parts_max()
 
 
 def test_transfers_on_one_connection_alternate():

@@ -39,6 +39,7 @@ from twisted_kv.client.coordination.locks import Lock, read_holders
 from twisted_kv.client.coordination.once import Once
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import KeyWatch
+from twisted_kv.client.settings import CLIENT_SETTINGS, ClientSettings
 from twisted_kv.client.typed_clerk import TypedClerk
 from twisted_kv.common.entry import Entry
 from twisted_kv.common.scheduling.tasks import Occurrence
@@ -94,9 +95,10 @@ class Clerk(KeyCalls):
         network: INetwork,
         caller: str = "",
         own_cluster: Callable[[], str] = lambda: "",
+        settings: ClientSettings = CLIENT_SETTINGS,
     ) -> None:
         arguments = controllers, clock, random, network, caller, own_cluster, lambda: self.timeout, self._log_system
-        super().__init__(self._make_router(*arguments))
+        super().__init__(self._make_router(*arguments, settings))
         self._watch_requests = WatchRequests(self._router, clock)
         self._is_connected, self._is_closing = True, False
         self._disconnected = Occurrence()

@@ -98,6 +98,7 @@ LOCK_POLL_SECONDS: Final = 1.5
 
 # Long poll: a server holds a watch request for at most this long.
 WATCH_POLL_SECONDS: Final = 60.0
+LONG_POLLS_MAX: Final = 10_000  # additional requests are answered immediately, because long polls use memory
 # How much of a watched shard's history a server keeps. Kubernetes expects five minutes.
 HISTORY_SECONDS_DEFAULT: Final = 300
 HISTORY_BYTES_DEFAULT: Final = 128 * MIB

@@ -11,7 +11,6 @@ from twisted.python.failure import Failure
 from twisted_kv.common.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, LeaderCall
-from twisted_kv.replica.contention_settings import CONTENTION
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses, PauseHandlers
 from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
@@ -90,6 +89,8 @@ def assemble_group(
         StartRefused: the directory does not match the parts.
     """
 
+    assert machine.shard_table.settings is parts.settings.machine
+
     def stop(refusal: StartRefused) -> None:
         failed(Failure(refusal))
 
@@ -106,10 +107,11 @@ def assemble_group(
 
     def make_service(context: HandlerContext) -> Service:
         asked_at: dict[int, float] = {}
-        ages = LockAges(machine.cross_shard, CONTENTION.queue)
+        contention = parts.settings.contention
+        ages = LockAges(machine.cross_shard, contention.queue)
         pauses = BackupPauses(context.long_polls)
         queue = LockQueue(
-            machine.cross_shard, ages, context.long_polls, context.is_leader, pauses.is_paused, CONTENTION.queue
+            machine.cross_shard, ages, context.long_polls, context.is_leader, pauses.is_paused, contention.queue
         )
         pause_handlers = PauseHandlers(context, machine, pauses, queue, ages)
         reads = FollowerReads(context, parts.peers, parts.network)
@@ -121,7 +123,14 @@ def assemble_group(
             parts.gid,
             machine,
             StepSender(
-                parts.gid, machine, transactions.take_steps, ask, fetch_newest, parts.clock, parts.extra_seconds
+                parts.gid,
+                machine,
+                transactions.take_steps,
+                ask,
+                fetch_newest,
+                parts.clock,
+                parts.extra_seconds,
+                contention.coordinator,
             ),
             ages,
             keys.long_work,
@@ -129,13 +138,13 @@ def assemble_group(
             context.is_leader,
             parts.clock,
             meter.on_voted,
-            CONTENTION.coordinator,
+            parts.settings,
         )
         turns = TurnHandlers(context, machine, queue, ages)
         waits = WaitHandlers(context, machine, keys, queue, turns, coordinator.subscribe)
         hashes = HashHandlers(context, machine)
         watches = WatchHandlers(context, machine, history_limits)
-        ledger = QuotaLedger(machine, parts.random)
+        ledger = QuotaLedger(machine, parts.random, parts.settings)
         load = LoadHandlers(context, machine, parts.memory, ledger)
         check = ConsistencyCheck(
             context, parts, machine, hashes, compare_seconds, lambda failure: member.on_failed(failure)

@@ -6,11 +6,12 @@ They affect only speed and fairness. The margins before a call's deadline are in
 from dataclasses import dataclass, field
 from typing import Final
 
-from twisted_kv.common.constants import LOCK_POLL_SECONDS
+from twisted_kv.common.constants import KIB, LOCK_POLL_SECONDS, LONG_POLLS_MAX
 from twisted_kv.common.scheduling.budget import lock_wait_seconds, turn_wait_seconds
-from twisted_kv.replica.handlers.long_poll import POLLS_MAX
 from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN
-from twisted_kv.state_machine.group.cross_shard_transactions import OPEN_MAX
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
+
+OPEN_MAX: Final = MACHINE_SETTINGS.replicated.open_max
 
 
 @dataclass(frozen=True)
@@ -32,7 +33,7 @@ class QueueSettings:
     age_seconds_max: float = 0.5
     lock_seconds_left: float = 2.0
     unpolled_seconds: float = 0.25
-    turns_max: int = POLLS_MAX
+    turns_max: int = LONG_POLLS_MAX
     old_lock_seconds: float = 0.5
     silent_seconds: float = 1.0
 
@@ -50,6 +51,7 @@ class CoordinatorSettings:
     """The settings of the transaction coordinator (replica/tasks/coordinator).
 
     Attributes:
+        locked_bytes_per_second: the assumed speed of locking, which gives large parts more time to vote.
         check_seconds: the interval at which it checks timeouts and old locks.
         retry_seconds: the delay before a step is retried.
         first_vote_seconds: a transaction is aborted if no group has voted or reported progress after this time.
@@ -70,6 +72,7 @@ class CoordinatorSettings:
             transaction's keys in this group.
     """
 
+    locked_bytes_per_second: int = 128 * KIB
     check_seconds: float = 0.1
     retry_seconds: float = 0.05
     first_vote_seconds: float = 2.0

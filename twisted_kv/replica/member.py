@@ -127,7 +127,14 @@ class Member:
         )
         observer = None if meter is None else meter.observer
         self.context = context = HandlerContext(
-            parts.node, parts.gid, self._answering, self.long_polls, parts.stats, lambda: self.cluster, observer
+            parts.node,
+            parts.gid,
+            self._answering,
+            self.long_polls,
+            parts.stats,
+            lambda: self.cluster,
+            observer,
+            parts.settings,
         )
         self._backups = BackupHandlers(
             context,

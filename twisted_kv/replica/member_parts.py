@@ -15,6 +15,7 @@ from twisted_kv.consensus.types import NodeID, Restored
 from twisted_kv.interfaces import IConsensus, IDataStore, IDisk, ILogStore, INetwork, IStateMachine
 from twisted_kv.replica.group_memory import GroupMemory
 from twisted_kv.replica.recent_commits import RecentCommits
+from twisted_kv.replica.settings import MEMBER_SETTINGS, MemberSettings
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Write, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration
@@ -120,6 +121,7 @@ class MemberParts:
     memory: GroupMemory = field(default_factory=GroupMemory)
     disk_space: DiskSpace = field(default_factory=DiskSpace)
     commits: RecentCommits = field(default_factory=RecentCommits)
+    settings: MemberSettings = MEMBER_SETTINGS
 
     @property
     def group_machine(self) -> IShardedMachine | None:

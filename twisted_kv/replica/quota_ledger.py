@@ -9,13 +9,12 @@ from collections.abc import Iterable, Iterator
 from random import Random
 from typing import Final, NamedTuple
 
+from twisted_kv.replica.settings import MEMBER_SETTINGS, MemberSettings
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.quota_meters import ShardMeter, total_size
 from twisted_kv.state_machine.quotas import ShardUsage
 from twisted_kv.transport.protocol import QuotaFigures, UsageAnswer, UsageRequest
 
-PAGE_SIZES_MAX = 10_000
-"""A message or command has about this many sizes at most. The next one continues with the rest. Tests lower it."""
 _LOCAL: Final = 0
 
 
@@ -35,7 +34,8 @@ class QuotaLedger:
         evictions: the keys that this member has evicted, by the name of the quota.
     """
 
-    def __init__(self, machine: GroupMachine, random: Random) -> None:
+    def __init__(self, machine: GroupMachine, random: Random, settings: MemberSettings = MEMBER_SETTINGS) -> None:
+        self._sizes_max = settings.usage_sizes_max
         self._machine = machine
         self._random = random
         self._id = 0
@@ -90,7 +90,7 @@ class QuotaLedger:
         """Return a page of the reports after ``position`` that the ledger ``receiver`` lacks, and the next position."""
         unknown = [each for each in self._entries.values() if each.position > position]
         unknown = [each for each in unknown if each.source == _LOCAL or each.source != receiver]
-        page = tuple(_first_page([each.report for each in unknown]))
+        page = tuple(_first_page([each.report for each in unknown], self._sizes_max))
         return page, self._position if len(page) == len(unknown) else unknown[len(page) - 1].position
 
     def answer(self, request: UsageRequest) -> UsageAnswer:
@@ -110,7 +110,7 @@ class QuotaLedger:
         shards = [*[shard for shard in self._entries if shard not in saved], *saved]
         known = [self._entries[shard].report for shard in shards if shard in self._entries]
         newer = [each for each in known if each.shard not in saved or saved[each.shard].stamp < each.stamp]
-        page = tuple(_first_page(newer))
+        page = tuple(_first_page(newer, self._sizes_max))
         return page, len(page) < len(newer)
 
     def figures(self) -> tuple[QuotaFigures, ...]:
@@ -130,8 +130,7 @@ class QuotaLedger:
         )
 
 
-def _first_page(reports: Iterable[ShardUsage]) -> Iterator[ShardUsage]:
-    left = PAGE_SIZES_MAX
+def _first_page(reports: Iterable[ShardUsage], left: int) -> Iterator[ShardUsage]:
     for report in reports:
         yield report
         left -= 1 + len(report.sizes)

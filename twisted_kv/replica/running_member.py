@@ -117,7 +117,7 @@ class RunningMember:
         self._background: list[IBackground] = [self._reconciler, self._tasks, self._changes, self._pair]
         self._expiry_clock: ExpiryClock | None = None
         if self._group is not None:
-            self._expiry_clock = ExpiryClock(replica, self._group, parts.clock)
+            self._expiry_clock = ExpiryClock(replica, self._group, parts.clock, parts.settings.machine)
             self._background.append(self._expiry_clock)
             self._background.append(SpaceReclaimer(parts, self._group, self.checkpoints))
             self._background += pressure

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from sortedcontainers import SortedList
 
-LARGE_KEYS = 20_000
-"""A dict of this size takes more than a few milliseconds to grow. Some simulated runs lower it."""
+LARGE_KEYS: Final = 20_000
+"""A dict of this size takes more than a few milliseconds to grow."""
 INDEX_PARTS: Final = 64
 FREED_AT_ONCE: Final = 30_000
 FREED_SHARE: Final = 100
@@ -22,9 +22,9 @@ FREED_SHARE: Final = 100
 _discarded: deque[Sized] = deque()
 
 
-def with_room[V](mapping: MutableMapping[str, V], more: int) -> MutableMapping[str, V]:
+def with_room[V](mapping: MutableMapping[str, V], more: int, large_keys: int) -> MutableMapping[str, V]:
     """Return the mapping, or a LargeDict that replaces it, so that ``more`` keys can be added without a long pause."""
-    return LargeDict(mapping) if type(mapping) is dict and len(mapping) + more > LARGE_KEYS else mapping
+    return LargeDict(mapping, large_keys) if type(mapping) is dict and len(mapping) + more > large_keys else mapping
 
 
 def store_hashes(table: dict[Any, Any]) -> None:
@@ -83,9 +83,11 @@ class LargeDict[V](MutableMapping[str, V]):
 
     Args:
         first: the initial contents. They are not copied, so the caller must not use this dict any more.
+        part_keys: the size of each later dict.
     """
 
-    def __init__(self, first: dict[str, V]) -> None:
+    def __init__(self, first: dict[str, V], part_keys: int) -> None:
+        self._part_keys = part_keys
         self._first = first
         self._last: dict[str, V] = {}
         self._parts = Parts([first, self._last])
@@ -121,7 +123,7 @@ class LargeDict[V](MutableMapping[str, V]):
 
     def update(self, other: Any = (), /) -> None:  # type: ignore[override]
         keys = [*other] if type(other) is dict else []
-        if not 0 < len(keys) < LARGE_KEYS or keys != sorted(keys):
+        if not 0 < len(keys) < self._part_keys or keys != sorted(keys):
             super().update(other)
             return
         # A fast path for sorted keys.
@@ -147,7 +149,7 @@ class LargeDict[V](MutableMapping[str, V]):
         return chain(*[part.items() for part in self._parts])
 
     def _end_full_part(self) -> None:
-        if len(self._last) >= LARGE_KEYS:
+        if len(self._last) >= self._part_keys:
             self._tops.append(self._highest)
             self._last = {}
             self._parts.append(self._last)

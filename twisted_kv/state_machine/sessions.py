@@ -30,15 +30,13 @@ from twisted_kv.state_machine.object_sizes import memory_size, shrink
 from twisted_kv.state_machine.operations import VERBS
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
 from twisted_kv.state_machine.session_rows import COUNTERS, HEADS, RESULTS, Head, Result
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 
 if TYPE_CHECKING:
     from twisted_kv.state_machine.commands import Operation
 
 COUNTER_ROW: Final = "counter"
 NONCE_BYTES: Final = 16
-RESULT_INLINE_BYTES = 1024
-"""Larger results are stored in separate rows. This keeps each row below the size limit of a command, and a large result
-is not written again when its session changes."""
 
 NUMBERS_SKIPPED: Final = 1 << 32
 """How far numbers jump after a recovery: more than a lost server can have issued."""
@@ -60,6 +58,8 @@ class Sessions:
         result_bytes_max: the maximum total size of one session's stored results. All sessions together may store four
             times as much. Beyond that, sessions are evicted, because a client that has disappeared never releases its
             results.
+        inline_bytes: larger results are stored in separate rows. This keeps each row below the size limit of a command,
+            and a large result is not written again when its session changes.
 
     Attributes:
         result_count, result_memory: the number of stored results, and the memory of their values.
@@ -70,11 +70,13 @@ class Sessions:
         sessions_max: int = SESSIONS_PER_SHARD_MAX,
         results_max: int = SESSION_RESULTS_MAX,
         result_bytes_max: int = SESSION_RESULT_BYTES_MAX,
+        inline_bytes: int = MACHINE_SETTINGS.replicated.inline_bytes,
     ) -> None:
         assert sessions_max >= 1 and results_max >= 1 and result_bytes_max >= 1
         self._sessions_max = sessions_max
         self._results_max = results_max
         self._result_bytes_max = result_bytes_max
+        self._inline_bytes = inline_bytes
         self._opened = 0
         self._uses = 0
         # Nonce prefix → a lower bound on the last use of the sessions with that prefix. It only avoids searches.
@@ -246,7 +248,7 @@ class Sessions:
         self.result_count += 1
         if size:
             self._add_bytes(session, _decoded(result)[1], 1)
-        if size > RESULT_INLINE_BYTES:
+        if size > self._inline_bytes:
             self._mark_result(number, sequence)
         while self._result_bytes > self._result_bytes_max * _TOTAL_BYTES_FACTOR and len(self._sessions) > 1:
             self._evict(self._get_evictor().pick_by_weight(number))
@@ -303,7 +305,7 @@ class Sessions:
             yield from [
                 _result_name(number, sequence)
                 for sequence, result in session.results.items()
-                if not _inline(_decoded(result))
+                if _size(_decoded(result)[1]) > self._inline_bytes
             ]
         if self._opened:
             yield COUNTER_ROW
@@ -319,10 +321,10 @@ class Sessions:
         number, _, sequence = name.partition(".")
         session = self._sessions.get(int(number))
         if session is None or not sequence:
-            return None if session is None else session.head()
+            return None if session is None else session.head(self._inline_bytes)
         stored = session.results.get(int(sequence))
         result = None if stored is None else _decoded(stored)
-        return None if result is None or _inline(result) else result
+        return None if result is None or _size(result[1]) <= self._inline_bytes else result
 
     def digest(self) -> int:
         """Return a 32-bit hash of all rows."""
@@ -350,7 +352,7 @@ class Sessions:
 
         A faster path is used if none of the session's results has a size to subtract or a separate row to delete.
         """
-        results, light = session.results, session.result_bytes == 0 <= RESULT_INLINE_BYTES
+        results, light = session.results, session.result_bytes == 0 <= self._inline_bytes
         passed = range(session.floor, floor) if floor - session.floor < len(results) else [*results]
         session.floor = floor
         for sequence in passed:
@@ -393,7 +395,7 @@ class Sessions:
         _, outcome = _decoded(session.results.pop(sequence))
         self.result_count -= 1
         self._add_bytes(session, outcome, -1)
-        if _size(outcome) > RESULT_INLINE_BYTES:
+        if _size(outcome) > self._inline_bytes:
             self._mark_result(number, sequence)
 
     def _add_bytes(self, session: _Session, outcome: Done | ErrorOutcome, sign: int) -> None:
@@ -440,10 +442,6 @@ def _size(outcome: Done | ErrorOutcome) -> int:
     return len(value) if isinstance(value, bytes) else 0
 
 
-def _inline(result: Result) -> bool:
-    return _size(result[1]) <= RESULT_INLINE_BYTES
-
-
 class _Session:
     __slots__ = ("floor", "nonce", "owner", "result_bytes", "results", "used")
 
@@ -455,14 +453,14 @@ class _Session:
         self.results: dict[int, Result | Operation] = {}
         self.result_bytes = 0
 
-    def head(self) -> bytes:
+    def head(self, inline_bytes: int) -> bytes:
         """Encode the session as the value of its row.
 
         As a side effect, puts that are stored as operations are replaced with their digests, which frees their values.
         """
         results = [(sequence, _decoded(stored)) for sequence, stored in sorted(self.results.items())]
         self.results = dict(results)
-        inline = tuple([(sequence, result) for sequence, result in results if _inline(result)])
+        inline = tuple([(sequence, result) for sequence, result in results if _size(result[1]) <= inline_bytes])
         return HEADS.encode(Head(self.nonce, self.floor, self.used, inline))
 
 

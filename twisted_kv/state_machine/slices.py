@@ -21,7 +21,7 @@ from operator import is_
 from typing import Any, Final
 
 from twisted_kv.common.constants import KIB, MIB
-from twisted_kv.state_machine.rows import SORTED_AT_ONCE, sorted_run
+from twisted_kv.state_machine.rows import sorted_run
 
 type Work[T] = Generator[int, None, T]
 """Work that yields amounts. One unit is the work of copying or hashing one byte."""
@@ -32,10 +32,8 @@ PASS_WORK: Final = KEY_WORK // 8
 """The work for one step of a transaction in a loop that only decodes, hashes or collects the steps."""
 STEP_WORK: Final = 4 * KEY_WORK
 """The work of one command, query, operation, step or condition, besides its bytes and its ranges."""
-SLICE_WORK = 4 * MIB
+SLICE_WORK: Final = 4 * MIB
 """The work of one iteration, which takes about a hundredth of a second."""
-LARGER_STEP_WORK = SLICE_WORK // 32
-"""The step size of ``in_larger_steps``. Some simulated runs lower it."""
 
 
 def finish[T](work: Work[T]) -> T:
@@ -48,7 +46,7 @@ def finish[T](work: Work[T]) -> T:
         return result
 
 
-def in_larger_steps(work: Iterable[int]) -> Work[None]:
+def in_larger_steps(work: Iterable[int], step_work: int) -> Work[None]:
     """Run work that has no result, and combine its small amounts so that it yields less often.
 
     Each yield passes through every calling generator, so it can cost as much as processing a key.
@@ -56,7 +54,7 @@ def in_larger_steps(work: Iterable[int]) -> Work[None]:
     done = 0
     for amount in work:
         done += amount
-        if done >= LARGER_STEP_WORK:
+        if done >= step_work:
             yield done
             done = 0
     yield done
@@ -68,22 +66,22 @@ def returning[T](result: T, amount: int = 0) -> Work[T]:
     return result
 
 
-def one_slice(do_some: Callable[[], bool]) -> Work[bool]:
+def one_slice(do_some: Callable[[], bool], slice_work: int) -> Work[bool]:
     """Call ``do_some``, which does up to one slice of work and returns whether it has finished. Return that result.
 
     If the work has not finished, a whole slice is counted, so that the replica pauses.
     """
     has_ended = do_some()
-    yield 0 if has_ended else SLICE_WORK
+    yield 0 if has_ended else slice_work
     return has_ended
 
 
 def in_order(
-    items: Iterable[Any], key: Callable[[Any], Any] | None = None, reverse: bool = False
+    items: Iterable[Any], run_keys: int, key: Callable[[Any], Any] | None = None, reverse: bool = False
 ) -> Work[Iterator[Any]]:
-    """Sort items with pauses, and return an iterator over the result. The items must not change in the meantime."""
+    """Sort items, pausing after each ``run_keys``, and return an iterator. The items must not change meanwhile."""
     unsorted, runs = iter(items), []
-    while run := sorted_run(islice(unsorted, SORTED_AT_ONCE), key, reverse):
+    while run := sorted_run(islice(unsorted, run_keys), key, reverse):
         runs.append(run)
         yield len(run) * KEY_WORK // 2
     ends = [item for run in runs for item in (run[0], run[-1])]

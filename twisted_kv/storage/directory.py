@@ -35,6 +35,7 @@ from twisted_kv.storage.migrations.conversion import convert_directory, enable_s
 from twisted_kv.storage.migrations.old_members import convert_members, has_old_members
 from twisted_kv.storage.nested_stores import NODE_PARTS, holds_replica
 from twisted_kv.storage.schema import DATA, LOG, empty_file
+from twisted_kv.storage.settings import STORAGE_SETTINGS, StorageSettings
 from twisted_kv.storage.sqlite_file import DURABLE, UNFINISHED, check_sqlite, disk_bytes
 
 _LOCK_FILE: Final = "lock"
@@ -164,6 +165,7 @@ def open_directory(
     synchronous: str = "FULL",
     create: bool = True,
     ballast_bytes: int = BALLAST_BYTES,
+    settings: StorageSettings = STORAGE_SETTINGS,
 ) -> ReplicaDirectory:
     """Lock and open a replica's directory, creating it if it does not exist, and converting it if it is old.
 
@@ -194,7 +196,7 @@ def open_directory(
             enable_shrinking(path, partial(_sync, durable=durable))
             log = LogStore(os.path.join(path, LOG.file), synchronous)
             held.callback(log.close)
-            data = DataStore(os.path.join(path, DATA.file), synchronous)
+            data = DataStore(os.path.join(path, DATA.file), synchronous, settings)
             held.callback(data.close)
             _check_consistency(path, log, data)
             if has_old_members(log.identity()):

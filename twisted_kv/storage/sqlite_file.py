@@ -26,6 +26,7 @@ from twisted_kv.storage.disk_executor import sync_data
 from twisted_kv.storage.disk_quota import is_quota_exceeded
 from twisted_kv.storage.errors import Damaged, error_code, is_disk_full, is_index_full
 from twisted_kv.storage.schema import Kind, migrate
+from twisted_kv.storage.settings import STORAGE_SETTINGS, StorageSettings
 
 _SYNCHRONOUS: Final = {"OFF": 0, "NORMAL": 1, "FULL": 2, "EXTRA": 3}
 DURABLE: Final = ("FULL", "EXTRA")
@@ -43,8 +44,6 @@ _STATEMENT_BYTES: Final = 128 * KIB
 _LEFT_PART: Final = 20
 _LEFT_BYTES_MAX: Final = 16 * MIB
 
-SHRUNK_BYTES = 4 * MIB
-"""The free space that a file releases in one transaction, and the most data that is copied to do so."""
 
 SQLITE_MIN: Final = (3, 37, 0)
 """The first version with STRICT tables."""
@@ -67,7 +66,8 @@ class SqliteFile:
         Damaged: its content was changed.
     """
 
-    def __init__(self, path: str, kind: Kind, synchronous: str) -> None:
+    def __init__(self, path: str, kind: Kind, synchronous: str, settings: StorageSettings = STORAGE_SETTINGS) -> None:
+        self.settings = settings
         self.path = path
         self.kind = kind
         self._wal_path = f"{path}-wal"
@@ -180,11 +180,11 @@ class SqliteFile:
         """
         used, free = page_bytes_of(self.connection)
         (is_incremental,) = self.connection.execute("PRAGMA auto_vacuum").fetchone()
-        if not free or not (is_incremental or used <= min(free, SHRUNK_BYTES)):
+        if not free or not (is_incremental or used <= min(free, self.settings.shrunk_bytes)):
             return False
         with self.transaction() as connection:
             # ``execute`` would free only one page.
-            pages = SHRUNK_BYTES // self.kind.page_bytes
+            pages = self.settings.shrunk_bytes // self.kind.page_bytes
             connection.executescript(f"PRAGMA incremental_vacuum({pages})" if is_incremental else "VACUUM")
         self.shrink_wal()
         return True

@@ -36,6 +36,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from twisted_kv.client.controller_clerk import ControllerClerk
+from twisted_kv.client.settings import ClientSettings
 from twisted_kv.common.constants import SHARDS_DEFAULT, SHARDS_MAX
 from twisted_kv.simulation.checkers.serializability import NotSerializable, RecordedTransaction, TransactionHistory
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
@@ -117,6 +118,7 @@ class SimulatedCluster:
             raise Misused(
                 f"consensus is {' or '.join(CORE_KINDS)}, for all or by gid; there are {', '.join(map(str, gids))}"
             )
+        self._options = ClusterOptions()
         self._cluster: Cluster | None = None
         self._path = ""
         self._closed = self._running = False
@@ -133,7 +135,9 @@ class SimulatedCluster:
         self.clock: IReactorTime = self._world.host("test").clock
         self.history = RecordedHistory(self.clock)
         sizes = {FIRST_GID + number: members for number in range(groups)}
-        options = ClusterOptions(controllers, sizes, shards, consensus=self._consensus)
+        options = self._options._replace(
+            controllers=controllers, groups=sizes, shards=shards, consensus=self._consensus
+        )
         self._cluster = Cluster(self._world, self._path, options)
         try:
             administrator = self.controller_clerk("testing/joins")
@@ -171,10 +175,13 @@ class SimulatedCluster:
         Args:
             name: the host's name, for use with ``partition``. Defaults to "clerk-1", "clerk-2", and so on.
         """
+        return self._make_clerk(name, self._options.knobs.client)
+
+    def _make_clerk(self, name: str, settings: ClientSettings) -> SimulatedClerk:
         cluster, name = self._open_cluster, self._reserve_name(name)
         host, random = self._world.host(name), self._world.random_for(f"{name}/clerk")
         endpoints, self._clerk_hosts[name] = cluster.endpoints(CONTROLLERS), host
-        return SimulatedClerk(name, self.history, endpoints, host.clock, random, cluster.hub.at(host))
+        return SimulatedClerk(name, self.history, endpoints, host.clock, random, cluster.hub.at(host), settings)
 
     def controller_clerk(self, name: str = "") -> ControllerClerk:
         """Return a new ControllerClerk on its own simulated host."""

@@ -52,10 +52,6 @@ ARRIVING_BYTES_MAX: Final = 16 * MIB
 """The maximum total size of the large requests that have a slot. A slot lasts from the first part until the answer."""
 SLOT_SECONDS: Final = 2.0
 """After this long, a slow request continues, but the next one no longer waits for it."""
-PART_BYTES = WIRE_PART_BYTES
-"""The maximum size of a part. It is not Final because some simulations use small parts."""
-PARTS_MAX = 2 * WIRE_BODY_BYTES_MAX // PART_BYTES
-"""The maximum number of parts per request. Very small parts would use much more memory than is counted."""
 
 
 class MemoryBudget:
@@ -161,7 +157,10 @@ class Uploads:
             slot, and may exceed the memory limit that they share with clients.
     """
 
-    def __init__(self, reserve: MemoryBudget, clock: IReactorTime, slots: UploadSlots) -> None:
+    def __init__(
+        self, reserve: MemoryBudget, clock: IReactorTime, slots: UploadSlots, part_bytes: int = WIRE_PART_BYTES
+    ) -> None:
+        self._part_bytes = part_bytes
         self._reserve = reserve
         self._clock = clock
         self._slots = slots
@@ -187,7 +186,7 @@ class Uploads:
         if len(self._unfinished) >= UNFINISHED_MAX:
             raise Overloaded("too many large requests at once on one connection")
         unfinished = self._unfinished[upload] = _Upload(size, self._clock.seconds())
-        if size > 2 * PART_BYTES and not self.is_consensus and not is_urgent:
+        if size > 2 * self._part_bytes and not self.is_consensus and not is_urgent:
             self._slots.add(unfinished)
         else:
             unfinished.slot.callback(None)
@@ -209,9 +208,9 @@ class Uploads:
         try:
             if not unfinished.slot.called:
                 raise Overloaded("no room for more large bodies")
-            if not (index == len(unfinished.pieces) < count == unfinished.count <= PARTS_MAX):
+            if not (index == len(unfinished.pieces) < count == unfinished.count <= parts_max(self._part_bytes)):
                 raise BadRequest("a part out of order, or of too many")
-            if not 0 < len(piece) <= PART_BYTES or unfinished.size + len(piece) > WIRE_BODY_BYTES_MAX:
+            if not 0 < len(piece) <= self._part_bytes or unfinished.size + len(piece) > WIRE_BODY_BYTES_MAX:
                 raise BadRequest(f"a body of more than {WIRE_BODY_BYTES_MAX} bytes, or a part of a wrong size")
             self._reserve.use(len(piece), WIRE_BODY_BYTES_MAX if self.is_consensus else 0)
         except KVError:
@@ -264,7 +263,8 @@ class Uploads:
 class Answers:
     """One connection's large answers that are being fetched."""
 
-    def __init__(self, reserve: MemoryBudget, clock: IReactorTime) -> None:
+    def __init__(self, reserve: MemoryBudget, clock: IReactorTime, part_bytes: int = WIRE_PART_BYTES) -> None:
+        self.part_bytes = part_bytes
         self._reserve = reserve
         self._clock = clock
         self._kept: dict[int, tuple[bytes, float]] = {}
@@ -302,12 +302,12 @@ class Answers:
             BadRequest: the answer or the part does not exist.
         """
         answer, _ = self._kept.get(number, (b"", 0.0))
-        if not 0 <= index < part_count(len(answer)):
+        if not 0 <= index < part_count(len(answer), self.part_bytes):
             raise BadRequest("there is no such part of an answer")
         self._kept[number] = (answer, self._clock.seconds())
-        if index == part_count(len(answer)) - 1:
+        if index == part_count(len(answer), self.part_bytes) - 1:
             self.forget(number)
-        return answer[index * PART_BYTES : (index + 1) * PART_BYTES]
+        return answer[index * self.part_bytes : (index + 1) * self.part_bytes]
 
     def forget(self, number: int) -> None:
         """Discard an answer."""
@@ -327,10 +327,15 @@ class Answers:
             self.forget(number)
 
 
-def part_count(size: int) -> int:
+def part_count(size: int, part_bytes: int = WIRE_PART_BYTES) -> int:
     """Return the number of parts for a size in bytes.
 
-    >>> part_count(PART_BYTES), part_count(PART_BYTES + 1)
+    >>> part_count(100, 100), part_count(101, 100)
     (1, 2)
     """
-    return -(-size // PART_BYTES)
+    return -(-size // part_bytes)
+
+
+def parts_max(part_bytes: int = WIRE_PART_BYTES) -> int:
+    """Return the maximum number of parts per request. Very small parts would use much more memory than is counted."""
+    return 2 * WIRE_BODY_BYTES_MAX // part_bytes

@@ -35,6 +35,7 @@ from twisted_kv.common.constants import (
     LEADER_CHANGE_POLL_SECONDS,
     OUTBOX_BYTES_MAX,
     WIRE_BODY_BYTES_MAX,
+    WIRE_PART_BYTES,
 )
 from twisted_kv.common.scheduling.backoff import FAILED_SERVER
 from twisted_kv.common.scheduling.budget import CallBudget
@@ -42,7 +43,6 @@ from twisted_kv.common.scheduling.deadlines import Deadlines
 from twisted_kv.common.scheduling.tasks import ROUNDING_SECONDS, CancelledUnsent, Occurrence, Timer
 from twisted_kv.errors import KVError, NotAuthorized, Reason
 from twisted_kv.interfaces import CallNotAuthorized, LostAnswer, NotSent
-from twisted_kv.transport import chunks
 from twisted_kv.transport.broker import LimitedBroker
 from twisted_kv.transport.chunks import FORGET, PING, TRANSFER_IDLE_SECONDS, WHOLE
 from twisted_kv.transport.handshake import ConnectionTarget, Handshake, Login, Timeouts
@@ -94,7 +94,9 @@ class Connection:
         login: Login | None = None,
         problem_with: Callable[[Any], str] | None = None,
         random: Random | None = None,
+        part_bytes: int = WIRE_PART_BYTES,
     ) -> None:
+        self._part_bytes = part_bytes
         self._random = random
         self._clock = reactor
         self._name = name
@@ -104,7 +106,7 @@ class Connection:
         self._retired = retired
         self._lost = lost
         # The windows for requests and for answers. Each established connection gets new ones.
-        self._upload_window = self._fetch_window = Window(lambda: succeed(None), reactor)
+        self._upload_window = self._fetch_window = Window(lambda: succeed(None), reactor, part_bytes)
         self._uploads = 0
         # The calls in progress, and the subset whose request is larger than a part.
         self._answers_due: Deadlines[CallOutcome] = Deadlines(reactor, self._on_overdue)
@@ -205,7 +207,7 @@ class Connection:
             answer = self._root.callRemote(verb, body, late=self._on_late_answer)
         else:
             answer = Deferred.fromCoroutine(self._hand_over(exchange, verb, body))
-            if len(body) > chunks.PART_BYTES:
+            if len(body) > self._part_bytes:
                 if self._root is not None and not self._large_calls and not self._is_closing:
                     self._timer.start(CHECK_SECONDS, self._check)
                 self._large_calls.add(exchange)
@@ -462,8 +464,8 @@ class Connection:
         self._missing_since = None
         self._missing_seconds = MISSING_SECONDS
         self._root, self._broker = root, handshake.broker
-        self._upload_window = Window(root.callRemote, self._clock)
-        self._fetch_window = Window(root.callRemote, self._clock)
+        self._upload_window = Window(root.callRemote, self._clock, self._part_bytes)
+        self._fetch_window = Window(root.callRemote, self._clock, self._part_bytes)
         self._connected_at = self._clock.seconds()
         self._pinged_at, self._is_dormant = None, False
         self._timer.start(CHECK_SECONDS if self._large_calls else self._timeouts.ping_after, self._check)

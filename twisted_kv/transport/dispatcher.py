@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from twisted.internet.defer import Deferred
 from twisted.spread import pb
 
+from twisted_kv.common.constants import WIRE_PART_BYTES
 from twisted_kv.common.scheduling.callers import Caller
 from twisted_kv.errors import BadRequest, KVError, NotAuthorized, OutcomeUnknown, Reason, WrongType
 from twisted_kv.interfaces import Handler
@@ -91,11 +92,13 @@ class Dispatcher(pb.Root):
         clock: IReactorTime,
         reserve: MemoryBudget | None = None,
         authenticate: Authenticate | None = None,
+        part_bytes: int = WIRE_PART_BYTES,
     ) -> None:
         assert not handlers.keys() & plain.keys(), "a name has a handler or a plain function, not both"
         self._open_access = OpenAccess(handlers, plain)
         self._clock = clock
         self._authenticate = authenticate
+        self._part_bytes = part_bytes
         self.reserve = reserve or MemoryBudget()
         self._slots = UploadSlots(self.reserve, clock)
 
@@ -105,7 +108,8 @@ class Dispatcher(pb.Root):
         return self._authenticate is not None
 
     def rootObject(self, broker: Any) -> ConnectionRoot:
-        uploads, answers = Uploads(self.reserve, self._clock, self._slots), Answers(self.reserve, self._clock)
+        uploads = Uploads(self.reserve, self._clock, self._slots, self._part_bytes)
+        answers = Answers(self.reserve, self._clock, self._part_bytes)
         return ConnectionRoot(self._open_access if self._authenticate is None else None, uploads, answers)
 
     def start(self, root: ConnectionRoot, connection: ClientConnection) -> None:
@@ -181,7 +185,7 @@ class ConnectionRoot(pb.Referenceable):
     def _encode_answer(self, answer: bytes) -> Any:
         assert type(answer) is bytes, "a handler returns bytes"
         try:
-            return answer if len(answer) <= chunks.PART_BYTES else to_jelly(self._answers.keep(answer))
+            return answer if len(answer) <= self._answers.part_bytes else to_jelly(self._answers.keep(answer))
         except OutcomeUnknown as error:
             # Create a new error, because the traceback would keep the answer in memory.
             return self._answers.refuse_later(len(answer), OutcomeUnknown(error.text))

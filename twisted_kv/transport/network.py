@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 
 from twisted.internet.defer import Deferred, fail
 
+from twisted_kv.common.constants import WIRE_PART_BYTES
 from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, IConnections, NotSent, Random
@@ -63,7 +64,9 @@ class PBNetwork:
         security: ITlsContext | None = None,
         login: Login | None = None,
         random: Random | None = None,
+        part_bytes: int = WIRE_PART_BYTES,
     ) -> None:
+        self._part_bytes = part_bytes
         self._random = random
         self._reactor = reactor
         self._timeouts = timeouts
@@ -181,7 +184,7 @@ class PBNetwork:
             return fail(StartRefused(str(error)))
         if self.security is not None:
             server = self.security.server_endpoint(server)
-        root = Dispatcher(handlers, plain, self._reactor, authenticate=receive)
+        root = Dispatcher(handlers, plain, self._reactor, authenticate=receive, part_bytes=self._part_bytes)
         factory = ServerFactory(root, self._reactor, self._limits)
 
         def refused(failure: Any) -> ListeningPort:
@@ -241,6 +244,7 @@ class PBNetwork:
             self._login,
             trouble_with,
             self._random,
+            self._part_bytes,
         )
         for abandoned in [each for each in self._connections.values() if each.is_abandoned]:
             self._on_idle(abandoned)  # its server is gone, so it has no timer that would retire it

@@ -42,7 +42,8 @@ class Window:
         progressed_at: when the server last answered a part.
     """
 
-    def __init__(self, call: Call, clock: IReactorTime) -> None:
+    def __init__(self, call: Call, clock: IReactorTime, part_bytes_max: int = WIRE_PART_BYTES) -> None:
+        self.part_bytes_max = part_bytes_max
         self.call = call
         self.progressed_at = -inf
         self._clock = clock
@@ -55,13 +56,13 @@ class Window:
 
     def takes_whole(self, size: int) -> bool:
         """Return whether a body of this size is sent without parts."""
-        return size <= WINDOW_BYTES_MIN <= chunks.PART_BYTES or size <= self.part_bytes()
+        return size <= WINDOW_BYTES_MIN <= self.part_bytes_max or size <= self.part_bytes()
 
     def part_bytes(self) -> int:
         """Return the size of the parts of a new upload."""
         if self._clock.seconds() > self.progressed_at + MEASURED_SECONDS:
             self._bytes_max = min(self._bytes_max, WINDOW_BYTES_FIRST)
-        return min(chunks.PART_BYTES, max(WINDOW_BYTES_MIN, self._bytes_max // 2))
+        return min(self.part_bytes_max, max(WINDOW_BYTES_MIN, self._bytes_max // 2))
 
     def transfer(self, call_part: Callable[[int], Deferred[Any]], size: int, part_bytes: int) -> Deferred[list[Any]]:
         """Call ``call_part`` with each part's index. Fires with the answers in order, or fails with the first error."""
@@ -146,7 +147,7 @@ async def upload_parts(
         NotSent: a part did not arrive.
         CancelledError: the upload was cancelled. The server is notified.
     """
-    part_bytes = max(part_bytes, -(-len(body) // chunks.PARTS_MAX))
+    part_bytes = max(part_bytes, -(-len(body) // chunks.parts_max(window.part_bytes_max)))
     count = -(-len(body) // part_bytes)
 
     def send_part(index: int) -> Deferred[Any]:
@@ -182,7 +183,7 @@ async def fetch_parts(window: Window, number: int, size: int) -> bytes:
     if not 0 < size <= WIRE_BODY_BYTES_MAX:
         raise LostAnswer(f"an answer of {size} bytes was announced")
     try:
-        pieces = await window.transfer(partial(window.call, FETCH, number), size, chunks.PART_BYTES)
+        pieces = await window.transfer(partial(window.call, FETCH, number), size, window.part_bytes_max)
     except CancelledError:
         window.call(FORGET, number, pbanswer=False)
         raise

@@ -6,13 +6,13 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
-from twisted_kv.common.constants import MIB
+from twisted_kv.common.constants import MIB, WIRE_PART_BYTES
 from twisted_kv.common.memory.process_memory import ProcessMemory
 from twisted_kv.common.memory.request_memory import ALWAYS_BYTES, request_memory
 from twisted_kv.common.scheduling.callers import Share
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.fair_queue import FairQueue
-from twisted_kv.transport.chunks import PART_BYTES, MemoryBudget, Uploads, UploadSlots
+from twisted_kv.transport.chunks import MemoryBudget, Uploads, UploadSlots
 
 
 def test_a_buffer_may_have_a_quarter_of_what_is_free_and_always_a_little(free_memory):
@@ -36,14 +36,14 @@ def test_commands_wait_for_the_log_only_while_memory_is_free(free_memory):
 def test_only_as_many_uploads_begin_as_can_finish(free_memory):
     free_memory(0)
     memory, clock = MemoryBudget(), Clock()
-    uploads, count, begun = Uploads(memory, clock, UploadSlots(memory, clock)), 2 * MIB // PART_BYTES, []
+    uploads, count, begun = Uploads(memory, clock, UploadSlots(memory, clock)), 2 * MIB // WIRE_PART_BYTES, []
     with pytest.raises(Overloaded):
         for upload in range(20):
-            uploads.part(upload, 0, count, bytes(PART_BYTES))
+            uploads.part(upload, 0, count, bytes(WIRE_PART_BYTES))
             begun.append(upload)
     for upload in begun:
         for index in range(1, count):
-            uploads.part(upload, index, count, bytes(PART_BYTES))
+            uploads.part(upload, index, count, bytes(WIRE_PART_BYTES))
     assert [len(uploads.take(upload)[0]) for upload in begun] == [2 * MIB] * 4
 
 

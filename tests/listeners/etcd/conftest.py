@@ -7,8 +7,8 @@ from tests.listeners.etcd.grpc_client import GrpcClient
 
 
 @pytest.fixture
-def server() -> Iterator[EtcdTestServer]:
-    made = EtcdTestServer()
+def server(knobs) -> Iterator[EtcdTestServer]:
+    made = EtcdTestServer(knobs=knobs)
     yield made
     made.close()
 

@@ -22,9 +22,9 @@ from twisted_kv.consensus.types import Role, SoftState
 from twisted_kv.interfaces import NotSent
 from twisted_kv.listeners.etcd.server import EtcdServer
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
-from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
+from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SCANS, AdoptUsers, AdvanceClock, Configure, ReadAt
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
@@ -49,15 +49,17 @@ class OneGroup:
     is_leader, is_replacing_state = True, False
     soft_state = SoftState(Role.LEADER, 1, 1)
 
-    def __init__(self, clock: Clock, history: HistoryLimits) -> None:
+    def __init__(self, clock: Clock, knobs: Knobs) -> None:
         self.clock = clock
         self.is_down = self.is_older = False
         self.applied = self.now = self.answered_bytes = 0
-        self.machine = GroupMachine(1)
+        self.machine = GroupMachine(1, settings=knobs.member.machine)
         self.polls = LongPolls(clock)
-        context = context_of(lambda: self, gid=1, long_polls=self.polls, cluster=lambda: self.machine.cluster)
+        context = context_of(
+            lambda: self, gid=1, long_polls=self.polls, cluster=lambda: self.machine.cluster, settings=knobs.member
+        )
         handlers = GroupHandlers(context, self.machine, {}).handlers
-        self.watches = WatchHandlers(context, self.machine, history)
+        self.watches = WatchHandlers(context, self.machine, knobs.history_limits)
         self.handlers = {**handlers, **self.watches.handlers}
         owner = ShardOwner(1, 1, 1)
         self.configuration = Configuration(
@@ -214,9 +216,9 @@ class Connection:
 class EtcdTestServer:
     """The server, with an empty space."""
 
-    def __init__(self, *users: User, is_closed: bool = False, history: HistoryLimits = DEFAULT_LIMITS) -> None:
+    def __init__(self, *users: User, is_closed: bool = False, knobs: Knobs = DEFAULT_KNOBS) -> None:
         self.clock = Clock()
-        self.group = OneGroup(self.clock, history)
+        self.group = OneGroup(self.clock, knobs)
         self.users = Users(1, users)
         self.group.change(AdoptUsers(CLUSTER, self.users))
         self.clerks: dict[str, Clerk] = {}

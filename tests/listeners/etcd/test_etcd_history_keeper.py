@@ -1,7 +1,7 @@
 import pytest
 
 from tests.listeners.etcd.etcd_server import EtcdTestServer
-from twisted_kv.replica.handlers.watch_handlers import HISTORY_KEPT_SECONDS
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 
 
 def shards_with_history(server: EtcdTestServer) -> list[int]:
@@ -14,7 +14,7 @@ def test_the_history_is_kept_while_the_listener_is_used(server: EtcdTestServer) 
     assert shards_with_history(server) == []
     server.put("a")
     assert len(shards_with_history(server)) == 1
-    server.run(HISTORY_KEPT_SECONDS * 1.5)
+    server.run(MEMBER_SETTINGS.history_seconds * 1.5)
     server.put("b")
     assert len(shards_with_history(server)) == 1
 

@@ -10,13 +10,13 @@ from twisted_kv.common.entry import Entry
 from twisted_kv.listeners.etcd import messages, operations, store, watch
 from twisted_kv.replica.log import work_queue
 from twisted_kv.state_machine import slices
-from twisted_kv.state_machine.group import client_requests
-from twisted_kv.state_machine.keys import transaction_execution
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TransactionResult
 
 pytestmark = pytest.mark.pure
 
 NAMES = [b"k%02d" % number for number in range(40)]
+
+pytestmark = pytest.mark.knobs(page_bytes=100)
 ALL = {"key": b"k", "range_end": b"l"}
 
 
@@ -36,20 +36,14 @@ def turns(server: EtcdTestServer, client: GrpcClient, monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(store, "DECODED_AT_ONCE", 100)
     monkeypatch.setattr(messages, "PART_BYTES", 2000)
-    monkeypatch.setattr(client_requests, "ROWS_CHUNK_BYTES", 100)
-    monkeypatch.setattr(slices, "SORTED_AT_ONCE", 7)
     monkeypatch.setattr(work_queue, "deferLater", pause)
     for module in (operations, watch):
         monkeypatch.setattr(module, "key_value", key_value)
     return counts
 
 
-@pytest.mark.parametrize("from_history", [False, True])
-def test_results_within_transactions(
-    client: GrpcClient, turns: list[int], monkeypatch: pytest.MonkeyPatch, from_history: bool
-) -> None:
-    if from_history:
-        monkeypatch.setattr(transaction_execution, "RESULT_BYTES_MAX", 200)
+@pytest.mark.parametrize("from_history", [False, pytest.param(True, marks=pytest.mark.knobs(result_bytes=200))])
+def test_results_within_transactions(client: GrpcClient, turns: list[int], from_history: bool) -> None:
     read = {"request_range": ALL | {"sort_target": "VALUE", "sort_order": "DESCEND"}}
     deletion = {"request_txn": {"success": [{"request_delete_range": ALL | {"prev_kv": True}}]}}
     first, second, third = client.ask("Txn", success=[read, deletion, read])["responses"]

@@ -10,11 +10,10 @@ from twisted.internet.task import deferLater
 
 from tests.listeners.etcd.etcd_server import Connection, EtcdTestServer, b64
 from tests.listeners.etcd.grpc_client import GrpcClient
+from tests.support.settings import knobs_with
 from twisted_kv.listeners.etcd import messages
 from twisted_kv.replica.handlers.history_limits import HistoryLimits
 from twisted_kv.state_machine.commands import KeepHistory
-from twisted_kv.state_machine.group import range_reads
-from twisted_kv.state_machine.keys import history, transaction_execution
 
 ALL = {"key": "AA==", "range_end": "AA=="}
 
@@ -145,9 +144,8 @@ def test_only_the_values_that_are_returned_are_read(
     assert server.group.answered_bytes - before < (returned + 1.5) * 10_000
 
 
-@pytest.mark.pure
+@pytest.mark.knobs(page_bytes=1)
 def test_pages_have_the_revision_of_the_first_one(server: EtcdTestServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(range_reads, "ROWS_CHUNK_BYTES", 1)
     fill(server, 10, 1)
     store, expected = server.http.gateway._store, values_of(server.ask("/v3/kv/range", **ALL))
     read_at = store.read_at
@@ -162,13 +160,13 @@ def test_pages_have_the_revision_of_the_first_one(server: EtcdTestServer, monkey
     assert server.group.applied > 10
 
 
+@pytest.mark.knobs(page_bytes=200)
 @pytest.mark.slow
 @pytest.mark.pure
 def test_any_request_at_a_revision_gets_the_answer_of_that_time(
     server: EtcdTestServer, client: GrpcClient, monkeypatch: pytest.MonkeyPatch, new_seed: int
 ) -> None:
     """Within a transaction a range is read in another way, at once."""
-    monkeypatch.setattr(range_reads, "ROWS_CHUNK_BYTES", 200)
     monkeypatch.setattr(messages, "PART_BYTES", 600)
     random, asked = Random(new_seed), []
     for _ in range(60):
@@ -196,8 +194,7 @@ def test_any_request_at_a_revision_gets_the_answer_of_that_time(
             assert client.ask("Range", **request) == expected | {"revision": done["revision"]}, (new_seed, request)
 
 
-@pytest.mark.pure
-def test_results_that_are_too_large_for_a_transaction_are_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_results_that_are_too_large_for_a_transaction_are_the_same() -> None:
     everything = {"key": b64("a/"), "range_end": b64("a0")}
     steps = [
         {"request_range": everything},
@@ -214,27 +211,23 @@ def test_results_that_are_too_large_for_a_transaction_are_the_same(monkeypatch: 
     ]
     answers = []
     for limit in (1_000_000, 150):
-        server = EtcdTestServer()
+        server = EtcdTestServer(knobs=knobs_with(result_bytes=limit))
         fill(server, 9, 100)
-        with monkeypatch.context() as patch:
-            patch.setattr(transaction_execution, "VALUE_BYTES_CEILING", limit)
-            calls = [
-                ("txn", {"success": steps[:1]}),
-                ("txn", {"success": steps}),
-                ("deleterange", ALL | {"prev_kv": True}),
-            ]
-            answers.append([server.ask(f"/v3/kv/{path}", **fields) for path, fields in calls])
+        calls = [
+            ("txn", {"success": steps[:1]}),
+            ("txn", {"success": steps}),
+            ("deleterange", ALL | {"prev_kv": True}),
+        ]
+        answers.append([server.ask(f"/v3/kv/{path}", **fields) for path, fields in calls])
         server.close()
     assert answers[0] == answers[1] and answers[1][2]["deleted"] == "6"
 
 
-@pytest.mark.pure
 def test_a_slow_read_outlasts_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
     """It returns what a deletion has removed, while another key is written. Afterwards the memory is free."""
-    monkeypatch.setattr(range_reads, "ROWS_CHUNK_BYTES", 1)
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1)
-    monkeypatch.setattr(transaction_execution, "VALUE_BYTES_CEILING", 150)
-    server = EtcdTestServer(history=HistoryLimits(0, 0))
+    server = EtcdTestServer(
+        knobs=knobs_with(page_bytes=1, history_bytes=1, result_bytes=150, history_limits=HistoryLimits(0, 0))
+    )
     revision, store = fill(server, 9, 100), server.http.gateway._store
     read_at = store.read_at
 

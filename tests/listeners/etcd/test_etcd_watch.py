@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from tests.listeners.etcd.etcd_server import Connection, EtcdTestServer, b64
+from tests.support.settings import knobs_with
 from twisted_kv.common.constants import WATCH_POLL_SECONDS
 from twisted_kv.replica.handlers.history_limits import HistoryLimits
 from twisted_kv.state_machine.commands import KeepHistory
-from twisted_kv.state_machine.keys import history
 
 ALL = {"key": "AA==", "range_end": "AA=="}
 
@@ -210,10 +210,9 @@ def test_a_watch_gets_a_deletion_that_is_too_large_to_be_stored(server: EtcdTest
     other.close()
 
 
-def test_beyond_the_limit_of_the_history_only_watches_of_the_dropped_keys_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_beyond_the_limit_of_the_history_only_watches_of_the_dropped_keys_end() -> None:
     """Both clients are slow, and then share a request."""
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 20_000)
-    server = EtcdTestServer(history=HistoryLimits(bytes_max=50_000))
+    server = EtcdTestServer(knobs=knobs_with(history_bytes=20_000, history_limits=HistoryLimits(bytes_max=50_000)))
     busy, quiet = server.watch(key=b64("a")), server.watch(key=b64("b"))
     for watch, key in ((busy, "a"), (quiet, "b")):
         watch.transport.producer.pauseProducing()
@@ -235,8 +234,8 @@ def test_beyond_the_limit_of_the_history_only_watches_of_the_dropped_keys_end(mo
     server.close()
 
 
-def test_changes_are_kept_for_five_minutes(server: EtcdTestServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history, "HISTORY_BYTES_MAX", 1000)
+@pytest.mark.knobs(history_bytes=1000)
+def test_changes_are_kept_for_five_minutes(server: EtcdTestServer) -> None:
     for _ in range(10):
         server.put("a", "x" * 1000)
     server.clock.pump([0.5] * 2 * 290)

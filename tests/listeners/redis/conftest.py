@@ -3,21 +3,21 @@ from collections.abc import Iterator
 import pytest
 
 from tests.listeners.redis.simulated_redis import SHARDS, Connection, RunningRedis, SimulatedRedis
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.listeners.redis import store
 from twisted_kv.listeners.redis.commands import script_runs, transaction_commands
 from twisted_kv.listeners.redis.execution import view
 from twisted_kv.state_machine.redis_values import tree
-from twisted_kv.testing import SimulatedCluster
 
 
 @pytest.fixture
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(members=1, controllers=1, shards=SHARDS) as made:
+def cluster(knobs) -> Iterator[InspectedCluster]:
+    with InspectedCluster(members=1, controllers=1, shards=SHARDS, knobs=knobs) as made:
         yield made
 
 
 @pytest.fixture
-def server(cluster: SimulatedCluster) -> Iterator[SimulatedRedis]:
+def server(cluster: InspectedCluster) -> Iterator[SimulatedRedis]:
     made = SimulatedRedis(cluster)
     yield made
     made.close()
@@ -30,7 +30,7 @@ def client(server: SimulatedRedis) -> Connection:
 
 
 @pytest.fixture
-def listeners(cluster: SimulatedCluster) -> Iterator[list[SimulatedRedis]]:
+def listeners(cluster: InspectedCluster) -> Iterator[list[SimulatedRedis]]:
     """Two listeners, whose clocks run."""
     made = [RunningRedis(cluster, name) for name in ("first", "second")]
     yield [*made]

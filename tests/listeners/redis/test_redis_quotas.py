@@ -2,9 +2,9 @@
 
 import pytest
 
+from tests.support.settings import knobs_with
 from twisted_kv.common import constants
 from twisted_kv.listeners.redis.execution import channels, waiters
-from twisted_kv.replica.tasks import cache_eviction
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("small_nodes")]
 MEMBERS = " ".join(map(str, range(40)))
@@ -35,10 +35,8 @@ def test_only_commands_that_add_to_the_quota_get_oom(cluster, server):
 
 
 @pytest.mark.parametrize("database", [0, 1])
-@pytest.mark.parametrize("keys_max", [3, 500])
-def test_a_collection_is_evicted_whole(cluster, server, monkeypatch, database, keys_max):
-    monkeypatch.setattr(cache_eviction, "COMMAND_KEYS_MAX", keys_max)
-    monkeypatch.setattr(cache_eviction, "COMMANDS_IN_FLIGHT_MAX", 2)
+@pytest.mark.parametrize("knobs", [knobs_with(evicted_keys=keys, evictions_max=2) for keys in (3, 500)])
+def test_a_collection_is_evicted_whole(cluster, server, database):
     set_quota(cluster, "cache", "{redis:1}" if database else "redis:", 30_000, evict=True)
     client, names = server.connect(database), [f"list{number}" for number in range(20)]
     for name in names:

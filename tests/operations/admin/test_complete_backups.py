@@ -11,8 +11,9 @@ from click.testing import CliRunner
 
 from tests.operations.admin.test_directory_keys import stopped
 from tests.operations.admin.test_restore import no_preparation, restore_into, take_backup
+from tests.support.inspected_cluster import InspectedCluster
+from tests.support.settings import knobs_with
 from twisted_kv.cli.all_commands import cli
-from twisted_kv.client.calls import bulk
 from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin import key_pages
 from twisted_kv.operations.admin.backup import read_users
@@ -22,17 +23,16 @@ from twisted_kv.operations.admin.import_export import dump, load
 from twisted_kv.operations.admin.restore import RestoreCounts, differing_users, restore, restore_users
 from twisted_kv.operations.admin.restore_comparison import CheckCounts, KeySelection, check_restore
 from twisted_kv.state_machine.users import Verifier
-from twisted_kv.testing import SimulatedCluster
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 VERIFIER = Verifier(bytes(16), 1 << 14, b"s" * 32, b"k" * 32)
 
 
-def small_cluster(seed: int = 1, **options) -> SimulatedCluster:
-    return SimulatedCluster(**{"seed": seed, "groups": 2, "members": 1, "controllers": 1, "shards": 4, **options})
+def small_cluster(seed: int = 1, **options) -> InspectedCluster:
+    return InspectedCluster(**{"seed": seed, "groups": 2, "members": 1, "controllers": 1, "shards": 4, **options})
 
 
-def dumped(cluster: SimulatedCluster, prefix: str = "") -> list[str]:
+def dumped(cluster: InspectedCluster, prefix: str = "") -> list[str]:
     clerk, texts = cluster.clerk(), list[str]()
     cluster.run(dump(clerk, cluster.run(clerk.configuration()), texts.append, 5, lambda *_: None, prefix=prefix))
     return "".join(texts).splitlines()
@@ -40,11 +40,10 @@ def dumped(cluster: SimulatedCluster, prefix: str = "") -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["backup", "dump", "directory"])
-def test_jobs_keep_their_order(tmp_path: Path, monkeypatch, way: str) -> None:
+def test_jobs_keep_their_order(tmp_path: Path, way: str) -> None:
     """Also if a leader dies meanwhile. The names of the jobs of older clients are random."""
-    monkeypatch.setattr(bulk, "PIECE_KEYS", 10)
-    monkeypatch.setattr(key_pages, "ROUND_KEYS", 150)
-    with small_cluster(groups=1) as old:
+    knobs = knobs_with(bulk_keys=10, round_keys=150)
+    with small_cluster(groups=1, knobs=knobs) as old:
         clerk = old.clerk()
         for number in range(100):
             name = f"{number * 37 % 100:016x}"
@@ -53,7 +52,7 @@ def test_jobs_keep_their_order(tmp_path: Path, monkeypatch, way: str) -> None:
         archive, lines = take_backup(old, tmp_path / "b"), dumped(old)
         if way == "directory":
             lines = b"".join(map(key_pages.encode_page, read_keys(stopped(old, "g100-1")))).decode().splitlines()
-    with small_cluster(2, groups=1, members=3) as new:
+    with small_cluster(2, groups=1, members=3, knobs=knobs) as new:
         clerk = new.clerk()
         new.network(loss=0.1, duplicates=0.1, delay=(0.001, 0.03))
         new.clock.callLater(0.5, lambda: new._open_cluster.kill(new.leader(100) or "g100-1"))

@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.python.failure import Failure
 
 from tests.support.single_calls import SingleCalls
+from twisted_kv.client.settings import ClientSettings
 from twisted_kv.errors import CommandRefused, GroupFull, KeyTooLong, OutcomeUnknown, ValueTooLarge
 from twisted_kv.operations.admin import key_pages
 from twisted_kv.operations.admin.import_export import dump, load
@@ -20,11 +21,6 @@ from twisted_kv.state_machine.configuration import Configuration, ShardOwner, sh
 SHARDS = 4
 SECONDS = 7.0
 ROUND_KEYS = 256
-
-
-@pytest.fixture
-def small_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(key_pages, "ROUND_KEYS", ROUND_KEYS)
 
 
 class Clerk:
@@ -130,8 +126,9 @@ def test_a_shard_that_never_had_an_owner_is_skipped() -> None:
     assert progress == [0, 0.25, 0.75, 1]
 
 
-def test_the_last_value_of_a_repeated_key_wins(small_rounds: None) -> None:
+def test_the_last_value_of_a_repeated_key_wins() -> None:
     clerk = Clerk()
+    clerk.router.settings = ClientSettings(round_keys=ROUND_KEYS)
     lines = [json.dumps({"key": "k", "value": str(number)}) for number in range(3 * ROUND_KEYS)]
     progress: list[int] = []
     assert result(load(clerk, lines, SECONDS, progress.append)) == (3 * ROUND_KEYS, 0, 0)
@@ -203,8 +200,9 @@ def test_a_failed_put_is_raised_with_its_line(kind: Callable[[str], Exception], 
     assert clerk.data.keys() == {"a", "c"}
 
 
-def test_many_failed_puts_are_counted(small_rounds: None) -> None:
+def test_many_failed_puts_are_counted() -> None:
     clerk = Clerk()
+    clerk.router.settings = ClientSettings(round_keys=ROUND_KEYS)
     lines = [json.dumps({"key": f"k{number}", "value": ""}) for number in range(ROUND_KEYS + 20)]
     clerk.fails = {f"k{number}": ValueTooLarge("so large") for number in range(ROUND_KEYS, ROUND_KEYS + 12)}
     message = "line 257: .* 12 of the lines from 257 to 276 may be missing: correct and load all again"

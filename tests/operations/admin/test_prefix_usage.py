@@ -8,28 +8,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.cli.fake_command_line import CommandLine
+from tests.support.inspected_cluster import InspectedCluster
 from tests.support.limited_cluster import limited_cluster
 from twisted_kv import GroupFull, Unavailable
 from twisted_kv.cli.commands import usage as usage_command
 from twisted_kv.client.calls.range_reader import RangeReader
 from twisted_kv.errors import FULL_TEXT, CommandRefused, by_name
-from twisted_kv.operations.admin import prefix_usage
 from twisted_kv.operations.admin.prefix_usage import UsageReport, measure_usage
-from twisted_kv.replica.handlers import group_handlers
 from twisted_kv.simulation.cluster.authenticated_clients import authenticated_user
-from twisted_kv.state_machine.group import range_sizes
 from twisted_kv.state_machine.key_prefixes import next_level, next_levels
-from twisted_kv.state_machine.keys import key_order, key_table
 from twisted_kv.state_machine.redis_values.stored_keys import prefix_of_pages
-from twisted_kv.testing import SimulatedCluster
+from twisted_kv.state_machine.slices import STEP_WORK
 
 MANY = {f"p{number % 40}/{number}": "x" * number for number in range(120)}
 
 
 @pytest.fixture
-def cluster(monkeypatch):
-    monkeypatch.setattr(range_sizes, "PAGE_KEYS", 5)
-    with SimulatedCluster(groups=2, members=1, controllers=1, shards=6) as made:
+def cluster(knobs):
+    with InspectedCluster(groups=2, members=1, controllers=1, shards=6, knobs=knobs.changed(sizes_keys=5)) as made:
         yield made
 
 
@@ -41,9 +37,9 @@ def pages(monkeypatch):
     return seen
 
 
-def measure(cluster, values=None, prefix="", limit=100, clerk=None, on_progress=lambda *_: None):
+def measure(cluster, values=None, prefix="", limit=100, clerk=None, on_progress=lambda *_: None, **options):
     cluster.run(cluster.clerk().put_many(values or {}))
-    return cluster.run(measure_usage((clerk or cluster.clerk()).router, prefix, limit, 10, on_progress))
+    return cluster.run(measure_usage((clerk or cluster.clerk()).router, prefix, limit, 10, on_progress, **options))
 
 
 def sums_of(values):
@@ -85,25 +81,23 @@ def test_the_ranking_includes_the_overhead_of_each_key(cluster):
     assert [*measure(cluster, {"a/1": "x" * 100, "b/1": "", "b/2": ""}).prefixes] == ["b/", "a/"]
 
 
-def test_memory_is_bounded_while_one_group_is_far_ahead(cluster, pages, monkeypatch):
-    monkeypatch.setattr(prefix_usage, "INCOMPLETE_MAX", 5)
-    monkeypatch.setattr(key_table, "SPLIT_KEYS", 100)
+@pytest.mark.knobs(large_keys=100)
+def test_memory_is_bounded_while_one_group_is_far_ahead(cluster, pages):
     values = {f"a/{{tag}}{number}": "" for number in range(150)} | {f"b{n}/": "x" * n for n in range(200)}
-    report = measure(cluster, values, limit=3)
+    report = measure(cluster, values, limit=3, incomplete_max=5)
     assert report.prefixes == {prefix: sums_of(values)[prefix] for prefix in ("a/", "b199/", "b198/")}
     assert report.prefix_count == 201
     assert max(page.count for page, _ in pages) == 5 and max(incomplete for _, incomplete in pages) <= 25
 
 
-def test_long_keys_shorten_a_page(cluster, pages, monkeypatch):
-    monkeypatch.setattr(range_sizes, "PAGE_CHARACTERS", 100)
+@pytest.mark.knobs(page_bytes=100)
+def test_long_keys_shorten_a_page(cluster, pages):
     assert measure(cluster, {f"{number:060}": "" for number in range(12)}).total == (12, 720)
     assert max(page.count for page, _ in pages) == 2
 
 
-def test_pages_are_empty_until_the_keys_are_sorted(cluster, pages, monkeypatch):
-    monkeypatch.setattr(group_handlers, "SIZES_SORT_SECONDS", 0)
-    monkeypatch.setattr(key_order, "SLICE_WORK", 1)
+@pytest.mark.knobs(sort_work=STEP_WORK + 1, sizes_sort_seconds=0)
+def test_pages_are_empty_until_the_keys_are_sorted(cluster, pages):
     progress = []
     assert measure(cluster, MANY, on_progress=lambda *each: progress.append(each)).prefixes == sums_of(MANY)
     assert pages[0][0].count == 0 and progress[-1] == (120, 1.0) and (60, 0.5) in progress

@@ -18,6 +18,7 @@ from tests.operations.admin.test_backup_directory import DATA, written
 from tests.support.single_calls import SingleCalls
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.command_runner import call_interruptibly
+from twisted_kv.client.settings import ClientSettings
 from twisted_kv.common.constants import REDIS_PAGE_MARK, REDIS_REGISTER
 from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.operations.admin.backup import Backup
@@ -146,8 +147,8 @@ def test_a_file_that_cannot_be_read_again_ends_the_restore(archive: Archive, mon
             raise DamagedBackup(self.directory / entry.file, "Input/output error")
 
     monkeypatch.setattr(Archive, "read_pages", read_pages)
-    monkeypatch.setattr("twisted_kv.operations.admin.key_pages.ROUND_KEYS", 2)
     clerk = Clerk()
+    clerk.router.settings = ClientSettings(round_keys=2)
     with pytest.raises(CommandRefused, match=r"Input/output error.*: 2 keys are written, 1 are not") as refused:
         run_restore(clerk, archive)
     assert len(clerk.puts) == 2 and "nothing was written" not in str(refused.value)

@@ -19,7 +19,7 @@ from twisted_kv.operations.admin.certs import utc_now
 from twisted_kv.operations.hosts.certificates import HostCertificates
 from twisted_kv.operations.hosts.host_directory import HostDirectory
 from twisted_kv.operations.hosts.tokens import parse_token
-from twisted_kv.replica.tasks.reporter import REPORT_SECONDS
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 
 pytestmark = [
     pytest.mark.process,
@@ -202,7 +202,7 @@ def test_a_newer_replica_is_recovered_after_an_outdated_one_was_rejected(hosts):
     with HostDirectory(hosts.data(4)).pausing([outdated]):
         wait_until(lambda: outdated not in hosts.server_pids(4), "the member has stopped")
         hosts.kv("put", "a", "1")
-        time.sleep(REPORT_SECONDS + 3)  # the controllers learn of the write
+        time.sleep(MEMBER_SETTINGS.report_seconds + 3)  # the controllers learn of the write
         hosts.kill(1, 2)
     hosts.run("recover", "--data", hosts.data(4), "--yes", status=1)
     hosts.admin = 4

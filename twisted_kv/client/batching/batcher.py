@@ -31,6 +31,7 @@ from twisted_kv.client.routing.failed_attempts import (
     outcome_unknown,
 )
 from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.client.settings import ClientSettings
 from twisted_kv.common.constants import ENTRY_BYTES_MAX, KIB, MIB, OUTBOX_BYTES_MAX
 from twisted_kv.common.scheduling.budget import SEND_SECONDS, poll_seconds, request_seconds, seconds_needed
 from twisted_kv.common.scheduling.tasks import ROUNDING_SECONDS
@@ -69,6 +70,7 @@ class IRouter(Protocol):
 
     caller: str
     cluster: str
+    settings: ClientSettings
 
     def route(self, call: Call) -> None:
         """Queue the call for the group that serves its key."""
@@ -401,7 +403,10 @@ class Batcher(ABC):
         """Return how long a call may still wait in long polls. A write must end early, to have a known outcome."""
         # The leader itself rejects a long write that is too late.
         if kind == "write":
-            return call.budget.latest_answer(0.0 if _is_long(call) else self.request_time.seconds) - now
+            return (
+                call.budget.latest_answer(0.0 if _is_long(call, self._router.settings) else self.request_time.seconds)
+                - now
+            )
         if kind != "decisions" and now >= call.budget.latest_answer(0.0):
             return 0.0  # another poll would only time out, and its error would hide why the call has waited
         return request_seconds(call.deadline, now)
@@ -425,7 +430,11 @@ class Batcher(ABC):
         Long calls that have waited too long for a permit have no time for that, and fail (replica/handlers/long_work).
         """
         now = self._clock.seconds()
-        late = [call for call in calls if answer.error == "Overloaded" and _has_waited_too_long(call, now)]
+        late = [
+            call
+            for call in calls
+            if answer.error == "Overloaded" and _has_waited_too_long(call, now, self._router.settings)
+        ]
         if late:
             for call in unsettled(late):
                 call.in_flight = False
@@ -446,14 +455,17 @@ class Batcher(ABC):
             )
 
 
-def _is_long(call: Call) -> bool:
+def _is_long(call: Call, settings: ClientSettings) -> bool:
     """Return whether a call probably needs a permit (replica/handlers/long_work)."""
-    return call.size > BATCH_BYTES or (call.verb in TRANSACTION_VERBS and count_many_steps(call.value) > 0)
+    return call.size > BATCH_BYTES or (
+        call.verb in TRANSACTION_VERBS and count_many_steps(call.value, settings.many_steps) > 0
+    )
 
 
-def _has_waited_too_long(call: Call, now: float) -> bool:
+def _has_waited_too_long(call: Call, now: float, settings: ClientSettings) -> bool:
     """Return whether a long call has had no effect and has run out of time to get a permit."""
-    return _is_long(call) and now > call.budget.admission_deadline() and not call.settled and not call.maybe_executed
+    is_late = now > call.budget.admission_deadline()
+    return is_late and _is_long(call, settings) and not call.settled and not call.maybe_executed
 
 
 def count_answers(calls: Sequence[Call], executed: int) -> None:

@@ -40,6 +40,7 @@ from twisted_kv.client.routing.failed_attempts import (
     outcome_unknown,
 )
 from twisted_kv.client.routing.leader_client import LeaderClient
+from twisted_kv.client.settings import ClientSettings
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, VALUE_BYTES_CEILING, VALUE_BYTES_DEFAULT
 from twisted_kv.common.scheduling.backoff import UNSERVED_SHARD
 from twisted_kv.common.scheduling.budget import poll_seconds
@@ -59,11 +60,6 @@ from twisted_kv.transport.protocol import KV_SCAN, ErrorAnswer
 SOURCE_ANSWER_SECONDS: Final = 4.0
 SOURCE_IN_VAIN_SECONDS: Final = 5.0
 """A source that serves none of the shards is not asked again for this long, unless the configuration changes."""
-SESSION_IDLE_SECONDS: Final = 20 * 60.0
-"""A session that has been idle for this long is not reused.
-
-The servers will soon evict it, and a write whose answer is lost would then have an unknown outcome.
-"""
 _NEVER_REACHED: Final = (
     "; the controllers answered, but no server of group {} did: check that the group is running, and that this client "
     "can reach the addresses that its servers advertise (one forwarded port is not enough for a cluster)"
@@ -96,7 +92,9 @@ class KeyRouter:
         own_cluster: Callable[[], str],
         default_timeout: Callable[[], float],
         log_system: str,
+        settings: ClientSettings,
     ) -> None:
+        self.settings = settings
         self.caller = caller
         self.cluster = ""
         self._own_cluster = own_cluster
@@ -358,8 +356,8 @@ class KeyRouter:
 
     def session_of(self, shard: int) -> Session:
         session, now = self._sessions.get(shard), self.clock.seconds()
-        if session is not None and now - session.used_at > SESSION_IDLE_SECONDS and session.is_idle:
-            self._drop_idle_sessions(now - SESSION_IDLE_SECONDS / 2)
+        if session is not None and now - session.used_at > self.settings.session_idle_seconds and session.is_idle:
+            self._drop_idle_sessions(now - self.settings.session_idle_seconds / 2)
             session = None
         if session is not None and session.is_stalled:
             # Pending calls keep the old session until they end. The nonce must change, or the servers would return the

@@ -175,6 +175,7 @@ class Attempts:
     ) -> None:
         self._clerk = clerk
         self._router = clerk._router
+        self.settings = clerk._router.settings
         self._clock = clock = clerk._router.clock
         self._began = clock.seconds()
         self._budget = CallBudget(deadline, deadline - self._began)

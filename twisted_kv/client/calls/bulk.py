@@ -52,10 +52,7 @@ from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Batch, Value
 from twisted_kv.transport.protocol import KV_READ, Outcomes
 
-ROUND_KEYS = 16_000
-"""Limits how long splitting a round blocks the client's reactor. It is not Final because tests use small rounds."""
 ROUND_BYTES: Final = 32 * MIB
-PIECE_KEYS = 500
 PIECE_BYTES: Final = 256 * KIB
 PIECE_KEYS_MIN: Final = 3
 """Fewer keys than this are cheaper to write with single-key calls."""
@@ -131,7 +128,7 @@ class BulkWriter:
             KVError: some keys failed. The message says how many keys were written. The error is ``definite`` only if no
                 key was written or can still be written.
         """
-        for part in _in_parts(changes, ROUND_KEYS, ROUND_BYTES):
+        for part in _in_parts(changes, self._router.settings.round_keys, ROUND_BYTES):
             try:
                 await self.write(part, {} if ttl is None else dict.fromkeys(part, ttl))
             except KVError as error:
@@ -197,23 +194,24 @@ class BulkWriter:
         return self._router.deadline_after(self._timeout) - self._router.clock.seconds()
 
     def _divide(self, changes: Changes, count: int, in_order: bool) -> list[Lane]:
+        keys_max = self._router.settings.bulk_keys
         if self._is_fenced and self._single is None:  # each piece is a transaction, which can have several shards
             groups: dict[object, Changes] = {}
             for shard, own in _by_shard(changes, count).items():
                 groups.setdefault(self._router.leader_of(shard), {}).update(own)
-            pieces = [piece for own in groups.values() for piece in _in_parts(own, PIECE_KEYS, PIECE_BYTES)]
+            pieces = [piece for own in groups.values() for piece in _in_parts(own, keys_max, PIECE_BYTES)]
             return [[(shard_of(next(iter(piece)), count), piece)] for piece in pieces]
         lanes: list[Lane] = []
         singles: Changes = {} if self._single is None else changes
         for shard, own in _by_shard(changes, count).items() if self._single is None else ():
-            pieces = [*_in_parts(own, PIECE_KEYS, PIECE_BYTES)] if len(own) >= PIECE_KEYS_MIN else []
+            pieces = [*_in_parts(own, keys_max, PIECE_BYTES)] if len(own) >= PIECE_KEYS_MIN else []
             if in_order and pieces:
                 lanes.append([(shard, piece) for piece in pieces])
             elif pieces and len(own) >= PIECE_KEYS_MIN * len(pieces):
                 lanes += [[(shard, piece)] for piece in pieces]
             else:
                 singles.update(own)
-        return lanes + [[(None, piece)] for piece in _in_parts(singles, PIECE_KEYS, PIECE_BYTES)]
+        return lanes + [[(None, piece)] for piece in _in_parts(singles, keys_max, PIECE_BYTES)]
 
     async def _write_lanes(self, lanes: Sequence[Lane]) -> None:
         """Write all lanes, and wait until they have finished.
@@ -356,7 +354,7 @@ async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str,
         BadRequest, NotAuthorized: a change is invalid, or the user does not have permission to make it.
     """
     limit, checked, items = router.value_bytes_max, dict[str, Any](), iter(changes.items())
-    while some := dict(islice(items, ROUND_KEYS)):
+    while some := dict(islice(items, router.settings.round_keys)):
         if checked:
             await router.pause(0)
         for key, value in some.items():
@@ -371,7 +369,7 @@ async def checked_changes(router: Router, changes: Mapping[Any, Any], verb: str,
         if max(map(len, filter(None, checked.values())), default=0) > router.value_bytes_max // 4:
             return await checked_changes(router, checked, verb, timeout)
     if router.may_lack_permissions and len(checked) > 1:
-        for part in _in_parts(dict.fromkeys(checked), ROUND_KEYS, ROUND_BYTES):
+        for part in _in_parts(dict.fromkeys(checked), router.settings.round_keys, ROUND_BYTES):
             await _check_permissions(router, part, timeout)
     return checked
 
@@ -412,7 +410,7 @@ async def _check_permissions(router: Router, keys: Changes, timeout: float | Non
     for shard, own in by_shard.items():
         allowed = writable.get(shard, ())
         if uncovered := [key for key in own if not key.startswith(allowed)]:
-            pieces += _in_parts(dict.fromkeys(uncovered), PIECE_KEYS, PIECE_BYTES)
+            pieces += _in_parts(dict.fromkeys(uncovered), router.settings.bulk_keys, PIECE_BYTES)
     if pieces:
         fitting = min(KEYS_IN_FLIGHT // max(map(len, pieces)), BYTES_IN_FLIGHT // max(map(_size, pieces)))
         await _side_by_side(pieces, probe, min(fitting, PROBES_IN_FLIGHT))
@@ -478,9 +476,9 @@ async def read_many(
                     error = Overloaded(f"the call timed out; {RATE_LIMITED}", RATE_LIMITED_SECONDS)
                 errors.append(error)
 
-    for first in range(0, len(keys), ROUND_KEYS):
+    for first in range(0, len(keys), router.settings.round_keys):
         count = await router.count_shards(router.deadline_after(timeout))
-        some = keys[first : first + ROUND_KEYS]
+        some = keys[first : first + router.settings.round_keys]
         shards = shards_of(some, count)
         leaders = {shard: router.leader_of(shard) for shard in {*shards}}
         by_leader: defaultdict[LeaderClient | None, list[str]] = defaultdict(list)

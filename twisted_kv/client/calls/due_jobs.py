@@ -12,6 +12,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, TimeoutError, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 
+from twisted_kv.client.settings import CLIENT_SETTINGS, ClientSettings
 from twisted_kv.common.entry import Entry
 from twisted_kv.common.scheduling.budget import poll_seconds
 from twisted_kv.common.scheduling.tasks import Occurrence
@@ -24,7 +25,6 @@ CHECK_SECONDS: Final = 1.0
 """The minimum interval between a Clerk's checks of a queue, and the time limit for each check."""
 CHECKING_SHARE: Final = 0.1
 """A Clerk checks less often if it would otherwise keep producers waiting for more than this share of the time."""
-PAGE_JOBS: Final = 200
 UNREADABLE_MAX: Final = 1000
 """The number of queues for which a Clerk remembers that its user may not read them."""
 
@@ -34,7 +34,10 @@ Request = Callable[[str, Transaction, float], Deferred[TransactionResult]]
 class DueJobs:
     """Requeues due jobs for one Clerk, using its router's ``read_steps`` and ``execute``."""
 
-    def __init__(self, read: Request, execute: Request, clock: IReactorTime) -> None:
+    def __init__(
+        self, read: Request, execute: Request, clock: IReactorTime, settings: ClientSettings = CLIENT_SETTINGS
+    ) -> None:
+        self._page_jobs = settings.page_jobs
         self._read = read
         self._execute = execute
         self._clock = clock
@@ -102,7 +105,7 @@ class DueJobs:
             (running_count, _), (worker_count, _) = (await request(self._read, (), counting)).results
             if running_count <= worker_count:
                 return
-            listing = [Step(READ_STEP, start + after, end=end, keys_max=PAGE_JOBS) for start, end in ranges]
+            listing = [Step(READ_STEP, start + after, end=end, keys_max=self._page_jobs) for start, end in ranges]
             found = (await request(self._read, (), listing)).results
             jobs, workers = (_by_name(page) for _, page in found)
             when, steps = [], []
@@ -111,7 +114,7 @@ class DueJobs:
                     _, waiting, _, worker = job_keys(prefix, name)
                     when += [Condition(job.key, "revision", "=", job.revision), Condition(worker, "revision", "=", 0)]
                     steps += [Step(DELETE, job.key), Step(PUT, waiting, job.value)]
-            if (steps and not (await request(self._execute, when, steps)).succeeded) or len(jobs) < PAGE_JOBS:
+            if (steps and not (await request(self._execute, when, steps)).succeeded) or len(jobs) < self._page_jobs:
                 return
             after = max(jobs) + "\0"
 

@@ -256,7 +256,8 @@ class KeyCalls(ABC):
         at a single point in time. A key that exists throughout the scan is returned exactly once, even while shards
         move.
         """
-        return KeyIterator(self._router.read_page, KeyScan("items", prefix, start, end, reverse, limit), timeout)
+        scan = KeyScan("items", prefix, start, end, reverse, limit, self._router.settings)
+        return KeyIterator(self._router.read_page, scan, timeout)
 
     def keys(
         self,
@@ -272,7 +273,8 @@ class KeyCalls(ABC):
 
         ``prefix``, ``start``, ``end``, ``reverse`` and ``limit`` work as for ``items``.
         """
-        return KeyIterator(self._router.read_page, KeyScan("keys", prefix, start, end, reverse, limit), timeout)
+        scan = KeyScan("keys", prefix, start, end, reverse, limit, self._router.settings)
+        return KeyIterator(self._router.read_page, scan, timeout)
 
     def count(
         self,

@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from twisted_kv.client.settings import CLIENT_SETTINGS, ClientSettings
 from twisted_kv.common.constants import KIB, WIRE_PART_BYTES
 from twisted_kv.errors import BadRequest, NotAuthorized, WrongType
 from twisted_kv.state_machine.commands import KeyRange, RangePage
@@ -21,7 +22,6 @@ from twisted_kv.state_machine.key_shards import has_whole_tag, shard_of
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
 
-PAGE_KEYS: Final = 1000
 PAGE_BYTES: Final = WIRE_PART_BYTES - 16 * KIB
 """Small enough that the answer is sent in one part, allowing for a few bytes of overhead per key."""
 LONG_PAGES: Final = 4
@@ -77,8 +77,16 @@ class KeyScan:
     needs_permission = True
 
     def __init__(
-        self, what: What, prefix: str, start: str | None, end: str | None, reverse: bool, limit: int | None
+        self,
+        what: What,
+        prefix: str,
+        start: str | None,
+        end: str | None,
+        reverse: bool,
+        limit: int | None,
+        settings: ClientSettings = CLIENT_SETTINGS,
     ) -> None:
+        self._first_keys = settings.page_keys
         prefix = _bound(prefix)
         start, end = (None if text is None else _bound(text) for text in (start, end))
         if limit is not None and (not isinstance(limit, int) or isinstance(limit, bool) or limit < 0):
@@ -87,7 +95,7 @@ class KeyScan:
         first = max(prefix, start or "")
         last = end if last is None else last if end is None else min(last, end)
         self._left = limit
-        self.request = PageRequest((first, last), bool(reverse), self._page_keys(PAGE_KEYS), what, prefix)
+        self.request = PageRequest((first, last), bool(reverse), self._page_keys(self._first_keys), what, prefix)
         if limit == 0 or (last is not None and first >= last):
             self.request = None
 
@@ -103,7 +111,7 @@ class KeyScan:
             self.request = None
         else:
             is_continued = request.is_continued or page.count > 0
-            keys_max = self._page_keys(LONG_PAGES * PAGE_KEYS if is_continued else PAGE_KEYS)
+            keys_max = self._page_keys(LONG_PAGES * self._first_keys if is_continued else self._first_keys)
             self.request = replace(request, bounds=page.rest, keys_max=keys_max, is_continued=is_continued)
         return page.keys if request.what == "keys" else zip(page.keys, page.values, strict=True)
 

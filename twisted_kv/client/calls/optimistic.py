@@ -278,7 +278,8 @@ class Tx(TransactionWrites):
         ``Clerk.items``. The transaction is retried if another client adds, changes or deletes a key in the part of the
         range that was read.
         """
-        return KeyIterator(self._read_page, KeyScan("items", prefix, start, end, reverse, limit), None)
+        scan = KeyScan("items", prefix, start, end, reverse, limit, self._attempts.settings)
+        return KeyIterator(self._read_page, scan, None)
 
     def keys(
         self,
@@ -290,7 +291,8 @@ class Tx(TransactionWrites):
         limit: int | None = None,
     ) -> KeyIterator[str]:
         """Iterate over keys in order, like ``items``. A change to their values does not cause a conflict."""
-        return KeyIterator(self._read_page, KeyScan("keys", prefix, start, end, reverse, limit), None)
+        scan = KeyScan("keys", prefix, start, end, reverse, limit, self._attempts.settings)
+        return KeyIterator(self._read_page, scan, None)
 
     def count(self, prefix: str, *, start: str | None = None, end: str | None = None) -> Deferred[int]:
         """Count keys without reading them. The arguments work as for ``items``. Fires with the count.

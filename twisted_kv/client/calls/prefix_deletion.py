@@ -39,8 +39,6 @@ from twisted_kv.transport.protocol import KV_SCAN
 
 DELETION_SECONDS_MAX: Final = 300.0
 """The time limit for deleting one shard's keys, once a leader has received the request."""
-FEW_KEYS: Final = 1000
-"""A group that has at most this many keys with the prefix deletes them in all its shards together."""
 LEADER_CHECKS: Final = 10
 """How often a slow read checks that its group still has a leader."""
 _FIRST_KEY, _LAST_KEY = "\0", "\U0010ffff" * (KEY_BYTES_MAX // 4)
@@ -106,7 +104,7 @@ async def _find_occupied(
     if leader is None or has_whole_tag(prefix) or router.known_shards <= 1:
         return (), shards
     bounds, names = (prefix, end_of_prefix(prefix)), (router.caller, router.cluster)
-    query = SCANS.encode(ReadRange(tuple(shards), *bounds, False, FEW_KEYS, 0, "occupied", *names))
+    query = SCANS.encode(ReadRange(tuple(shards), *bounds, False, router.settings.few_keys, 0, "occupied", *names))
     reading = ensureDeferred(leader.call(KV_SCAN, query, deadline, is_write=False))
     timer, is_given_up, seconds = Timer(router.clock), False, poll_seconds(router.seconds_until(deadline))
 

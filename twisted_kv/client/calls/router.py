@@ -95,7 +95,7 @@ class Router(KeyRouter):
         self._followers = FollowerPages(self.network, self.clock)
         self.reader = RangeReader(self, self.clock, self._followers)
         self.hot_keys = HotKeys(self.clock)
-        self.due_jobs = DueJobs(self.read_steps, self.execute, self.clock)
+        self.due_jobs = DueJobs(self.read_steps, self.execute, self.clock, self.settings)
         self.bulk_window: BulkWindow | None = None
         self.may_lack_permissions = bool(self.caller)
         self.is_used_directly = False

@@ -39,7 +39,6 @@ FAILED_JOB_BYTES_MAX: Final = 32_000
 """The error and traceback fit in a value of this size, even if JSON escapes every character."""
 SHORT_ERROR_BYTES_MAX: Final = 100
 """A full store without a reserve keeps only this much of an error."""
-PAGE_JOBS: Final = 200
 CLOCK_ERROR_SECONDS: Final = 3600.0
 """The maximum assumed clock skew between clients."""
 _KINDS_OF_STATES: Final[dict[str, Sequence[str]]] = {
@@ -162,6 +161,7 @@ class StoredJobs:
 
     def __init__(self, clerk: KeyCalls, prefix: str, timeout: float | None = None, size: int = 1) -> None:
         self._clerk = clerk
+        self._page_jobs = clerk._router.settings.page_jobs
         self._prefix = prefix
         self._timeout = timeout
         self._size = size
@@ -212,7 +212,7 @@ class StoredJobs:
         while keys := [
             key
             async for key in self._clerk.keys(
-                self._prefix, start=start, end=end, limit=PAGE_JOBS, timeout=self._timeout
+                self._prefix, start=start, end=end, limit=self._page_jobs, timeout=self._timeout
             )
         ]:
             count += sum((await for_each_key(keys, lambda key: ensureDeferred(self._retry(_name_in(key))))).values())
@@ -275,7 +275,7 @@ class StoredJobs:
         Stop when ``found`` contains ``count`` jobs.
         """
         start, end = range_of_kind(self._prefix, kind)
-        page_jobs = min(PAGE_JOBS, count - len(found))
+        page_jobs = min(self._page_jobs, count - len(found))
         while len(found) < count:
             ((_, stored),) = await self._read([Step(READ_STEP, start, end=end, keys_max=page_jobs)])
             entries = [Entry(*each) for each in stored]
@@ -288,7 +288,7 @@ class StoredJobs:
                     found[name] = msgspec.structs.replace(jobs[name], value=values[key])
             if len(entries) < page_jobs:
                 break
-            start, page_jobs = entries[-1].key + "\0", PAGE_JOBS
+            start, page_jobs = entries[-1].key + "\0", self._page_jobs
 
     def _failed_jobs(self, entries: Iterable[Entry]) -> dict[str, StoredJob]:
         """Return the failed jobs for these entries, by name and without their values."""

@@ -577,7 +577,7 @@ class KeyWatch:
                 return
 
     def _new_scan(self) -> KeyScan:
-        scan = KeyScan("entries", self._prefix, *self._start_and_end, False, None)
+        scan = KeyScan("entries", self._prefix, *self._start_and_end, False, None, self._router.settings)
         scan.needs_permission = False  # ``permissions`` reports a revocation, after which the watch can continue
         return scan
 

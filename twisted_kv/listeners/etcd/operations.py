@@ -20,6 +20,7 @@ from twisted_kv.listeners.etcd.messages import Fields, key_value, many, message,
 from twisted_kv.listeners.etcd.space import Space
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.operations import DELETE, PUT
+from twisted_kv.state_machine.rows import SORTED_AT_ONCE
 from twisted_kv.state_machine.slices import KEY_WORK, Work, in_order, returning
 from twisted_kv.state_machine.transactions import (
     READ_STEP,
@@ -212,7 +213,9 @@ class RangeRequest:
         more = 0 < self._limit < len(entries)
         ordered: Iterable[Entry] = entries
         if self._target != "KEY":
-            ordered = yield from in_order(entries, _SORT_TARGETS[self._target], self._order == "DESCEND")
+            ordered = yield from in_order(
+                entries, SORTED_AT_ONCE, _SORT_TARGETS[self._target], self._order == "DESCEND"
+            )
         chosen = []
         for entry in islice(ordered, self._limit if more else None):
             chosen.append(entry)

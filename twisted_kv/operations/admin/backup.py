@@ -36,7 +36,13 @@ from twisted_kv.operations.admin.backup_directory import (
     ShardFile,
     make_manifest,
 )
-from twisted_kv.operations.admin.backup_snapshots import RETRY_SECONDS, GroupSnapshots, GroupUnreadable, ask_server
+from twisted_kv.operations.admin.backup_snapshots import (
+    RETRY_SECONDS,
+    SNAPSHOT_SECONDS,
+    GroupSnapshots,
+    GroupUnreadable,
+    ask_server,
+)
 from twisted_kv.operations.admin.backup_sources import (
     FoundCopy,
     is_complete,
@@ -109,7 +115,9 @@ class Backup:
         on_progress: Progress,
         is_scheduled: bool = False,
         cluster_time: Callable[[], float | None] | None = None,
+        snapshot_seconds_max: float = SNAPSHOT_SECONDS,
     ) -> None:
+        self._snapshot_seconds_max = snapshot_seconds_max
         self._network = network
         self._clock = clock
         self._random = random
@@ -205,7 +213,9 @@ class Backup:
         If the snapshots contain all wanted shards, keep their files and return an empty list. Otherwise, discard all
         files and return messages that explain what is missing.
         """
-        snapshotter = GroupSnapshots(self._network, self._clock, self._random, self._cluster, self._seconds)
+        snapshotter = GroupSnapshots(
+            self._network, self._clock, self._random, self._cluster, self._seconds, self._snapshot_seconds_max
+        )
         cuts = await snapshotter.take(groups_with_data(configuration, include_sources=again))
         self._taken_at = self._cluster_time() if self._cluster_time else None
         snapshots: list[_GroupSnapshot] = []

@@ -35,11 +35,10 @@ from twisted_kv.transport.protocol import (
 )
 
 REQUEST_SECONDS: Final = 5.0
-SNAPSHOT_SECONDS = 60.0
+SNAPSHOT_SECONDS: Final = 60.0
 """The maximum snapshot timeout.
 
 The timeout grows after each one that was too short, since the group may first have to checkpoint all its data.
-Simulations shorten it.
 """
 PROBE_SECONDS: Final = 0.4
 """The interval at which each group is probed while groups are paused."""
@@ -68,7 +67,16 @@ class GroupSnapshots:
         failures: the groups without a snapshot after the last ``take``, and the reasons.
     """
 
-    def __init__(self, network: INetwork, clock: Any, random: Random, cluster: str, seconds: float) -> None:
+    def __init__(
+        self,
+        network: INetwork,
+        clock: Any,
+        random: Random,
+        cluster: str,
+        seconds: float,
+        snapshot_seconds_max: float = SNAPSHOT_SECONDS,
+    ) -> None:
+        self._snapshot_seconds_max = snapshot_seconds_max
         self._network = network
         self._clock = clock
         self._random = random
@@ -180,7 +188,7 @@ class GroupSnapshots:
     async def _cut(self, group: _PausedGroup) -> Cut:
         """Take a group's snapshot."""
         body = CUT_REQUEST.encode(CutRequest(group.member.gid, self._cluster))
-        began, seconds = self._clock.seconds(), min(self._snapshot_seconds, SNAPSHOT_SECONDS)
+        began, seconds = self._clock.seconds(), min(self._snapshot_seconds, self._snapshot_seconds_max)
         try:
             return await ask_server(self._network, group.endpoint, ADM_CUT, body, seconds, Cut)
         except GroupUnreadable as failed:

@@ -126,7 +126,7 @@ async def load(
                         batch[first.key], collections[first.key] = first, pages
                         count += 1 + len(pages)
                         size += sum(map(_size, (first, *pages)))
-                if count >= key_pages.ROUND_KEYS or size >= key_pages.ROUND_BYTES:
+                if count >= clerk.router.settings.round_keys or size >= key_pages.ROUND_BYTES:
                     break
         except BadEntry as error:
             refusal = CommandRefused(
@@ -136,7 +136,7 @@ async def load(
         is_in_order = not collections and not joiner.incomplete
         await _put_batch(clerk, batch.values(), entries.noun, timeout, is_in_order)
         # A Redis listener deletes pages that it finds before their key exists.
-        for some in _in_batches(chain.from_iterable(collections.values())):
+        for some in _in_batches(chain.from_iterable(collections.values()), clerk.router.settings.round_keys):
             await _put_batch(clerk, some, entries.noun, timeout, is_in_order=False)
         await wait_for_all([Deferred.fromCoroutine(register(clerk, key, timeout)) for key in collections])
         await check_collections(clerk, dict.fromkeys(collections), timeout, report)
@@ -163,12 +163,12 @@ def _size(entry: KeyEntry) -> int:
     return len(entry.key) + len(entry.value)
 
 
-def _in_batches(entries: Iterable[KeyEntry]) -> Iterator[list[KeyEntry]]:
+def _in_batches(entries: Iterable[KeyEntry], keys_max: int) -> Iterator[list[KeyEntry]]:
     batch, size = [], 0
     for entry in entries:
         batch.append(entry)
         size += _size(entry)
-        if len(batch) >= key_pages.ROUND_KEYS or size >= key_pages.ROUND_BYTES:
+        if len(batch) >= keys_max or size >= key_pages.ROUND_BYTES:
             yield batch
             batch, size = [], 0
     yield batch

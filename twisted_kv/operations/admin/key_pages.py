@@ -27,7 +27,6 @@ from twisted_kv.state_machine.keys.expiry import CLOCK_ROW, ExpiryTable
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 from twisted_kv.state_machine.rows import BATCH_ROWS, Value
 
-ROUND_KEYS = 16_000
 ROUND_BYTES: Final = 4 * MIB
 """``load`` and ``restore`` read this much before writing it. All of it can be in flight, within one timeout."""
 

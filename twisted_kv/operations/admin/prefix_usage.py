@@ -28,7 +28,7 @@ from twisted_kv.state_machine.readable_ranges import fingerprint
 from twisted_kv.state_machine.shards.memory_need import KEY_OVERHEAD_BYTES
 
 INCOMPLETE_MAX = 5000
-"""With more incomplete sums than this, only the group that is furthest behind is read. Tests lower it."""
+"""With more incomplete sums than this, only the group that is furthest behind is read."""
 _SEND_SECONDS: Final = 0.001
 """The time for the reactor to send the requests before a merge blocks it."""
 _ALL_READABLE: Final = fingerprint([""])
@@ -132,7 +132,9 @@ class _Cursor(NamedTuple):
     keys_left: int = 0
 
 
-async def measure_usage(router: Router, prefix: str, limit: int, timeout: float, on_progress: Progress) -> UsageReport:
+async def measure_usage(
+    router: Router, prefix: str, limit: int, timeout: float, on_progress: Progress, incomplete_max: int = INCOMPLETE_MAX
+) -> UsageReport:
     """Return the sizes of the readable keys with a prefix. ``timeout`` applies to each page.
 
     Raises:
@@ -156,7 +158,7 @@ async def measure_usage(router: Router, prefix: str, limit: int, timeout: float,
 
     pages: list[Covered[RangePage]] = []
     while cursors or pages:
-        count = 1 if report.incomplete > INCOMPLETE_MAX else len(cursors)
+        count = 1 if report.incomplete > incomplete_max else len(cursors)
         # The previous pages are merged while the servers work on the next ones.
         steps = [*map(read, cursors[:count]), merge(pages, cursors[0].start if cursors else None)]
         done = report.total.keys + sum(page.count for page, _ in pages)

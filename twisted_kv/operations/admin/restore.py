@@ -356,7 +356,7 @@ class _KeyWriter:
             values |= needed.values
             ttls |= page.ttls
             size += needed.size
-            if len(values) >= key_pages.ROUND_KEYS or size >= key_pages.ROUND_BYTES:
+            if len(values) >= self._clerk.router.settings.round_keys or size >= key_pages.ROUND_BYTES:
                 break
         return KeyPage(values, ttls)
 

@@ -23,7 +23,15 @@ from twisted_kv.operations.hosts.overview import judge
 from twisted_kv.operations.hosts.registry import HostRegistry
 from twisted_kv.operations.placement import rules
 from twisted_kv.operations.placement.effects import effect_of
-from twisted_kv.operations.placement.layout import IDLE_ACTIONS, MEMBER_ACTIONS, Action, Layout, PlacementStep
+from twisted_kv.operations.placement.layout import (
+    IDLE_ACTIONS,
+    MEMBER_ACTIONS,
+    THRESHOLDS,
+    Action,
+    Layout,
+    PlacementStep,
+    Thresholds,
+)
 from twisted_kv.replica.member import Member
 from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
@@ -57,11 +65,14 @@ class Arranger:
         wall: Callable[[], float],
         failed: Callable[[Failure], None],
         take_backup: TakeBackup,
+        thresholds: Thresholds = THRESHOLDS,
     ) -> None:
         self._member = member
         self._machine = machine
         self._call_leader = call_leader
-        self._observer = ClusterObserver(machine, lambda: member.peers, call_leader, member.parts.clock, wall)
+        self._observer = ClusterObserver(
+            machine, lambda: member.peers, call_leader, member.parts.clock, wall, thresholds
+        )
         self._backups = BackupSchedule(take_backup, wall)
         self._registry = HostRegistry(member, machine, self._observer, self._backups, wall)
         self._silent: set[str] = set()

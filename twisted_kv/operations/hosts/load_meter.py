@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Final
 
-from twisted_kv.operations.placement.balance import ShardLoad, find_imbalance
+from twisted_kv.operations.placement.balance import REQUESTS_MIN, ShardLoad, find_imbalance
 from twisted_kv.operations.placement.growth import BUSY_CORES
 from twisted_kv.operations.placement.layout import Demand, HostUsage
 from twisted_kv.state_machine.configuration import Configuration
@@ -68,7 +68,8 @@ class LastingLoad:
     Only a shard's sustained load counts, since the hot key may keep changing shards.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, requests_min: float = REQUESTS_MIN) -> None:
+        self._requests_min = requests_min
         self._meter = LoadMeter()
         # The number of the configuration whose load is uneven (None if it is even), and since when.
         self._uneven: int | None = None
@@ -80,7 +81,7 @@ class LastingLoad:
         self._meter.add(now, reports, owners, seconds * SMOOTHING_SHARE)
         loads = self._meter.loads(len(owners.shards))
         # Pinning all shards skips the search for an exchange.
-        found = find_imbalance(owners.shards, loads, {*range(len(loads))})
+        found = find_imbalance(owners.shards, loads, {*range(len(loads))}, self._requests_min)
         uneven = None if found is None else owners.num
         if uneven != self._uneven:
             self._uneven, self._uneven_since = uneven, now

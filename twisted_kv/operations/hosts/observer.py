@@ -19,7 +19,15 @@ from twisted_kv.interfaces import LeaderCall
 from twisted_kv.operations.hosts.load_meter import DemandMeter, LastingLoad
 from twisted_kv.operations.hosts.messages import SILENT_SECONDS, TimedReport
 from twisted_kv.operations.hosts.timing_probes import UNREACHED_SECONDS
-from twisted_kv.operations.placement.layout import HostProgram, HostState, Layout, ObservedGroup, PlacementStep
+from twisted_kv.operations.placement.layout import (
+    THRESHOLDS,
+    HostProgram,
+    HostState,
+    Layout,
+    ObservedGroup,
+    PlacementStep,
+    Thresholds,
+)
 from twisted_kv.operations.placement.rules import is_majority_silent
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller.config_changes import moved_shards
@@ -71,7 +79,9 @@ class ClusterObserver:
         call_leader: LeaderCall,
         clock: IReactorTime,
         wall: Callable[[], float],
+        thresholds: Thresholds = THRESHOLDS,
     ) -> None:
+        self._thresholds = thresholds
         self._machine = machine
         self._controllers = controllers
         self._call_leader = call_leader
@@ -87,7 +97,7 @@ class ClusterObserver:
         self._counting_since = clock.seconds()
         self._groups: dict[int, ObservedGroup] = {}
         self._silent_since: dict[ServerID, float] = {}
-        self._load = LastingLoad()
+        self._load = LastingLoad(thresholds.requests_min)
         self._demand = DemandMeter()
 
     @property
@@ -283,6 +293,7 @@ class ClusterObserver:
             self.handovers.pending(self._groups),
             frozenset([id for host in watched for id in self.reports[host.row.id].failing]),
             self._demand.demand(newest),
+            self._thresholds,
         )
 
 

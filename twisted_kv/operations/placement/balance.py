@@ -26,8 +26,9 @@ class ShardLoad(NamedTuple):
     requests_per_second: float = 0.0
 
 
-LOAD_MIN: Final = ShardLoad(64 * MIB, 50.0)
-"""A load measure is ignored while the whole cluster's total is below this value."""
+SIZE_BYTES_MIN: Final = 64 * MIB
+REQUESTS_MIN: Final = 50.0
+"""A load measure is ignored while the whole cluster's total is below its minimum."""
 
 
 class Imbalance(NamedTuple):
@@ -58,7 +59,9 @@ class Imbalance(NamedTuple):
         return f"{finding}, {where}, and no exchange of shards would help"
 
 
-def find_imbalance(owners: Sequence[int], loads: Sequence[ShardLoad], pinned: Set[int]) -> Imbalance | None:
+def find_imbalance(
+    owners: Sequence[int], loads: Sequence[ShardLoad], pinned: Set[int], requests_min: float = REQUESTS_MIN
+) -> Imbalance | None:
     """Return the worst imbalance that an exchange of shards improves, or None if the load is even.
 
     If no exchange helps any group, return the worst imbalance, without shards to exchange.
@@ -73,7 +76,7 @@ def find_imbalance(owners: Sequence[int], loads: Sequence[ShardLoad], pinned: Se
     >>> find_imbalance([1, 1, 2, 2], [hot, cold, cold, cold], frozenset()).shards
     ()
     """
-    groups = _Groups(owners, loads, pinned)
+    groups = _Groups(owners, loads, pinned, ShardLoad(SIZE_BYTES_MIN, requests_min))
     excesses = [(share, gid, measure) for gid, both in groups.shares.items() for measure, share in enumerate(both)]
     worst: Imbalance | None = None
     for share, gid, measure in sorted(excesses, reverse=True):
@@ -91,13 +94,15 @@ def find_imbalance(owners: Sequence[int], loads: Sequence[ShardLoad], pinned: Se
 class _Groups:
     """The loads of shards and groups, as multiples of the mean load of a group."""
 
-    def __init__(self, owners: Sequence[int], loads: Sequence[ShardLoad], pinned: Set[int]) -> None:
+    def __init__(
+        self, owners: Sequence[int], loads: Sequence[ShardLoad], pinned: Set[int], load_min: ShardLoad
+    ) -> None:
         self.shards: dict[int, list[int]] = {}
         for shard, gid in enumerate(owners):
             self.shards.setdefault(gid, []).append(shard)
         totals = [sum(measured) for measured in zip(*loads, strict=True)]
         scales = [
-            len(self.shards) / total if total >= least else 0 for total, least in zip(totals, LOAD_MIN, strict=True)
+            len(self.shards) / total if total >= least else 0 for total, least in zip(totals, load_min, strict=True)
         ]
         self._loads = [[each * scale for each, scale in zip(load, scales, strict=True)] for load in loads]
         self.shares = {

@@ -24,8 +24,6 @@ LARGE_BYTES_MIN: Final = 384 * MIB
 """A smaller group is never large, because more members would waste much of a small host's memory."""
 MEAN_SHARE: Final = 0.7
 """While the mean of the groups is below this share of a threshold, exchanging shards is enough."""
-HOT_SHARE: Final = 0.6
-"""More groups do not help a group that has this share of its requests or data in one shard."""
 IDLE_CORES: Final = 0.75
 """The idle cores that the hosts need for each new member."""
 
@@ -56,13 +54,14 @@ def find_growth(occupancy: Occupancy) -> Growth | None:
 
 def _for_size(occupancy: Occupancy) -> Iterator[Growth]:
     sizes = {gid: occupancy.size_bytes(gid) for gid in occupancy.joined}
+    hot_share = occupancy.layout.thresholds.hot_share
     for gid, size in sizes.items():
         usages = [each.host.usage for each in occupancy.needed(gid).values()]
         capacity = min([capacity_of(each.members_bytes) for each in usages if each], default=inf)
         large = min(LARGE_BYTES, max(LARGE_BYTES_MIN, LARGE_SHARE * capacity))
         if size >= large:
             reason = f"group {gid} has {size // MIB:,} MiB of data"
-            obstacle = _find_imbalance(occupancy.layout.groups[gid].room.needs, [*sizes.values()], large)
+            obstacle = _find_imbalance(occupancy.layout.groups[gid].room.needs, [*sizes.values()], large, hot_share)
             yield Growth(reason, 0, obstacle) if obstacle else _choose_slots(occupancy, reason, needs_cores=False)
             if not obstacle:
                 return
@@ -74,18 +73,18 @@ def _for_requests(occupancy: Occupancy) -> Iterator[Growth]:
     for gid in [gid for gid in occupancy.joined if gid in demand.busy]:
         reason = f"the leader of group {gid} uses {demand.leader_cores[gid]:.0%} of a core"
         requests = {shard: rate for shard, rate in enumerate(demand.requests) if owners[shard] == gid}
-        obstacle = _find_imbalance(requests, cores, BUSY_CORES)
+        obstacle = _find_imbalance(requests, cores, BUSY_CORES, occupancy.layout.thresholds.hot_share)
         yield Growth(reason, 0, obstacle) if obstacle else _choose_slots(occupancy, reason, needs_cores=True)
         if not obstacle:
             return
 
 
-def _find_imbalance(shards: Mapping[int, float], groups: Sequence[float], threshold: float) -> str:
+def _find_imbalance(shards: Mapping[int, float], groups: Sequence[float], threshold: float, hot_share: float) -> str:
     """Return why more groups are the wrong remedy for one group, given its shards' loads and all groups' loads."""
     total, hottest = sum(shards.values()), max(shards, key=shards.__getitem__, default=0)
     if not total:
         return "requests are not the cause"
-    if shards[hottest] >= HOT_SHARE * total:
+    if shards[hottest] >= hot_share * total:
         return f"most of that is due to shard {hottest}, which cannot be split"
     return "the other groups can take over shards" if fmean(groups) < MEAN_SHARE * threshold else ""
 

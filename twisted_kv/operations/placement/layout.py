@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from twisted_kv.common.constants import MIB
 from twisted_kv.common.memory.group_room import GroupRoom
-from twisted_kv.operations.placement.balance import ShardLoad
+from twisted_kv.operations.placement.balance import REQUESTS_MIN, ShardLoad
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.hosts import HostRow, HostsHeader, ServerID, UsedSlots
 from twisted_kv.state_machine.members import PAIR, MembersReport
@@ -167,6 +167,21 @@ class ObservedGroup(NamedTuple):
         return max(len(self.copies) - needed, min(0, len(voters & self.answering) - needed))
 
 
+class Thresholds(NamedTuple):
+    """The thresholds of the placement rules that the simulator changes, because it has few clients.
+
+    Attributes:
+        requests_min: requests are balanced only if the whole cluster has this many per second.
+        hot_share: more groups do not help a group that has this share of its requests or data in one shard.
+    """
+
+    requests_min: float = REQUESTS_MIN
+    hot_share: float = 0.6
+
+
+THRESHOLDS: Final = Thresholds()
+
+
 @dataclass(frozen=True)
 class Layout:
     """The state of the hosts and groups, from which the placement rules derive the next step.
@@ -197,6 +212,7 @@ class Layout:
     handing_over: Set[int] = field(default_factory=frozenset)
     failing: Set[ServerID] = field(default_factory=frozenset)
     demand: Demand = field(default_factory=Demand)
+    thresholds: Thresholds = THRESHOLDS
 
     def is_cut(self, one: HostState, other: HostState) -> bool:
         """Return whether the link between two hosts is broken."""

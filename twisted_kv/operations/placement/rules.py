@@ -479,7 +479,8 @@ class _Improvement:
 
     def _spread_load(self) -> PlacementStep | None:
         layout, occupancy = self._layout, self._occupancy
-        found = find_imbalance(layout.configuration.shards, layout.loads, layout.pinned) if layout.loads else None
+        owners, requests_min = layout.configuration.shards, layout.thresholds.requests_min
+        found = find_imbalance(owners, layout.loads, layout.pinned, requests_min) if layout.loads else None
         if found is None or not found.shards:
             return found and PlacementStep(Action.NOTE, found.text)
         # Until the exchange is complete, each of the two groups has both shards.

@@ -24,6 +24,7 @@ from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, ReadAbandoned
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import Conflicts, always
+from twisted_kv.replica.settings import MEMBER_SETTINGS, MemberSettings
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, GroupCommand, Outcome, WrongGroup
 from twisted_kv.state_machine.configuration import is_other_cluster
@@ -123,6 +124,7 @@ class HandlerContext:
     stats: Stats
     cluster: Callable[[], str]
     observer: Callable[[str], Observer | None] | None = None
+    settings: MemberSettings = MEMBER_SETTINGS
 
     def is_leader(self) -> bool:
         """Return whether the member is serving as the leader."""
@@ -143,6 +145,7 @@ class Handlers:
         self._clock = context.long_polls.clock
         self._cluster = context.cluster
         self._stats = context.stats
+        self._settings = context.settings
         self._request_observer = context.observer
 
     def _checked(self, codec: Codec[Any], answering: RequestFunction, needs_leader: bool = False) -> AnswerFunction:

@@ -14,7 +14,7 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.python.failure import Failure
 
 from twisted_kv.common.codec import Codec, Malformed
-from twisted_kv.common.constants import CONFIGURATION_POLL_SECONDS, NO_CLUSTER
+from twisted_kv.common.constants import NO_CLUSTER
 from twisted_kv.common.memory.group_room import OVERFLOW_ADVICE, find_overflow
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
@@ -242,7 +242,7 @@ class ControllerHandlers(Handlers):
         """Handle CTL_NEXT, which is a long-poll version of CTL_QUERY.
 
         The request is answered when the requested configuration exists, when the users or the controllers have changed,
-        or when the group should report its voters or feature level. It waits at most CONFIGURATION_POLL_SECONDS. A
+        or when the group should report its voters or feature level. It waits for a limited time. A
         controller that knows no leader answers immediately, because another controller may have the answer.
         """
         try:
@@ -261,7 +261,7 @@ class ControllerHandlers(Handlers):
             return is_newer or has_changed or needs_report or is_other_cluster(newest.cluster, query.cluster)
 
         nobody = self._handler(CTL_NEXT, lambda _: self._answer(NotLeading(self._node, NOBODY)))
-        waited = self._long_polls.wait_until(is_ready, CONFIGURATION_POLL_SECONDS)
+        waited = self._long_polls.wait_until(is_ready, self._settings.configuration_poll_seconds)
         return waited.addCallback(lambda goes_on: ask(body) if goes_on else nobody(body))
 
     def _query_with_users(self, query: QueryConfiguration) -> Deferred[Any]:

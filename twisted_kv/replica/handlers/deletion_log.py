@@ -84,6 +84,7 @@ class DeletionLog:
     """Logs the mass deletions and restores that one group member has served."""
 
     def __init__(self, context: HandlerContext) -> None:
+        self._settings = context.settings
         self._long_polls = context.long_polls
         self._clock = context.long_polls.clock
         self._member: dict[str, Any] = {"kind": "group", "gid": context.gid, "node": context.node}
@@ -112,7 +113,9 @@ class DeletionLog:
                 await self._long_polls.wait_until(lambda: not cross_shard.are_open([id_]), DECISION_SECONDS_MAX)
                 (outcome,) = cross_shard.read_decisions(ReadDecisions((id_,), caller))
             if type(outcome) is Done and self._is_new(id_):
-                for keys in await run_in_slices(deleted_by_transaction(transaction, outcome.value), self._clock):
+                for keys in await run_in_slices(
+                    deleted_by_transaction(transaction, outcome.value), self._clock, self._settings.machine
+                ):
                     self.add(caller, keys, requested_at)
 
         for index, (operation, outcome) in enumerate(zip(command.operations, outcomes, strict=False)):

@@ -47,7 +47,7 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.configuration import NO_GROUP, ShardOwner, shard_of
 from twisted_kv.state_machine.controller_commands import CommitMove
 from twisted_kv.state_machine.feature_level import LEVEL_MIN
-from twisted_kv.state_machine.group.extents import count_many_steps, extent_of, is_long
+from twisted_kv.state_machine.group.extents import count_many_steps, extent_of
 from twisted_kv.state_machine.group.used_shards import used_shards
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.transaction_checks import check_steps
@@ -60,7 +60,7 @@ from twisted_kv.state_machine.move_commands import (
     PullRows,
 )
 from twisted_kv.state_machine.operations import check_key
-from twisted_kv.state_machine.slices import SLICE_WORK, Work
+from twisted_kv.state_machine.slices import Work
 from twisted_kv.transport.protocol import (
     KV_CLOSE,
     KV_CONTROLLERS,
@@ -79,14 +79,7 @@ from twisted_kv.transport.protocol import (
     PresentControllers,
 )
 
-_CHUNK_WORK = SLICE_WORK // 2
-"""The work of reading or sorting one chunk of a moving shard. Several groups may each pull several shards at a time."""
 READ_WINDOW_BYTES: Final = 2 * MIB
-SIZES_SORT_SECONDS = 0.25
-"""How long a query for sizes may spend sorting.
-
-It then gets an empty page and is resent, so that sorting a large group cannot time it out. Tests lower this value.
-"""
 NOTHING: Final = GROUP_COMMANDS.encode(KeepHistory(()))
 """A no-op command. A long read logs it to reserve its shards from that position in the log."""
 
@@ -238,9 +231,9 @@ class GroupHandlers(GroupWrites):
         caller, name = CALLER.get(), hash(query.transaction)
 
         async def answer(transaction: bytes) -> Any:
-            keys = count_many_steps(transaction)
+            keys = count_many_steps(transaction, self._settings.machine.piece_keys)
             try:
-                if not is_long(keys):
+                if not self._settings.machine.is_long(keys):
                     return await read(False)
             except NeedsPermit as needed:
                 (keys,) = needed.args
@@ -263,14 +256,14 @@ class GroupHandlers(GroupWrites):
                 return await referred
             (value_bytes_max, shards), key = self._limits(), None if query.is_cross_shard else query.key
             checking = check_steps(key, query.transaction, value_bytes_max, shards, only_reads=True)
-            checked = await run_in_slices(checking, self._clock)
+            checked = await run_in_slices(checking, self._clock, self._settings.machine)
             if isinstance(checked, ErrorOutcome):
                 return ErrorAnswer(self._node, checked.error, checked.text)
             extent = extent_of(checked, key)
             await self.prepare([extent])
             if has_permit and shards:
                 return await self._read_long(query)
-            if extent.is_long and shards:
+            if self._settings.machine.is_long(extent.keys) and shards:
                 raise NeedsPermit(extent.keys)
         elif isinstance(query, ReadAt):
             await self._sort((shard_of(query.start, len(self._machine.configuration.shards)),))
@@ -282,7 +275,7 @@ class GroupHandlers(GroupWrites):
         elif query.what == "usage":
             return await self._read_page(query, self._with_capacity)
         elif query.what == "sizes":
-            until = self._clock.seconds() + SIZES_SORT_SECONDS
+            until = self._clock.seconds() + self._settings.sizes_sort_seconds
             await self._sort(query.shards, lambda: self._is_leader() and self._clock.seconds() < until)
         else:
             if query.by_follower and self._can_follow():
@@ -371,7 +364,7 @@ class GroupHandlers(GroupWrites):
         )
 
     def _export(self, query: PullRows) -> Work[Any]:
-        yield _CHUNK_WORK
+        yield self._settings.machine.slice_work // 2  # several groups may each pull several shards at a time
         replica = self._replica()
         if replica is None:
             return Busy(self._node, NOT_READY_SECONDS)

@@ -31,7 +31,7 @@ from twisted_kv.replica.handlers.deletion_counts import DeletedKeys, Deletion, m
 from twisted_kv.replica.handlers.deletion_log import DeletionLog
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.long_work import Lane, LongWork, WaitBudget
-from twisted_kv.replica.handlers.write_plan import SHORT, WritePlan, WriteSize, fit_together, has_many_bytes, plan_write
+from twisted_kv.replica.handlers.write_plan import SHORT, WritePlan, WriteSize, fit_together, plan_write
 from twisted_kv.replica.log.fair_queue import WAIT_SECONDS
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.proposals import Hold
@@ -162,7 +162,7 @@ class GroupWrites(Handlers):
         self._machine = machine
         self._queue = queue
         self._deletion_log = DeletionLog(context)
-        self.long_work = LongWork(self._long_polls, self._is_leader)
+        self.long_work = LongWork(self._long_polls, self._is_leader, context.settings)
 
     def write(self, body: bytes) -> Deferred[Any]:
         """Handle KV_WRITE: the body becomes the log command."""
@@ -193,7 +193,7 @@ class GroupWrites(Handlers):
                 is_composite = is_composite or operation.verb in _COMPOSITE_VERBS
                 has_delete = has_delete or operation.verb == DELETE
         write = CheckedWrite(command, body, {}, CALLER.get(), {}, has_delete)
-        if poll is None and not is_composite and not has_many_bytes(len(body)):
+        if poll is None and not is_composite and len(body) <= self._settings.large_bytes:
             return self._log_short(write)
         # A large request waits in its first attempt too, since its client would have to send it again.
         budget = poll or WaitBudget(self._clock.seconds() + (WAIT_SECONDS if len(body) > WIRE_PART_BYTES else 0.0))
@@ -231,13 +231,19 @@ class GroupWrites(Handlers):
         """Measure an operation without decoding it, because a client resends a long one repeatedly while it waits."""
         if caller is not None and caller.long_calls and (known := caller.long_calls.get(self._id_of(operation))):
             return WriteSize(size_of(operation.value or ""), known[1])
-        steps = count_many_steps(operation.value) if operation.verb in TRANSACTION_VERBS else 0
+        steps = (
+            count_many_steps(operation.value, self._settings.machine.piece_keys)
+            if operation.verb in TRANSACTION_VERBS
+            else 0
+        )
         return WriteSize(size_of(operation.value or ""), steps)
 
     def _plan(self, operation: Operation, size: WriteSize) -> WritePlan:
         machine = self._machine
         is_cross_group = operation.verb == TRANSACT_CROSS_SHARD and len(machine.serving) < self._limits()[1]
-        return plan_write(size, is_cross_group, bool(machine.held) and self._id_of(operation)[0] in machine.held)
+        return plan_write(
+            size, is_cross_group, bool(machine.held) and self._id_of(operation)[0] in machine.held, self._settings
+        )
 
     def _id_of(self, operation: Operation) -> TransactionId:
         return shard_of(operation.key, self._limits()[1] or 1), operation.session, operation.sequence
@@ -337,7 +343,7 @@ class GroupWrites(Handlers):
     async def _check(self, write: CheckedWrite) -> ErrorOutcome | None:
         if len(write.body) <= CHECKED_AT_ONCE_BYTES:
             return finish(self._check_composite(write))
-        return await run_in_slices(self._check_composite(write), self._clock)
+        return await run_in_slices(self._check_composite(write), self._clock, self._settings.machine)
 
     def _check_composite(self, write: CheckedWrite) -> Work[ErrorOutcome | None]:
         """Validate the operations that can affect several keys, and fill in ``extents`` and ``deletions``."""
@@ -388,14 +394,14 @@ class GroupWrites(Handlers):
             return self._count_deletions(done, write) if write.has_delete else done
         operations, shards = write.command.operations, len(machine.configuration.shards)
         counts: list[int | None] = [write.keys_of(index) for index in range(len(operations))]
-        if has_turns or machine.held or not all(is_logged := fit_together(counts)):
+        if has_turns or machine.held or not all(is_logged := fit_together(counts, self._settings)):
             calls = calls or ([self._call_of_turn(operation) for operation in operations] if has_turns else ())
             has_admitted = any(call.is_admitted for call in calls)
             for index, operation in enumerate(operations):
                 is_waiting = bool(calls) and self._must_wait(calls[index], has_admitted)
                 if is_waiting or (machine.held and not machine.held.isdisjoint(shards_of(keys_of(operation), shards))):
                     counts[index] = None
-            is_logged = fit_together(counts)
+            is_logged = fit_together(counts, self._settings)
         answer = partial(self._merge_outcomes, calls, is_logged)
         if not any(is_logged):
             return self._answer(answer(()))
@@ -484,7 +490,11 @@ class GroupWrites(Handlers):
         """Run slices of work until one returns True. Each is a separate job, so entries are applied in between."""
         replica = self._replica()
         with suppress(ReadAbandoned):
-            while replica is not None and is_wanted() and not await replica.run(one_slice(do_slice), never):
+            while (
+                replica is not None
+                and is_wanted()
+                and not await replica.run(one_slice(do_slice, self._settings.machine.slice_work), never)
+            ):
                 await deferLater(self._clock, 0)
 
 

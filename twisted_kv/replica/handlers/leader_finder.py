@@ -13,12 +13,12 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.common.codec import Malformed
-from twisted_kv.common.constants import LEADER_CHANGE_POLL_SECONDS, LEADER_POLL_SECONDS
+from twisted_kv.common.constants import LEADER_CHANGE_POLL_SECONDS, LEADER_POLL_SECONDS, LONG_POLLS_MAX
 from twisted_kv.common.scheduling.deadlines import Deadlines
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.replica.handlers.base import NOT_READY_SECONDS
-from twisted_kv.replica.handlers.long_poll import POLLS_MAX, LongPolls
+from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.transport.protocol import (
@@ -76,11 +76,11 @@ class LeaderFinder:
             return succeed(ANSWERS.encode(ErrorAnswer(self._parts.node, "BadRequest", str(error))))
         answer: Deferred[bytes] = Deferred()
         seconds, is_known = probe.seconds, NOBODY != probe.known == self.leader()
-        if seconds > 0 and is_known and len(self._until_change.waiting) < POLLS_MAX:
+        if seconds > 0 and is_known and len(self._until_change.waiting) < LONG_POLLS_MAX:
             self._report_change()
             self._until_change.add(answer, self._parts.clock.seconds() + min(seconds, LEADER_CHANGE_POLL_SECONDS))
             return answer
-        if seconds > 0 and len(self._polls.waiting) < POLLS_MAX:
+        if seconds > 0 and len(self._polls.waiting) < LONG_POLLS_MAX:
             self._polls.add(answer, self._parts.clock.seconds() + min(seconds, LEADER_POLL_SECONDS))
         else:
             self._immediate.append(answer)

@@ -20,14 +20,14 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 
-from twisted_kv.common.constants import LOCK_POLL_SECONDS
+from twisted_kv.common.constants import LOCK_POLL_SECONDS, LONG_POLLS_MAX
 from twisted_kv.common.scheduling.budget import turn_wait_seconds
 from twisted_kv.common.scheduling.deadlines import Deadlines
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.replica.contention_settings import QueueSettings
 from twisted_kv.replica.handlers.conflicts import COPIED_NAMES_MAX, EXCLUSIVE, WAITS_FOR, CallKind, CallSet, QueuedCall
 from twisted_kv.replica.handlers.lock_ages import LockAges
-from twisted_kv.replica.handlers.long_poll import POLLS_MAX, LongPolls
+from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.turn_index import QueuedTurn, TurnIndex
 from twisted_kv.state_machine.commit_commands import contended
 from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
@@ -110,7 +110,7 @@ class LockQueue:
                 credit = 0.0 if self.turns.keys.excludes(call.access) else min(call.age, self.settings.age_seconds_max)
                 call.since = now - credit
             self._line_up(request, calls)
-        if seconds > 0 and len(self._requests) <= POLLS_MAX and not self._long_polls.is_closed:
+        if seconds > 0 and len(self._requests) <= LONG_POLLS_MAX and not self._long_polls.is_closed:
             self._timers[request] = self._clock.callLater(seconds, self._start, request)
             for call in calls if self.turns.heads else ():
                 self._shorten_turns(call, self.turns.delaying(call), now + seconds)

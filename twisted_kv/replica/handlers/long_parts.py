@@ -29,7 +29,7 @@ from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, LOCKED, UNDECIDED, Done, Outcome
 from twisted_kv.state_machine.commit_commands import VOTES, CommitSteps, Decide, FinishPart, LockPart, TransactionId
-from twisted_kv.state_machine.group.extents import Extent, extent_of, in_pieces, is_long
+from twisted_kv.state_machine.group.extents import Extent, extent_of, in_pieces
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.group.votes import ShardVotes
 from twisted_kv.state_machine.slices import PASS_WORK, Work, returning
@@ -117,7 +117,7 @@ class LongParts(Handlers):
         """
         steps = [part.step for part in parts]
         failed, admitted = dict(refused), [position not in refused for position in range(len(parts))]
-        work = await run_in_slices(self._divide(parts, admitted), self._clock)
+        work = await run_in_slices(self._divide(parts, admitted), self._clock, self._settings.machine)
         await self._keys.prepare([each.extent for each in work])
         # After a leader change, some shards have a lock but no vote. Take the missing locks first.
         work.sort(key=lambda each: self._cross_shard.has_lock(steps[each.position].id, (each.shard,)))
@@ -152,7 +152,9 @@ class LongParts(Handlers):
         outcomes: list[Outcome] = []
         for position, part in enumerate(parts):
             if position not in failed:
-                vote = await run_in_slices(part.votes.join(part.transaction, part.shards), self._clock)
+                vote = await run_in_slices(
+                    part.votes.join(part.transaction, part.shards), self._clock, self._settings.machine
+                )
                 outcomes.append(Done(VOTES.encode(vote)))
             else:
                 outcomes.append(failed[position])
@@ -188,7 +190,7 @@ class LongParts(Handlers):
         locks to later FinishParts.
         """
         await self._keys.prepare([each.extent for each in work])
-        is_short = not is_long(sum(map(_count_keys, work)))
+        is_short = not self._settings.machine.is_long(sum(map(_count_keys, work)))
         if is_short or type(steps[0]) is Decide:
             if not is_short:
                 steps = [replace(step, finishes_later=True) for step in steps]
@@ -205,15 +207,21 @@ class LongParts(Handlers):
             some = [
                 replace(steps[position], tokens=((shard, tokens[position][shard]),)) for position, shard, _ in piece
             ]
-            return self._submit_piece(GROUP_COMMANDS.encode(CommitSteps(tuple(some))), note, piece, _hold_of(piece))
+            return self._submit_piece(
+                GROUP_COMMANDS.encode(CommitSteps(tuple(some))), note, piece, self._hold_of(piece)
+            )
 
         return await self._in_pieces(work, finish_piece) or self._outcomes(tuple(outcomes))
+
+    def _hold_of(self, piece: Sequence[ShardWork], then: Callable[[Any], Work[Any]] = returning) -> Hold | None:
+        """Return the shard reservation for a long piece, which always has one shard, or None for a short piece."""
+        return Hold(frozenset([piece[0].shard]), then) if self._settings.machine.is_long(piece[0].extent.keys) else None
 
     async def _in_pieces(
         self, work: Sequence[ShardWork], execute: Callable[[Sequence[ShardWork]], Deferred[Any]]
     ) -> Any:
         """Split the work into pieces and call ``execute`` on each. Return the first error answer, or None."""
-        pieces = in_pieces(work, _count_keys)
+        pieces = in_pieces(work, _count_keys, self._settings.machine.piece_keys)
 
         async def execute_some() -> Any:
             for piece in pieces:
@@ -238,7 +246,7 @@ class LongParts(Handlers):
     ) -> Deferred[Any]:
         """Log a piece's locks, and vote on it. Fire with None, or with an error answer for the whole request."""
         command = GROUP_COMMANDS.encode(CommitSteps(tuple(locks))) if locks else NOTHING
-        if hold := _hold_of(piece, lambda _: vote_on(piece)):
+        if hold := self._hold_of(piece, lambda _: vote_on(piece)):
             return self._submit_piece(command, unchanged, piece, hold)
         shards = {each.shard for each in piece}
 
@@ -250,8 +258,3 @@ class LongParts(Handlers):
 
 def _count_keys(work: ShardWork) -> int:
     return work.extent.keys
-
-
-def _hold_of(piece: Sequence[ShardWork], then: Callable[[Any], Work[Any]] = returning) -> Hold | None:
-    """Return the shard reservation for a long piece, which always has one shard, or None for a short piece."""
-    return Hold(frozenset([piece[0].shard]), then) if piece[0].extent.is_long else None

@@ -1,13 +1,11 @@
 """Holds requests until a condition is true or a timeout expires, so that clients need not poll often."""
 
 from collections.abc import Callable
-from typing import Final
 
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-POLLS_MAX: Final = 10_000
-"""Additional requests are answered immediately, because long polls use memory."""
+from twisted_kv.common.constants import LONG_POLLS_MAX
 
 
 class LongPolls:
@@ -34,7 +32,7 @@ class LongPolls:
 
         Without ``is_ready``, the request waits for ``release`` instead, and costs nothing meanwhile.
         """
-        if self._closed or (is_ready is not None and is_ready()) or len(self._polls) >= POLLS_MAX:
+        if self._closed or (is_ready is not None and is_ready()) or len(self._polls) >= LONG_POLLS_MAX:
             return succeed(not self._closed)
         waiting: Deferred[bool] = Deferred(self._forget)
         self._polls[waiting] = self.clock.callLater(seconds, self.release, waiting)

@@ -27,10 +27,8 @@ from twisted_kv.common.scheduling.budget import CallBudget
 from twisted_kv.common.scheduling.callers import Caller
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers.long_poll import LongPolls
-from twisted_kv.state_machine.group.extents import piece_keys
+from twisted_kv.replica.settings import MEMBER_SETTINGS, MemberSettings
 
-PIECES_MAX: Final = 10
-"""A lane grants no more permits once its permitted requests add up to this many pieces."""
 REMEMBERED_MAX: Final = 4096
 """The leader remembers this many waiting calls of one caller, including calls that the client has given up."""
 
@@ -77,7 +75,10 @@ class _LongRequest:
 class LongWork:
     """The permits of one member, and the requests that wait for one."""
 
-    def __init__(self, long_polls: LongPolls, is_leader: Callable[[], bool]) -> None:
+    def __init__(
+        self, long_polls: LongPolls, is_leader: Callable[[], bool], settings: MemberSettings = MEMBER_SETTINGS
+    ) -> None:
+        self._lane_keys = settings.lane_keys
         self._long_polls = long_polls
         self._is_leader = is_leader
         self._own = Caller()
@@ -145,7 +146,7 @@ class LongWork:
         Splitting it across several entries doubles the work. While other long requests are waiting for a permit,
         splitting is worthwhile only for a very long transaction.
         """
-        return keys < lane_keys() and any(each.lane is Lane.KEYS for each in self._waiting)
+        return keys < self._lane_keys and any(each.lane is Lane.KEYS for each in self._waiting)
 
     def _give_permits(self) -> None:
         while ready := self._find_ready():
@@ -158,14 +159,9 @@ class LongWork:
 
     def _find_ready(self) -> list[_LongRequest]:
         """Return the waiting requests whose lanes are not full."""
-        full = _full_lanes(self._permitted)
-        full_for_blockers = _full_lanes([each for each in self._permitted if each.blocks_locks])
+        full = _full_lanes(self._permitted, self._lane_keys)
+        full_for_blockers = _full_lanes([each for each in self._permitted if each.blocks_locks], self._lane_keys)
         return [each for each in self._waiting if each.lane not in (full_for_blockers if each.blocks_locks else full)]
-
-
-def lane_keys() -> int:
-    """Return the total number of keys at which a lane grants no more permits."""
-    return PIECES_MAX * piece_keys()
 
 
 def _priority(request: _LongRequest) -> tuple[float, float, float]:
@@ -173,5 +169,5 @@ def _priority(request: _LongRequest) -> tuple[float, float, float]:
     return (caller.user or caller).permitted_at, caller.permitted_at, request.since
 
 
-def _full_lanes(permitted: list[_LongRequest]) -> list[Lane]:
-    return [lane for lane in Lane if sum([each.weight for each in permitted if each.lane == lane]) >= lane_keys()]
+def _full_lanes(permitted: list[_LongRequest], lane_keys: int) -> list[Lane]:
+    return [lane for lane in Lane if sum([each.weight for each in permitted if each.lane == lane]) >= lane_keys]

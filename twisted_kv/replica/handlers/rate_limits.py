@@ -24,7 +24,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.task import deferLater
 
 from twisted_kv.common.codec import Codec, Malformed
-from twisted_kv.common.constants import COMMAND_BYTES_MAX, MIB
+from twisted_kv.common.constants import COMMAND_BYTES_MAX, KIB
 from twisted_kv.common.scheduling.callers import CALLER, Caller, UserUsage
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.interfaces import Handler
@@ -44,9 +44,8 @@ from twisted_kv.transport.protocol import ANSWERS, KV_READ, KV_SCAN, KV_WAIT, KV
 
 BURST_SECONDS: Final = 1.0
 """An idle user accumulates the allowance of this many seconds."""
-WAITING_BYTES_MAX: Final = 32 * MIB
-"""The limit for one user's waiting requests. Each counts as at least REQUEST_BYTES_MIN."""
-REQUEST_BYTES_MIN: Final = WAITING_BYTES_MAX // 4096
+REQUEST_BYTES_MIN: Final = 8 * KIB
+"""A waiting request counts as at least this many bytes."""
 TICK_SECONDS: Final = 0.001
 """The shortest wait. It is also the backoff of an older client after a throttled read, which delays all its calls."""
 
@@ -84,8 +83,9 @@ class Allowance:
         rate: the keys per second.
     """
 
-    def __init__(self, clock: IReactorTime, rate: int) -> None:
+    def __init__(self, clock: IReactorTime, rate: int, waiting_bytes_max: int) -> None:
         self.rate = rate
+        self._waiting_bytes_max = waiting_bytes_max
         self._clock = clock
         self._balance, self._refilled_at = rate * BURST_SECONDS, clock.seconds()
         self._waiting: dict[Caller, dict[Deferred[bool], tuple[int, IDelayedCall]]] = {}
@@ -104,7 +104,7 @@ class Allowance:
     @property
     def is_full(self) -> bool:
         """Whether no more requests may wait."""
-        return self._waiting_bytes >= WAITING_BYTES_MAX
+        return self._waiting_bytes >= self._waiting_bytes_max
 
     def set_rate(self, rate: int) -> None:
         """Change the rate, which also applies to the current debt."""
@@ -207,6 +207,7 @@ class RateLimits:
         self._clock = context.long_polls.clock
         self._is_leader: Callable[[], bool] = context.is_leader
         self._stats = context.stats
+        self._waiting_bytes_max = context.settings.throttled_bytes_max
         self._machine = machine
         self._users = Users()
         self._is_active = False
@@ -252,7 +253,9 @@ class RateLimits:
         self._usages = {name: self._usages.get(name) or UserUsage() for name in names}
         before, self._allowances = self._allowances, {}
         for user, rate in users.rate_by_caller.items():
-            self._allowances[user] = before.pop(user) if user in before else Allowance(self._clock, rate)
+            self._allowances[user] = (
+                before.pop(user) if user in before else Allowance(self._clock, rate, self._waiting_bytes_max)
+            )
             self._allowances[user].set_rate(rate)
         self._stats.throttled = {name: self._stats.throttled.get(name, Throttling()) for name, _ in users.rates}
         for allowance in before.values():

@@ -11,7 +11,7 @@ from typing import Any, Final
 from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.common.codec import Malformed
-from twisted_kv.common.constants import MIB, WATCH_POLL_SECONDS, WIRE_BODY_BYTES_MAX
+from twisted_kv.common.constants import WATCH_POLL_SECONDS
 from twisted_kv.consensus.types import NOBODY
 from twisted_kv.interfaces import CallNotAuthorized, Handler, LostAnswer, NotSent
 from twisted_kv.replica.member_parts import MemberParts
@@ -32,10 +32,6 @@ from twisted_kv.transport.protocol import (
 
 MARGIN_SECONDS: Final = 0.8
 CALL_SECONDS_MAX: Final = 2 * WATCH_POLL_SECONDS
-CALLS_MAX: Final = 2048
-BYTES_MAX: Final = WIRE_BODY_BYTES_MAX + 2 * MIB
-"""Both limits are lower than the limits of the connection to the leader, which this server's listeners also use."""
-WATCHES_MAX: Final = CALLS_MAX * 3 // 4
 BUSY_SECONDS: Final = 0.1
 
 
@@ -64,14 +60,14 @@ class RelayHandlers:
             request = RELAYS.decode(body)
         except Malformed as error:
             return ANSWERS.encode(ErrorAnswer(node, "BadRequest", str(error)))
+        settings = self._parts.settings
+        calls_max = settings.relayed_calls_max * 3 // 4 if request.verb == KV_WATCH else settings.relayed_calls_max
         refusal: Any
         if request.verb not in RELAYED_VERBS or not request.seconds >= 0:
             refusal = ErrorAnswer(node, "BadRequest", "this request cannot be passed on")
         elif leader in (NOBODY, node):
             refusal = NotLeading(node, leader)
-        elif self._calls >= (WATCHES_MAX if request.verb == KV_WATCH else CALLS_MAX) or (
-            self._bytes + len(body) > BYTES_MAX
-        ):
+        elif self._calls >= calls_max or self._bytes + len(body) > settings.relayed_bytes_max:
             refusal = Busy(node, BUSY_SECONDS, leads=True)
         else:
             try:
@@ -87,7 +83,9 @@ class RelayHandlers:
     async def _call(self, endpoint: str, request: Relay, encoded: bytes) -> bytes:
         verb, body = (request.verb, request.body) if request.sender is None else (PEER_RELAY, encoded)
         # The leader may still hold the request after its caller has given up, so count it until the poll ends.
-        seconds = min(max(request.seconds, POLL_SECONDS.get(request.verb, 0.0) + MARGIN_SECONDS), CALL_SECONDS_MAX)
+        is_watch = request.verb == KV_WATCH
+        poll_seconds = self._parts.settings.watch_poll_seconds if is_watch else POLL_SECONDS.get(request.verb, 0.0)
+        seconds = min(max(request.seconds, poll_seconds + MARGIN_SECONDS), CALL_SECONDS_MAX)
         self._calls += 1
         self._bytes += len(encoded)
         try:

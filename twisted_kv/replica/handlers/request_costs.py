@@ -26,6 +26,7 @@ from twisted_kv.state_machine.commands import (
 from twisted_kv.state_machine.group.extents import count_many_steps
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.operations import WRITE_BULK
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.transactions import (
     READ_LEASE,
     READ_STEP,
@@ -121,7 +122,7 @@ def _count_keys(transaction: Any) -> int:
         parts = _SMALL_TRANSACTIONS.decode(transaction).parts()
         return max(1, len({part.key for part in parts if not _only_counts(part)}))
     except Malformed, RecursionError:
-        return max(1, count_many_steps(transaction))
+        return max(1, count_many_steps(transaction, MACHINE_SETTINGS.piece_keys))
 
 
 def _only_counts(part: Condition | Step) -> bool:

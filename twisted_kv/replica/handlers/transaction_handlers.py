@@ -30,7 +30,7 @@ from twisted_kv.state_machine.commit_commands import (
     FinishPart,
     LockPart,
 )
-from twisted_kv.state_machine.group.extents import may_be_long, piece_keys
+from twisted_kv.state_machine.group.extents import may_be_long
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.footprints import access_of, blind_writes
 from twisted_kv.state_machine.keys.transaction_checks import check_steps
@@ -96,7 +96,7 @@ class TransactionHandlers(Handlers):
             return ensureDeferred(self._lock(command, is_own))
         if type(steps[0]) in (FinishPart, Decide):
             work = self._long_parts.work_to_finish(steps)
-            if may_be_long([each.extent for each in work]):
+            if may_be_long([each.extent for each in work], self._settings.machine):
                 return ensureDeferred(self._long_parts.finish(steps, work))
         return self._submit(GROUP_COMMANDS.encode(command), self._outcomes)
 
@@ -124,7 +124,7 @@ class TransactionHandlers(Handlers):
             access = access_of(parts)
             shards = shards_used(access.used, len(configuration.shards))
             call = QueuedCall(CallKind.LOCK, access, shards, turn=turn_of(step.part))
-            if len(parts) <= piece_keys():
+            if len(parts) <= self._settings.machine.piece_keys:
                 call.blind = blind_writes(part)
             yield len(parts) * PASS_WORK
             checked.append(CheckedPart(step, part, call))
@@ -146,7 +146,7 @@ class TransactionHandlers(Handlers):
     async def _lock(self, command: CommitSteps, is_own: bool) -> Any:
         """Wait until at least one part can be locked, log the locks that are possible, and answer with the votes."""
         steps: Sequence[Any] = command.steps
-        checked = await run_in_slices(self._check_parts(steps, is_own), self._clock)
+        checked = await run_in_slices(self._check_parts(steps, is_own), self._clock, self._settings.machine)
         if isinstance(checked, ErrorOutcome):
             return await self._keys.refuse(checked)
         if command.is_probe:
@@ -178,7 +178,7 @@ class TransactionHandlers(Handlers):
             pairs = [*zip(steps, calls, strict=True)]
             is_needed = [call.is_admitted and cross_shard.needs_lock(step.id, call.shards) for step, call in pairs]
             refused.update({index: explain(call) for index, call in enumerate(calls) if not call.is_admitted})
-            if may_be_long(extents):
+            if may_be_long(extents, self._settings.machine):
                 has_begun = is_own or any(cross_shard.has_lock(step.id, call.shards) for step, call in pairs)
                 refusal = None if has_begun else self._refuse_if_overloaded(sum(len(step.part) for step in steps))
                 return refusal or ensureDeferred(self._long_parts.lock(checked, refused, is_needed))

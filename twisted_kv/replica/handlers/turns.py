@@ -58,7 +58,7 @@ class TurnHandlers(Handlers):
         if not request.seconds > 0 or not request.age >= 0:
             self._queue.end_turn(request.number)
             return self._outcomes((_NO_TURN,))
-        turn = await run_in_slices(self._make_turn(request, caller), self._clock)
+        turn = await run_in_slices(self._make_turn(request, caller), self._clock, self._settings.machine)
         is_full = len(self._queue.turns) >= self._queue.settings.turns_max or self._long_polls.is_closed
         if turn is None or is_full or self._ages.is_behind_old_lock(turn.access):
             return self._outcomes((_NO_TURN,))

@@ -13,7 +13,6 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
 
-from twisted_kv.common.constants import WATCH_POLL_SECONDS
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
@@ -21,6 +20,7 @@ from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLi
 from twisted_kv.replica.handlers.watched_ranges import WatchedRanges
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.replica.log.work_queue import never
+from twisted_kv.replica.settings import MEMBER_SETTINGS, MemberSettings
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     WATCHES,
@@ -46,7 +46,9 @@ class WatchHandlers(Handlers):
     def __init__(self, context: HandlerContext, machine: GroupMachine, limits: HistoryLimits = DEFAULT_LIMITS) -> None:
         super().__init__(context)
         self._machine = machine
-        self._polls = WatchPolls(machine, self._clock, self._run_job, self._read_changes, self._submit_command, limits)
+        self._polls = WatchPolls(
+            machine, self._clock, self._run_job, self._read_changes, self._submit_command, limits, context.settings
+        )
         self._trimmer = HistoryTrimmer(machine.shards_with_history, self._run_job, self._clock, limits)
         machine.observe_histories(self._trimmer.on_growth)
         self._long_polls.observe(self._on_change)
@@ -101,10 +103,7 @@ class WatchHandlers(Handlers):
             self._polls.release(at_once=self._long_polls.is_closed)
 
 
-POLLS_MAX: Final = 50_000
-"""Additional requests are answered immediately, because long polls use memory."""
 POLL_SECONDS_MIN: Final = 5.0
-HISTORY_KEPT_SECONDS: Final = 600.0
 ANSWERS_PER_ITERATION: Final = 100
 """If a change or a loss of leadership affects more clients than this, the rest are answered in later iterations."""
 
@@ -171,8 +170,11 @@ class WatchPolls:
         read: Callable[[ReadChanges], Work[ChangesPage | None]],
         submit: Callable[[KeepHistory], object],
         limits: HistoryLimits = DEFAULT_LIMITS,
+        settings: MemberSettings = MEMBER_SETTINGS,
     ) -> None:
-        self._poll_seconds = min(WATCH_POLL_SECONDS, max(POLL_SECONDS_MIN, limits.seconds / 2))
+        self._count_max = settings.watch_polls_max
+        self._kept_seconds = settings.history_seconds
+        self._poll_seconds = min(settings.watch_poll_seconds, max(POLL_SECONDS_MIN, limits.seconds / 2))
         self._machine = machine
         self._clock = clock
         self._run = run
@@ -186,8 +188,8 @@ class WatchPolls:
         self._users_version = 0
         # For each shard, the revision up to which no long poll has changes to return.
         self._revisions: dict[int, int] = {}
-        self._watched = WatchedRanges(HISTORY_KEPT_SECONDS, limits.seconds)
-        self._next_cleaning = clock.seconds() + HISTORY_KEPT_SECONDS / 10
+        self._watched = WatchedRanges(self._kept_seconds, limits.seconds)
+        self._next_cleaning = clock.seconds() + self._kept_seconds / 10
         self._unsent: deque[tuple[_Poll, ChangesPage | None]] = deque()
         self._sending = Timer(clock)
 
@@ -212,7 +214,7 @@ class WatchPolls:
         ranges = _ranges_to_record(query)
         self._watched.add(_by_shard(ranges, shards, self._machine), self._clock.seconds())
         page = yield from self._read(query)
-        if page is None or _has_news(page) or self._count >= POLLS_MAX:
+        if page is None or _has_news(page) or self._count >= self._count_max:
             return page
         if not is_expected(query.expectation, page.readable, poll.ranges):
             return page
@@ -388,7 +390,7 @@ class WatchPolls:
         now = self._clock.seconds()
         if now < self._next_cleaning:
             return
-        self._next_cleaning = now + HISTORY_KEPT_SECONDS / 10
+        self._next_cleaning = now + self._kept_seconds / 10
         for shards, poll_set in self._poll_sets.items():
             queries = {(poll.ranges, poll.query.is_selective): poll.query for poll in poll_set.polls}.values()
             ranges = {bounds: None for query in queries for bounds in _ranges_to_record(query)}

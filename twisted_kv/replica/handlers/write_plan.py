@@ -1,6 +1,6 @@
 """Classifies a write by the work that it causes. A leader decides only here whether a write is long.
 
-The thresholds are ``extents.LONG_KEYS`` and ``proposals.LARGE_BYTES``.
+The thresholds are ``long_keys`` and ``large_bytes`` of the member's settings.
 
 ``GroupWrites._execute`` carries out the plan in one coroutine. Small puts skip the plan.
 """
@@ -8,9 +8,8 @@ The thresholds are ``extents.LONG_KEYS`` and ``proposals.LARGE_BYTES``.
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from twisted_kv.replica.handlers.long_work import Lane, lane_keys
-from twisted_kv.replica.log import proposals
-from twisted_kv.state_machine.group.extents import is_long
+from twisted_kv.replica.handlers.long_work import Lane
+from twisted_kv.replica.settings import MEMBER_SETTINGS, MemberSettings
 
 
 class WriteSize(NamedTuple):
@@ -18,7 +17,7 @@ class WriteSize(NamedTuple):
 
     Attributes:
         bytes: the size of its value.
-        steps: the number of the operation's steps if there are more than ``piece_keys()``, and otherwise 0. If an
+        steps: the number of the operation's steps if there are more than ``piece_keys``, and otherwise 0. If an
             earlier attempt found the operation to be long, this is the number of its keys.
         keys: the number of keys that it visits. This is 0 until it is checked, and grows when its ranges are counted.
     """
@@ -48,12 +47,9 @@ class WritePlan(NamedTuple):
 SHORT = WritePlan()
 
 
-def has_many_bytes(size: int) -> bool:
-    """Return whether this many bytes make a write long. Otherwise, writes of single keys need no plan."""
-    return size > proposals.LARGE_BYTES
-
-
-def plan_write(size: WriteSize, is_cross_group: bool, is_shard_held: bool) -> WritePlan:
+def plan_write(
+    size: WriteSize, is_cross_group: bool, is_shard_held: bool, settings: MemberSettings = MEMBER_SETTINGS
+) -> WritePlan:
     """Decide whether an operation is long, and if so, in which lane it needs a permit (long_work).
 
     Two-phase commit takes several times the work of one entry, so a cross-group transaction counts as long with fewer
@@ -64,16 +60,18 @@ def plan_write(size: WriteSize, is_cross_group: bool, is_shard_held: bool) -> Wr
     >>> [plan_write(WriteSize(9000, steps=600), is_cross_group, False).keys for is_cross_group in (False, True)]
     [0, 600]
     """
-    keys, is_large = max(size.steps, size.keys), has_many_bytes(size.bytes)
-    if is_long(keys) or (size.steps and is_cross_group):
-        return WritePlan(Lane.KEYS, keys, max(keys, lane_keys()) if is_large else keys, is_long(size.keys))
+    keys, is_large = max(size.steps, size.keys), size.bytes > settings.large_bytes
+    if settings.machine.is_long(keys) or (size.steps and is_cross_group):
+        return WritePlan(
+            Lane.KEYS, keys, max(keys, settings.lane_keys) if is_large else keys, settings.machine.is_long(size.keys)
+        )
     if not is_large:
         return SHORT
     lane = Lane.KEYS if is_shard_held else Lane.CROSS_GROUP_VALUES if is_cross_group else Lane.VALUES
-    return WritePlan(lane, 0, lane_keys())
+    return WritePlan(lane, 0, settings.lane_keys)
 
 
-def fit_together(key_counts: Iterable[int | None]) -> list[bool]:
+def fit_together(key_counts: Iterable[int | None], settings: MemberSettings = MEMBER_SETTINGS) -> list[bool]:
     """Return which operations to put into one log entry, so that their total number of keys is not long.
 
     ``key_counts`` has the number of keys in each operation, or None for an operation that must wait.
@@ -83,6 +81,6 @@ def fit_together(key_counts: Iterable[int | None]) -> list[bool]:
     """
     chosen, total = [], 0
     for keys in key_counts:
-        chosen.append(keys is not None and not is_long(total + keys))
+        chosen.append(keys is not None and not settings.machine.is_long(total + keys))
         total += keys if keys and chosen[-1] else 0
     return chosen

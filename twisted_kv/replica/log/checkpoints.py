@@ -71,6 +71,7 @@ class Checkpoints:
         failed: Callable[[Failure], None],
         first_bytes: int = 0,
     ) -> None:
+        self._slice_rows = parts.settings.checkpoint_rows
         self._log_fields = parts.log_fields
         self._stats = parts.stats
         self._replica = replica
@@ -289,7 +290,7 @@ class Checkpoints:
             unchanged = (
                 Batch(*space_key, rows).parts() for space_key in checkpoint.replaced for rows in keys[space_key]
             )
-            for batches in slices(chain.from_iterable(unchanged), self._pace):
+            for batches in slices(chain.from_iterable(unchanged), self._pace, self._slice_rows):
                 await run(partial(checkpoint.write, batches, unchanged=True))
                 await self._next_iteration()
             if not await self._replica.between_jobs():
@@ -302,7 +303,7 @@ class Checkpoints:
                 await run(partial(checkpoint.drop, shard, num))
             for _ in changes.rows.sort_in_steps():
                 await self._next_iteration()
-            for batches in slices(changes.rows.batches(), self._pace):
+            for batches in slices(changes.rows.batches(), self._pace, self._slice_rows):
                 await run(partial(checkpoint.write, batches))
                 await self._next_iteration()
             await self._replica.wait_for_members()
@@ -450,15 +451,17 @@ def count_keys(tables: Mapping[tuple[int, int, str], Sized]) -> Mapping[tuple[in
     return {space_key: len(rows) for space_key, rows in tables.items()}
 
 
-def slices(source: Iterable[Batch], pace: Callable[[], int] = lambda: 1) -> Iterator[list[Batch]]:
-    """Group batches into slices of about BATCH_ROWS rows or BATCH_BYTES, or ``pace`` times as much."""
+def slices(
+    source: Iterable[Batch], pace: Callable[[], int] = lambda: 1, rows_max: int = BATCH_ROWS
+) -> Iterator[list[Batch]]:
+    """Group batches into slices of about ``rows_max`` rows or BATCH_BYTES, or ``pace`` times as much."""
     batches: list[Batch] = []
     rows = size = 0
     for batch in source:
         batches.append(batch)
         rows += len(batch.values)
         size += batch.size
-        if rows >= pace() * BATCH_ROWS or size >= pace() * BATCH_BYTES:
+        if rows >= pace() * rows_max or size >= pace() * BATCH_BYTES:
             yield batches
             batches, rows, size = [], 0, 0
     if batches:

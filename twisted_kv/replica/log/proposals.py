@@ -30,14 +30,9 @@ from twisted_kv.replica.log.pending import LeadershipLost, Overwritten, PendingC
 from twisted_kv.replica.member_parts import IShardedMachine, MemberParts
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers, Write
 from twisted_kv.state_machine.fragments import INCOMPLETE, Fragment
-from twisted_kv.state_machine.group.extents import piece_keys
 from twisted_kv.state_machine.group.used_shards import used_shards
 from twisted_kv.state_machine.slices import Work, returning
 
-LARGE_BYTES = 640 * KIB
-"""A longer command is logged in fragments. A Clerk's batch of several calls is shorter."""
-FRAGMENT_BYTES = 128 * KIB
-"""Some simulated runs lower both."""
 WINDOW_BYTES: Final = 512 * KIB
 """The most bytes of client commands that a group logs in one round trip. It grows with ``--round-trip-ms``."""
 PIECE_BYTES: Final = 64 * KIB
@@ -110,6 +105,7 @@ class Proposals:
     ) -> None:
         self._group = parts.group_machine
         self._random = parts.random
+        self._settings = parts.settings
         self._propose = propose
         self._pending = pending
         self._on_released = on_released
@@ -125,8 +121,8 @@ class Proposals:
 
     def submit(self, command: bytes, caller: Caller | None, hold: Hold | None, keys: int) -> Deferred[Any]:
         """Queue a command for the log. See ``Replica.submit``."""
-        is_large = len(command) > LARGE_BYTES and self._may_fragment(command)
-        size = len(command) + (keys and keys * PIECE_BYTES // piece_keys())
+        is_large = len(command) > self._settings.large_bytes and self._may_fragment(command)
+        size = len(command) + (keys and keys * PIECE_BYTES // self._settings.machine.piece_keys)
         return self._enqueue(_Proposal(command, is_large, hold), caller, size)
 
     def release(self, hold: Hold) -> None:
@@ -199,11 +195,11 @@ class Proposals:
 
     async def _submit_fragments(self, proposal: _Proposal) -> Any:
         """Log all fragments. The last one executes the command, unless an earlier one was lost."""
-        command, hold = proposal.command, proposal.hold
-        id_, starts = self._random.getrandbits(63), range(0, len(command), FRAGMENT_BYTES)
+        command, hold, size = proposal.command, proposal.hold, self._settings.fragment_bytes
+        id_, starts = self._random.getrandbits(63), range(0, len(command), size)
 
         def encode(number: int) -> bytes:
-            data = command[starts[number] : starts[number] + FRAGMENT_BYTES]
+            data = command[starts[number] : starts[number] + size]
             return GROUP_COMMANDS.encode(Fragment(id_, number, len(starts), data))
 
         def log(number: int, started: Deferred[None]) -> Deferred[Any]:
@@ -217,7 +213,7 @@ class Proposals:
         try:
             for number in range(last):  # queue one at a time, so that other pieces can interleave
                 started: Deferred[None] = Deferred()
-                self._queue.run_piece(FRAGMENT_BYTES, partial(log, number, started)).addErrback(failures.append)
+                self._queue.run_piece(size, partial(log, number, started)).addErrback(failures.append)
                 await started
                 if failures:
                     failures[0].trap(LeadershipLost, Overwritten)

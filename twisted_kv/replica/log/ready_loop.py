@@ -112,7 +112,7 @@ class Replica:
         self._next_run: IDelayedCall | None = None
         self._ticks: Periodic = Periodic(parts.clock, TICK_SECONDS, self._tick)
         self._phase = Phase.RUNNING
-        self._queue: WorkQueue = WorkQueue(parts.clock)
+        self._queue: WorkQueue = WorkQueue(parts.clock, parts.settings)
         # The Ready that is being saved, whether entries are queued for applying, and the callers that wait for both to
         # finish.
         self._ready: Ready | None = None

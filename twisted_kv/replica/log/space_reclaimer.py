@@ -12,7 +12,6 @@ from typing import Final
 
 from twisted.internet.defer import Deferred
 
-from twisted_kv.common.constants import MIB
 from twisted_kv.common.memory.heap import return_free_memory
 from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.replica.log.checkpoints import Checkpoints
@@ -21,8 +20,6 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.memory_need import memory_need
 
 CHECK_SECONDS: Final = 1.0
-DELETED_BYTES_MIN = 8 * MIB
-"""Some simulated runs lower it."""
 REMAINING_MAX: Final = 0.8
 """Space is reclaimed when the data have shrunk to this fraction of their peak since it was last reclaimed."""
 _STEADY: Final = 0.9
@@ -39,6 +36,7 @@ class SpaceReclaimer(Periodic):
     def __init__(self, parts: MemberParts, machine: GroupMachine, checkpoints: Checkpoints) -> None:
         super().__init__(parts.clock, CHECK_SECONDS, self._check)
         self._machine = machine
+        self._shrunk_bytes_min = parts.settings.reclaimed_bytes_min
         self._checkpoints = checkpoints
         self._has_free_memory = False
         self._peaks = self._sizes()
@@ -55,7 +53,7 @@ class SpaceReclaimer(Periodic):
         previous, total = self._previous, sum(sizes.values())
         self._previous, self._peak = total, max(self._peak, total)
         self._peaks = {copy: max(size, self._peaks.get(copy, 0)) for copy, size in sizes.items()}
-        has_shrunk = _STEADY * previous <= total <= min(REMAINING_MAX * self._peak, self._peak - DELETED_BYTES_MIN)
+        has_shrunk = _STEADY * previous <= total <= min(REMAINING_MAX * self._peak, self._peak - self._shrunk_bytes_min)
         # Shards that have moved away are freed a part at a time.
         if has_shrunk and not self._checkpoints.busy and not self._machine.free_memory():
             shrunk = {copy: size for copy, size in sizes.items() if size <= _STEADY * self._peaks[copy]}

@@ -10,7 +10,7 @@ with the jobs that do not use those shards. All other jobs wait until it ends.
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -21,18 +21,9 @@ from twisted_kv.common.memory.heap import visit_new_objects
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.common.scheduling.twisted_internals import FastDeferred
 from twisted_kv.replica.log.pending import ReadAbandoned
-from twisted_kv.state_machine import slices
+from twisted_kv.replica.settings import MEMBER_SETTINGS, MemberSettings
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
 from twisted_kv.state_machine.slices import Work
-
-SLICE_WORK = slices.SLICE_WORK
-"""Some simulated runs lower it."""
-PAUSE_SECONDS: Final = 0.001
-"""The pause between two full slices.
-
-An iteration reads only 64 KiB per connection, and a heartbeat may be queued behind a large entry.
-"""
-do_step: Callable[[Work[Any]], int] = next
-"""Runs work up to its next yield. Some simulated runs replace it, so that work takes time."""
 
 Conflicts = Callable[[], bool]
 """Returns whether a job must wait for the long job."""
@@ -48,15 +39,15 @@ def never() -> bool:
     return False
 
 
-async def run_in_slices[T](work: Work[T], clock: IReactorTime) -> T:
+async def run_in_slices[T](work: Work[T], clock: IReactorTime, settings: MachineSettings = MACHINE_SETTINGS) -> T:
     """Run work in slices and return its result. The work bypasses the queue, so it must not use a state machine."""
-    left = slices.SLICE_WORK
+    left = settings.slice_work
     try:
         while True:
-            left -= do_step(work)
+            left -= settings.do_step(work)
             if left <= 0:
                 await deferLater(clock, 0)
-                left = slices.SLICE_WORK
+                left = settings.slice_work
     except StopIteration as end:
         result: T = end.value
         return result
@@ -69,8 +60,10 @@ class WorkQueue:
     of work, however many jobs arrive in it.
     """
 
-    def __init__(self, clock: IReactorTime) -> None:
+    def __init__(self, clock: IReactorTime, settings: MemberSettings = MEMBER_SETTINGS) -> None:
         self._clock = clock
+        self._slice_work, self._do_step = settings.machine.slice_work, settings.machine.do_step
+        self._pause_seconds = settings.pause_seconds
         self._jobs: deque[tuple[Work[Any], Deferred[Any], Conflicts]] = deque()
         # The jobs that wait for the long one; None: there is no long job.
         self._after_long: list[tuple[Work[Any], Deferred[Any], Conflicts]] | None = None
@@ -93,7 +86,7 @@ class WorkQueue:
         if self._is_stopped:
             self.stop()
         elif not self._is_busy:
-            self._run(SLICE_WORK - self._used, 0.0)
+            self._run(self._slice_work - self._used, 0.0)
 
     @property
     def has_long_job(self) -> bool:
@@ -107,7 +100,9 @@ class WorkQueue:
 
         def on_slice(end: StopIteration | None) -> None:
             if end is None:
-                self.add(_next_slice(work), FastDeferred().addCallbacks(on_slice, done.errback), never)
+                self.add(
+                    _next_slice(work, self._slice_work), FastDeferred().addCallbacks(on_slice, done.errback), never
+                )
             else:
                 self._end_long()
                 done.callback(end.value)
@@ -138,7 +133,7 @@ class WorkQueue:
             self._has_begun = True
             try:
                 while left > 0 and jobs:
-                    left -= do_step(work)
+                    left -= self._do_step(work)
             except StopIteration as end:
                 result: Any = end.value
             except Exception:
@@ -147,19 +142,18 @@ class WorkQueue:
                 if pause_seconds:
                     visit_new_objects()
                 if jobs:
-                    self._next_slice.start(pause_seconds, self._run, SLICE_WORK, PAUSE_SECONDS)
+                    self._next_slice.start(pause_seconds, self._run, self._slice_work, self._pause_seconds)
                 return
             self._has_begun = False
             if jobs:  # otherwise the job has stopped the queue
                 jobs.popleft()
             if not done.called:
                 done.callback(result)
-        self._is_busy, self._used = False, SLICE_WORK - left
+        self._is_busy, self._used = False, self._slice_work - left
 
 
-def _next_slice(work: Work[Any]) -> Work[StopIteration | None]:
+def _next_slice(work: Work[Any], left: int) -> Work[StopIteration | None]:
     """Run one slice of work. Return the StopIteration with its result if it has ended, and otherwise None."""
-    left = SLICE_WORK
     try:
         while left > 0:
             amount = next(work)

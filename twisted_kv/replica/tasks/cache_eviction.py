@@ -33,13 +33,11 @@ from twisted_kv.state_machine.keys.quota_meters import charge_of, total_size
 from twisted_kv.state_machine.keys.recency import Recency
 from twisted_kv.state_machine.keys.records import revision_in
 from twisted_kv.state_machine.quotas import EvictKeys
-from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
 
 SAMPLES_PER_KEY: Final = 5
 SAMPLES_MIN: Final = 32
-COMMAND_KEYS_MAX = 500
 COMMAND_CHARACTERS_MAX: Final = 64 * KIB
-COMMANDS_IN_FLIGHT_MAX: Final = 32
 SORT_WORK_PER_CHANGE: Final = 4 * STEP_WORK
 BAND_DIVISOR: Final = 64
 """Between two ticks, a cache may exceed its limit by the limit divided by this."""
@@ -224,7 +222,9 @@ class CacheEviction:
         if not (served := machine.serving - machine.held):
             return True
         order = machine.shard_table.order_of(served, len(machine.configuration.shards))
-        left = SLICE_WORK + SORT_WORK_PER_CHANGE * max(0, order.pending - self._pending_changes)
+        left = self._parts.settings.machine.sort_work + SORT_WORK_PER_CHANGE * max(
+            0, order.pending - self._pending_changes
+        )
         for amount in order.sort():
             yield amount
             if (left := left - amount) <= 0:
@@ -240,7 +240,7 @@ class CacheEviction:
         """
         own, commands = self._own_size(round_.id), list[EvictKeys]()
         enough = round_.left - (own - self._lowest.get(round_.id, own))
-        while (round_.left > 0 or round_.collection) and len(commands) < COMMANDS_IN_FLIGHT_MAX:
+        while (round_.left > 0 or round_.collection) and len(commands) < self._parts.settings.evictions_max:
             if not (command := (yield from self._choose(round_))).keys:
                 break
             commands.append(command)
@@ -259,7 +259,7 @@ class CacheEviction:
         stalest = [] if round_.collection else (yield from self._sample(round_, order))
         if round_.suspects and not (round_.has_checked or round_.chosen):  # orphan pages go before any live key
             return command
-        keys_left, characters_left = COMMAND_KEYS_MAX, COMMAND_CHARACTERS_MAX
+        keys_left, characters_left = self._parts.settings.evicted_keys, COMMAND_CHARACTERS_MAX
         for key, shard, table in self._victims(round_, stalest, order, served):
             record = table.records[key]
             command.keys.setdefault(shard, {})[key] = revision_in(record)
@@ -281,7 +281,7 @@ class CacheEviction:
         yield len(spans) * STEP_WORK
         if not ends or not ends[-1]:
             return []
-        wanted = min(COMMAND_KEYS_MAX, 1 + round_.left * ends[-1] // max(1, self._own_size(round_.id)))
+        wanted = min(self._parts.settings.evicted_keys, 1 + round_.left * ends[-1] // max(1, self._own_size(round_.id)))
         random, staleness = self._parts.random, dict[str, float]()
         for span in random.choices(spans, cum_weights=ends, k=max(SAMPLES_MIN, SAMPLES_PER_KEY * wanted)):
             key = collection_of(drawn := order.key_at(span[int(random.random() * len(span))]))

@@ -28,11 +28,11 @@ from twisted_kv.common.constants import ENTRY_BYTES_MAX, VALUE_BYTES_CEILING
 from twisted_kv.common.scheduling.budget import lock_wait_seconds, poll_seconds
 from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.common.scheduling.waiting import gather
-from twisted_kv.replica.contention_settings import CoordinatorSettings
 from twisted_kv.replica.handlers.lock_ages import LockAges, SeenLock
 from twisted_kv.replica.handlers.long_work import LongWork
 from twisted_kv.replica.handlers.reservations import Reservations
 from twisted_kv.replica.log.work_queue import run_in_slices
+from twisted_kv.replica.settings import MemberSettings
 from twisted_kv.replica.status import OldestLock
 from twisted_kv.replica.tasks.contention import Contention
 from twisted_kv.replica.tasks.step_sender import StepSender
@@ -57,7 +57,6 @@ from twisted_kv.state_machine.commit_commands import (
     TransactionId,
     contention_in,
 )
-from twisted_kv.state_machine.group.extents import is_long, piece_keys
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.group.votes import decision
 from twisted_kv.state_machine.quoting import quote
@@ -110,9 +109,9 @@ class Coordinator:
         is_leader: Callable[[], bool],
         clock: IReactorTime,
         on_voted: Callable[[Voted], None],
-        settings: CoordinatorSettings,
+        settings: MemberSettings,
     ) -> None:
-        self._settings = settings
+        self._settings, self._slicing = settings.contention.coordinator, settings.machine
         self._gid = gid
         self._machine = machine
         self._cross_shard = machine.cross_shard
@@ -126,7 +125,7 @@ class Coordinator:
         self._suspected_until: dict[int, float] = {}
         self._suspect_waiters = 0
         self._reservations = reservations
-        self._contention = Contention(gid, machine, sender, clock, self._votings, self._give_up, settings)
+        self._contention = Contention(gid, machine, sender, clock, self._votings, self._give_up, self._settings)
         self._on_voted = on_voted
         self._checks = Periodic(clock, self._settings.check_seconds, self._check)
 
@@ -225,7 +224,7 @@ class Coordinator:
 
     async def _collect_votes(self, id_: TransactionId, row: Begun) -> None:
         """Lock the parts, and log the decision."""
-        voting = self._votings[id_] = await run_in_slices(self._begin_voting(id_, row), self._clock)
+        voting = self._votings[id_] = await run_in_slices(self._begin_voting(id_, row), self._clock, self._slicing)
         voting.advance(self._clock.seconds(), self._settings.first_vote_seconds)
         all_shards = sorted({*voting.shards.values()})
         self._contention.add(voting)
@@ -238,9 +237,9 @@ class Coordinator:
                 elif not groups and voting.reserved:
                     await self._conclude(voting)
                 elif not groups:
-                    await self._decide(await run_in_slices(self._decision(voting), self._clock))
+                    await self._decide(await run_in_slices(self._decision(voting), self._clock, self._slicing))
                 elif any(shards not in voting.parts for shards in groups.values()):
-                    await run_in_slices(voting.divide([*groups.values()]), self._clock)
+                    await run_in_slices(voting.divide([*groups.values()]), self._clock, self._slicing)
                 else:
                     await self._ask(voting, dict(sorted(groups.items())))
             gid = max(voting.waited, key=voting.waited.__getitem__, default=self._gid)
@@ -260,8 +259,8 @@ class Coordinator:
         shards = yield from self._cross_shard.shards_of(whole)
         voting = Voting(id_, row, whole, hints, shards, self._sender.seconds_for(size), self._clock.seconds())
         count = len(whole.when) + len(whole.then) + len(whole.otherwise)
-        voting.may_ask_all = bool(hints.follows_redirect) and not hints.turn and not is_long(count)
-        if size <= SMALL_BYTES_MAX and count <= piece_keys():
+        voting.may_ask_all = bool(hints.follows_redirect) and not hints.turn and not self._slicing.is_long(count)
+        if size <= SMALL_BYTES_MAX and count <= self._slicing.piece_keys:
             voting.written = [*{step.key: None for step in whole.then + whole.otherwise if step.verb not in READ_VERBS}]
             voting.concludes = True
         return voting
@@ -553,7 +552,7 @@ class Coordinator:
         if not await self._contention.gains_by_reserving(voting, shards):
             return False
         voting.reserved_keys = await self._reservations.count_keys(voting.parts[shards])
-        return voting.reserved_keys <= piece_keys()
+        return voting.reserved_keys <= self._slicing.piece_keys
 
     async def _conclude(self, voting: Voting) -> None:
         """Log the decision with the reserved part. If the part has moved or is blocked, fall back to locking it."""
@@ -562,7 +561,7 @@ class Coordinator:
                 voting.id, voting.reserved, tuple({id(each): each for each in voting.votes.values()}.values())
             )
             size = voting.vote_bytes + len(voting.row.transaction)
-            weight = max(size, ENTRY_BYTES_MAX * voting.reserved_keys // piece_keys())
+            weight = max(size, ENTRY_BYTES_MAX * voting.reserved_keys // self._slicing.piece_keys)
             outcome = await self._sender.send(self._gid, step, weight=weight)
             if type(outcome) is ErrorOutcome:
                 await deferLater(self._clock, self._settings.retry_seconds)

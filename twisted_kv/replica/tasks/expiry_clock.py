@@ -21,8 +21,9 @@ from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdvanceClock
-from twisted_kv.state_machine.group.extents import in_pieces, is_long
+from twisted_kv.state_machine.group.extents import in_pieces
 from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
 
 CHECK_SECONDS: Final = 0.5
 SHARE_LOGGED: Final = 8
@@ -39,8 +40,11 @@ LOGGED_MS_MAX: Final = 60_000
 class ExpiryClock(Periodic):
     """Periodically checks whether the group's clock must advance, and logs the advance while its replica leads."""
 
-    def __init__(self, replica: Replica, machine: GroupMachine, clock: IReactorTime) -> None:
+    def __init__(
+        self, replica: Replica, machine: GroupMachine, clock: IReactorTime, settings: MachineSettings = MACHINE_SETTINGS
+    ) -> None:
         super().__init__(clock, CHECK_SECONDS, self.check)
+        self._settings = settings
         self._replica = replica
         self._machine = machine
         self._clock = clock
@@ -93,7 +97,8 @@ class ExpiryClock(Periodic):
         machine, is_held = self._machine, bool(self._machine.held)
         first, count_due = self._next_shard[is_held], partial(machine.count_due, now=now)
         shards = sorted(machine.serving - machine.held, key=lambda shard: (shard < first, shard))
-        pieces = in_pieces((shard for shard in shards if not (is_held and is_long(count_due(shard)))), count_due)
+        wanted = (shard for shard in shards if not (is_held and self._settings.is_long(count_due(shard))))
+        pieces = in_pieces(wanted, count_due, self._settings.piece_keys)
         if piece := next(pieces, []):
             self._next_shard[is_held] = piece[-1] + 1
         return piece, bool(next(pieces, None))
@@ -104,7 +109,7 @@ class ExpiryClock(Periodic):
         # The command must not wait for a hold, or the TTLs of puts that overtook it would start too early.
         if machine.held and not piece:
             return succeed(None)
-        must_hold = len(piece) == 1 and is_long(machine.count_due(piece[0], now))
+        must_hold = len(piece) == 1 and self._settings.is_long(machine.count_due(piece[0], now))
         command = AdvanceClock(self._time, now, tuple(piece) if has_more or must_hold or machine.held else ())
         try:
             logged = self._replica.submit(

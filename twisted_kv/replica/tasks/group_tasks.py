@@ -58,8 +58,6 @@ UNHELD_POLLS_MAX: Final = 3
 
 A new group's first polls do, because the controllers need its reports.
 """
-NEW_OWNER_TIMEOUT_SECONDS = 10.0
-"""Long enough for the new owner to elect a leader. A shard that is frozen early is unavailable until it is copied."""
 NEWEST_SECONDS: Final = 1.0
 """While a new owner is silent, the controllers are asked this often whether a later configuration is waiting."""
 CUT_OFF_SECONDS = 10.0
@@ -102,6 +100,7 @@ class GroupTasks(Tasks):
         self._clock = clock
         self._machine = machine
         self._asked_at = asked_at
+        self._new_owner_seconds = parts.settings.new_owner_seconds
         self._ledger = ledger
         self._quota_watch = QuotaWatch(parts, replica, machine, ledger, ask)
         self._memory_watch = MemoryWatch(parts, replica, machine, self._quota_watch.eviction.evict_bytes)
@@ -113,7 +112,9 @@ class GroupTasks(Tasks):
             gid, replica.members, machine, partial(self._configuration, gid=gid), self._get_claim, on_failed
         )
         fetch_newest = partial(self._configuration, -1, gid)
-        self._reporter = Reporter(gid, replica, ask_controllers, fetch_newest, clock, lambda: machine.configuration.num)
+        self._reporter = Reporter(
+            gid, replica, ask_controllers, fetch_newest, clock, lambda: machine.configuration.num, parts.settings
+        )
         self._loss_reporter = LossReporter(gid, replica, machine, ask_controllers, clock)
         self._coordinator = coordinator
         self._controllers_answered_at = 0.0
@@ -338,7 +339,7 @@ class GroupTasks(Tasks):
         blocking: list[HandOver] = []
         try:
             while not blocking:
-                left = self._asked_at[gid] + NEW_OWNER_TIMEOUT_SECONDS - now()
+                left = self._asked_at[gid] + self._new_owner_seconds - now()
                 await deferLater(self._clock, left if ROUNDING_SECONDS < left < NEWEST_SECONDS else NEWEST_SECONDS)
                 with suppress(*REPEATED_ERRORS):
                     blocking = await self._find_overdue(gid, now() + ROUNDING_SECONDS - self._asked_at[gid])
@@ -353,7 +354,7 @@ class GroupTasks(Tasks):
         """Return the moves to group ``gid`` that block a configuration, if it is unresponsive or was abandoned."""
         if silent_seconds < NEWEST_SECONDS:
             return []
-        is_late = silent_seconds >= NEW_OWNER_TIMEOUT_SECONDS
+        is_late = silent_seconds >= self._new_owner_seconds
         overdue = {each for each in self._handed_to(gid) if is_late or await self._pulls.is_abandoned(each.destination)}
         blocking = set(await self._find_blocking() if overdue else ())
         return [each for each in self._handed_to(gid) if each in overdue and (each.shard, each.num) in blocking]

@@ -39,8 +39,6 @@ CHECKS_PER_CAPACITY: Final = 1024
 """A member also checks each time it has applied commands that total its capacity divided by this."""
 RESERVE_DIVISOR: Final = 16
 """In a full group, locks and queues can grow by the capacity divided by this."""
-DISK_RESERVE_BYTES: Final = 4 * MIB
-"""The reserve of a small group that is short of disk space. It is well within the margin that the disks keep free."""
 CACHE_MARGIN_DIVISOR: Final = 16
 """Caches are evicted to keep the capacity divided by this free, so that they shrink before the group is full."""
 CACHE_DISK_SHARE: Final = 0.4
@@ -160,7 +158,7 @@ class MemoryWatch:
         missing, capacity = need_bytes - self._arrived().get(copy, 0), self._memory.group.data_bytes
         allowed = capacity + (capacity // RESERVE_DIVISOR // 2 if has_begun else 0)
         planned = self._planned_bytes() + missing
-        lacks_disk = self._lacks_disk(planned - (DISK_RESERVE_BYTES if has_begun else 0))
+        lacks_disk = self._lacks_disk(planned - (self._parts.settings.disk_reserve_bytes if has_begun else 0))
         if missing > 0 and (planned > allowed or lacks_disk):
             self._waiting[copy] = planned <= allowed
             return False
@@ -260,7 +258,10 @@ class MemoryWatch:
         if planned_bytes >= capacity.data_bytes:
             limit, reserve = capacity.limit_bytes, capacity.data_bytes // RESERVE_DIVISOR
         elif self._lacks_disk(planned_bytes):
-            limit, reserve = DISK_LIMIT_BYTES, max(DISK_RESERVE_BYTES, planned_bytes // RESERVE_DIVISOR)
+            limit, reserve = (
+                DISK_LIMIT_BYTES,
+                max(self._parts.settings.disk_reserve_bytes, planned_bytes // RESERVE_DIVISOR),
+            )
         else:
             return SetFull()
         if present is None:

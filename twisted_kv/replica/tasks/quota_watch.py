@@ -11,7 +11,6 @@ from typing import Final
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from twisted_kv.common.constants import MIB
 from twisted_kv.common.scheduling.tasks import Periodic, Timer
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.interfaces import LeaderCall
@@ -37,13 +36,7 @@ SAVE_SECONDS: Final = 2.0
 NEXT_PAGE_SECONDS: Final = 0.4
 """Reports that did not fit into one command are saved at the next tick."""
 LOG_SECONDS: Final = 60.0
-COUNTED_AT_ONCE = 10_000
-"""About this many existing keys are counted in one reactor iteration. Some simulated runs lower it."""
-RESERVE_BYTES_MIN = 1 * MIB
-"""In each group, an exhausted quota's locks and queues can grow by two steps, and at least by this. Tests lower it."""
 CACHE_MARGIN_DIVISOR: Final = 16
-CACHE_MARGIN_BYTES_MIN = 4 * MIB
-"""A cache that still grows is exhausted once it exceeds its limit by a sixteenth, and by this. Tests lower it."""
 EVICTING_MARGINS: Final = 4
 """While eviction finds keys, the margin is this many times larger, because a burst of writes arrives before it."""
 
@@ -121,7 +114,7 @@ class QuotaWatch:
 
     def _count(self) -> None:
         """Count some of the keys that existed before their meters. Then check the usage, if that was all."""
-        left = COUNTED_AT_ONCE
+        left = self._parts.settings.counted_keys
         for copy in self._machine.copies:
             keys = copy.unchecked.keys
             while keys.meter is not None and not keys.meter.is_complete:
@@ -199,7 +192,7 @@ class QuotaWatch:
         """
         own = total_size(meters, id_)
         self._lowest[id_] = lowest = min(own, self._lowest.get(id_, own))
-        margin = max(quota.memory // CACHE_MARGIN_DIVISOR, CACHE_MARGIN_BYTES_MIN)
+        margin = max(quota.memory // CACHE_MARGIN_DIVISOR, self._parts.settings.cache_margin_bytes)
         is_growing = own > lowest + max(self._step(quota), margin // 4)
         margin *= 1 if id_ in self.eviction.stuck else EVICTING_MARGINS
         return self._ledger.totals[id_] > quota.memory + margin and (is_exhausted or is_growing)
@@ -218,7 +211,7 @@ class QuotaWatch:
             return present
         own, shards_hash = total_size(meters.values(), id_), zlib.crc32(str(sorted(meters)).encode())
         end = present.reserve_end if present.shards_hash == shards_hash else 0
-        end = end or own + max(2 * self._step(quota), RESERVE_BYTES_MIN)
+        end = end or own + max(2 * self._step(quota), self._parts.settings.quota_reserve_bytes)
         return Exhausted(id_, quota.memory, own <= end, end, shards_hash)
 
     def _log(self, exhausted: tuple[Exhausted, ...], before: Collection[int]) -> None:

@@ -11,6 +11,7 @@ from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.consensus.types import NodeID
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import AskControllers
+from twisted_kv.replica.settings import MEMBER_SETTINGS, MemberSettings
 from twisted_kv.replica.tasks.old_owners import ASK_SECONDS
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
 from twisted_kv.state_machine.claims import voters_of
@@ -18,7 +19,6 @@ from twisted_kv.state_machine.commands import Read
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, Claim, ConfigurationAnswer
 from twisted_kv.transport.protocol import CTL_CLAIM
 
-REPORT_SECONDS: Final = 10.0
 STALLED_SECONDS: Final = 0.1
 """A member that is missing committed entries, and has received none for this long, triggers an immediate report."""
 
@@ -41,7 +41,9 @@ class Reporter:
         fetch_newest: Callable[[], Awaitable[ConfigurationAnswer]],
         clock: IReactorTime,
         applied: Callable[[], int],
+        settings: MemberSettings = MEMBER_SETTINGS,
     ) -> None:
+        self._report_seconds = settings.report_seconds
         self._gid = gid
         self._replica = replica
         self._ask_controllers = ask_controllers
@@ -66,7 +68,7 @@ class Reporter:
         is_due = at_once or answer.lacks_voters or lacks_level or self._clock.seconds() >= self._next_report
         if member is None or answer.claimed_by != members.identity or not is_due:
             return
-        self._next_report = self._clock.seconds() + REPORT_SECONDS
+        self._next_report = self._clock.seconds() + self._report_seconds
         committed = await self._find_committed()
         # Only a confirmed leader reports voters, because the controllers conclude that no later epoch has started.
         if committed[1] and (answer.lacks_voters or lacks_level or committed > answer.committed):

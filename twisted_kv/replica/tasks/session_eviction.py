@@ -25,22 +25,20 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, EvictSessions
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.memory_need import sessions_need
 
-CHECK_SECONDS: Final = 1.0
 IDLE_CHECKS_MIN: Final = 2
 """A session used within this many checks is never evicted, because its client may be retrying a write."""
 MARKS_MAX: Final = 60
 CAPACITY_DIVISOR: Final = 32
 """Sessions may use half of the memory that other data leaves free, and at least the capacity divided by this."""
-COMMAND_OBJECTS_MAX: Final = 2000
-"""The approximate number of sessions and stored results that one command deletes."""
 
 
 class SessionEviction(Periodic):
     """Periodically looks for unused sessions, and evicts them while its replica is the leader."""
 
     def __init__(self, parts: MemberParts, replica: Replica, machine: GroupMachine) -> None:
-        super().__init__(parts.clock, CHECK_SECONDS, self._check)
+        super().__init__(parts.clock, parts.settings.session_check_seconds, self._check)
         self._memory = parts.memory
+        self._objects_max = parts.settings.evicted_objects
         self._replica = replica
         self._machine = machine
         # Each shard's session use count at each of the recent checks.
@@ -93,7 +91,7 @@ class SessionEviction(Periodic):
                 if number not in waiting:
                     found.append((copy.shard, number, used))
                     objects += 1 + results
-                    if objects >= COMMAND_OBJECTS_MAX:
+                    if objects >= self._objects_max:
                         return tuple(found)
         return tuple(found)
 

@@ -40,7 +40,7 @@ _log: Final = Logger("twisted_kv.replica.group_tasks.GroupTasks")
 WAITING_SECONDS = 3.0
 """How often a waiting shard's old owner gets a request while other groups' shards are being copied.
 
-After NEW_OWNER_TIMEOUT_SECONDS without one, it might freeze the shard.
+After ``new_owner_seconds`` without one, it might freeze the shard.
 """
 NO_ROOM_SECONDS = 0.4
 """The delay before requesting a shard again that did not fit in memory."""

@@ -10,11 +10,12 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from twisted_kv.common.constants import ENTRY_BYTES_MAX, KIB, LOCK_POLL_SECONDS
+from twisted_kv.common.constants import ENTRY_BYTES_MAX, LOCK_POLL_SECONDS
 from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.common.scheduling.twisted_internals import FastDeferred
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
+from twisted_kv.replica.contention_settings import CoordinatorSettings
 from twisted_kv.replica.handlers.transaction_handlers import STEP_VERBS
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Outcome, WrongGroup
@@ -36,7 +37,6 @@ from twisted_kv.transport.protocol import ErrorAnswer, Outcomes
 
 REQUEST_SECONDS: Final = LOCK_POLL_SECONDS + 1.0
 REQUEST_STEPS_MAX: Final = 256
-LOCKED_BYTES_PER_SECOND = 128 * KIB
 LARGE_SECONDS_MAX: Final = 20.0
 FORGET_SECONDS: Final = 0.1
 """Nothing waits for a Forget, so it is delayed to let many share a log entry."""
@@ -71,7 +71,9 @@ class StepSender:
         newest: Callable[[], Awaitable[Configuration]],
         clock: IReactorTime,
         extra_seconds: float,
+        settings: CoordinatorSettings,
     ) -> None:
+        self._bytes_per_second = settings.locked_bytes_per_second
         self._gid = gid
         self._machine = machine
         self._take_steps = take_steps
@@ -91,7 +93,7 @@ class StepSender:
 
     def seconds_for(self, size: int) -> float:
         """Return the extra time to allow for a vote on ``size`` bytes, given that size and the network's latency."""
-        return self._extra_seconds + min(size / LOCKED_BYTES_PER_SECOND, LARGE_SECONDS_MAX)
+        return self._extra_seconds + min(size / self._bytes_per_second, LARGE_SECONDS_MAX)
 
     def gid_of(self, shard: int) -> int:
         """Return the group that probably serves a shard, or 0 if there is none."""

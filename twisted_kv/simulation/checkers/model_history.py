@@ -7,8 +7,8 @@ from typing import Any, Final, NamedTuple
 from twisted_kv.common.entry import Entry
 from twisted_kv.simulation.checkers.independent_rules import is_permitted, shard_of_key
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, Done, KeyRange, Read, ReadChanges, ShardPosition
-from twisted_kv.state_machine.keys import history
 from twisted_kv.state_machine.keys.recorded_ranges import EXACT_RANGES_MAX
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, ReplicatedLimits
 
 CHANGE_BYTES_MAX: Final = 500
 """The maximum size of a change in a group's history, not counting its key and values."""
@@ -41,7 +41,8 @@ class ModelHistory:
             Ranges with another shard's tag are included: a shard may skip them, but must not report them as lost.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, limits: ReplicatedLimits = MACHINE_SETTINGS.replicated) -> None:
+        self._limits = limits
         self.by_key: dict[str, list[LoggedChange]] = {}
         self.kept_since: int | None = None
         self.recorded: list[tuple[str, str | None, int]] | None = None
@@ -98,7 +99,7 @@ class ModelHistory:
             if not any(end is None or (high is not None and high <= end) for end in ends):
                 return False
         changes = self._changes[bisect_right(self._places, (revision, "")) :]
-        return sum(map(_bytes_of, changes)) <= history.HISTORY_BYTES_MAX
+        return sum(map(_bytes_of, changes)) <= self._limits.history_bytes
 
 
 def _bytes_of(change: LoggedChange) -> int:

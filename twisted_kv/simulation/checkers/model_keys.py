@@ -17,7 +17,6 @@ from twisted_kv.simulation.checkers.model_history import ModelHistory
 from twisted_kv.simulation.checkers.model_quotas import NO_QUOTAS, ExhaustedQuotas
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import LOCKED, Done, ErrorOutcome, SetFull, WrongGroup
-from twisted_kv.state_machine.keys import expiry
 from twisted_kv.state_machine.keys.jobs import (
     JOB_CHANGES,
     JOB_RESULTS,
@@ -29,6 +28,7 @@ from twisted_kv.state_machine.keys.jobs import (
 )
 from twisted_kv.state_machine.keys.leases import LEASE_CHANGES, LeaseChange
 from twisted_kv.state_machine.redis_values.stored_keys import from_stored
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, ReplicatedLimits
 from twisted_kv.state_machine.transactions import (
     TRANSACTION_RESULTS,
     TRANSACTIONS,
@@ -101,14 +101,15 @@ class ModelKeys:
         lease_owners: a key in this shard for each user who has ever had a lease.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, limits: ReplicatedLimits = MACHINE_SETTINGS.replicated) -> None:
+        self._limits = limits
         self.present: dict[str, ModelKey] = {}
         self.leases: dict[int, ModelLease] = {}
         self.locks: dict[Any, ModelLock] = {}
         self.lets_jobs_grow = False
         self.revision = 1
         self.changed: set[str] = set()
-        self.history = ModelHistory()
+        self.history = ModelHistory(limits)
         self.lease_owners: dict[str, str] = {}
         self._group_time: int | None = None
         self._postponed: set[str | int] = set()
@@ -167,9 +168,9 @@ class ModelKeys:
         ended = [number for number, lease in self.leases.items() if _is_overdue(lease)]
         sizes = Counter([found.lease for found in self.present.values()] if ended else ())
         self._postponed = set()
-        if sum(key not in kept_keys for key in due) >= expiry.EXPIRED_AT_ONCE:
+        if sum(key not in kept_keys for key in due) >= self._limits.expired_keys:
             self._postponed.update([key for key in due if key in kept_keys and not self.must_wait([Step("d", key)])])
-        if sum(1 + sizes[number] for number in ended if number not in kept_leases) >= expiry.EXPIRED_AT_ONCE:
+        if sum(1 + sizes[number] for number in ended if number not in kept_leases) >= self._limits.expired_keys:
             self._postponed.update([each for each in ended if each in kept_leases and not self.must_wait((), [each])])
         self._expire()
 

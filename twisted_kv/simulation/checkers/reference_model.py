@@ -17,7 +17,6 @@ from typing import Any, Final
 
 import msgspec
 
-from twisted_kv.common.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
 from twisted_kv.simulation.checkers.checkers import (
     DECIDED_ONCE,
     EVICTIONS,
@@ -61,8 +60,8 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps, Conclude, Decide, FinishPart, LockPart, TransactionId
 from twisted_kv.state_machine.feature_level import SAFE_DEFAULTS_LEVEL
-from twisted_kv.state_machine.group import cross_shard_transactions
 from twisted_kv.state_machine.quotas import EvictKeys
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, ReplicatedLimits
 from twisted_kv.state_machine.transactions import READ_LEASE, STEPS_MAX, TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import Users
 
@@ -81,7 +80,7 @@ class ReferenceModel:
         report: called with the checker's name and the text of each violation.
 
     Attributes:
-        sessions_max, results_max: limits of a shard's table of sessions.
+        limits: the limits that the groups were given.
         lost_changes: the number of watch responses that reported lost changes.
         evictions: the number of evicted keys.
         rolled_back: the shards that have lost changes with an abandoned group.
@@ -90,8 +89,7 @@ class ReferenceModel:
     """
 
     def __init__(self, report: ReportViolation) -> None:
-        self.sessions_max = SESSIONS_PER_SHARD_MAX
-        self.results_max = SESSION_RESULTS_MAX
+        self.limits = MACHINE_SETTINGS.replicated
         self.lost_changes = self.evictions = 0
         self.early_revisions: set[tuple[int, int]] = set()
         self.rolled_back: set[int] = set()
@@ -144,7 +142,7 @@ class ReferenceModel:
         Args:
             floor: the revision at which the group continues.
         """
-        lost, new = self._shard(shard), _ShardModel(self.sessions_max, self.results_max)
+        lost, new = self._shard(shard), _ShardModel(self.limits)
         if floor <= lost.highest_number:
             self._report(REVISIONS_GROW, f"{name} continues shard {shard} at {floor}, after {lost.highest_number}")
         history = lost.keys.history
@@ -211,7 +209,7 @@ class ReferenceModel:
         keys_of = partial(self._keys_of, machine)
         shards = {shard_of_key(part.key, len(machine.configuration.shards)) for part in transaction.parts()}
         if is_long or not shards <= machine.serving:
-            limit = cross_shard_transactions.OPEN_MAX
+            limit = self.limits.open_max
             return UNDECIDED if len(self._shard(coordinator).begun) < limit else _OVERLOADED
         if any(keys.must_wait(part.parts()) for keys, part in shards_used(transaction, keys_of).items()):
             return LOCKED
@@ -491,7 +489,7 @@ class ReferenceModel:
 
     def _shard(self, shard: int) -> _ShardModel:
         if shard not in self._shards:
-            self._shards[shard] = _ShardModel(self.sessions_max, self.results_max)
+            self._shards[shard] = _ShardModel(self.limits)
         return self._shards[shard]
 
     def _compare(self, is_right: bool, request: object, outcome: Outcome, expected: object, name: str) -> None:
@@ -507,12 +505,11 @@ class _ShardModel:
         has_decided: whether such a transaction was decided since the shard was last frozen.
     """
 
-    def __init__(self, sessions_max: int, results_max: int) -> None:
-        self.keys = ModelKeys()
+    def __init__(self, limits: ReplicatedLimits) -> None:
+        self.keys = ModelKeys(limits)
         self.begun: dict[tuple[int, ...], tuple[Request, str]] = {}
         self.has_decided = False
-        self._sessions_max = sessions_max
-        self._results_max = results_max
+        self._limits = limits
         self._opened = 0
         self._uses = 0
         self._sessions: dict[int, _ModelSession] = {}
@@ -543,7 +540,7 @@ class _ShardModel:
             number = self._opened = self._opened + 1
             self._sessions[number] = _ModelSession(nonce, caller)
         self._use(number)
-        while len(self._sessions) > self._sessions_max:
+        while len(self._sessions) > self._limits.sessions_max:
             del self._sessions[self._find_evicted()]
         return number
 
@@ -597,7 +594,7 @@ class _ShardModel:
             return outcome if first == request else _REUSED_NUMBER
         if (operation.session, operation.sequence) in self.begun:
             return UNDECIDED
-        if len(answers) >= self._results_max and operation.sequence > session.floor:
+        if len(answers) >= self._limits.results_max and operation.sequence > session.floor:
             return _OVERLOADED
         if not allowed:
             answers[operation.sequence] = (request, _FORBIDDEN)

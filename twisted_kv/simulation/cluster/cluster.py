@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
+from twisted_kv.client.settings import ClientSettings
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.errors import KVError, Overloaded, StartRefused
 from twisted_kv.interfaces import INetwork
@@ -83,12 +84,11 @@ class Cluster(ReplaceableMembers):
 
     def __init__(self, world: World, path: str, options: ClusterOptions = DEFAULT_OPTIONS) -> None:
         super().__init__(world, InvariantChecker(self.kind_of))
-        self.hub = TcpHub(world) if options.wire else Hub(world)
+        self.hub = TcpHub(world, part_bytes=options.knobs.part_bytes) if options.wire else Hub(world)
         self._options = options
         self.coverage = Coverage(world)
         self.replayed_commands = ReplayedCommands(world, self._replay_command)
-        self.checker.migrations.model.sessions_max = options.knobs.sessions_max
-        self.checker.migrations.model.results_max = options.knobs.results_max
+        self.checker.migrations.model.limits = options.knobs.member.machine.replicated
         self._closing = False
         self._dead_groups: set[int] = set()
         self._torn: set[str] = set()
@@ -367,13 +367,14 @@ class Cluster(ReplaceableMembers):
 
     # ── clients ────────────────────────────────────────────────────────────────────────────────────
 
-    def clerk(self, name: str, identity: ClientIdentity = ANONYMOUS) -> Clerk:
+    def clerk(self, name: str, identity: ClientIdentity = ANONYMOUS, settings: ClientSettings | None = None) -> Clerk:
         """Return a Clerk that runs on its own simulated host."""
         host, random = self._new_host(name)
         network = SessionIdChecker(
             self._network_of(host, identity), self.checker.add_violation, name, self._options.shards
         )
-        return Clerk(self.endpoints(CONTROLLERS), host.clock, random, network, identity.claimed_caller)
+        arguments = self.endpoints(CONTROLLERS), host.clock, random, network, identity.claimed_caller
+        return Clerk(*arguments, settings=settings or self._options.knobs.client)
 
     def controller_clerk(self, name: str, identity: ClientIdentity = ANONYMOUS) -> ControllerClerk:
         """Return a ControllerClerk that runs on its own simulated host."""

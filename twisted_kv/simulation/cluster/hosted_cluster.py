@@ -81,7 +81,7 @@ class HostedCluster:
         self.numbers = count(1)
         self.request_seconds = 0.0
         self._replayed = ReplayedCommands(world, lambda *_: None)
-        self._options = options
+        self.options = options
 
     def add_machine(self, zone: str, places: int) -> SimulatedMachine:
         """Return a machine with an empty disk, which is not started yet."""
@@ -91,7 +91,7 @@ class HostedCluster:
 
     def make_factory(self, controllers: Sequence[str]) -> MemberFactory:
         """Return a factory for members that find the controllers in this list, which may change."""
-        shared = self.world, self.hub, self.checker, self.coverage, self._options
+        shared = self.world, self.hub, self.checker, self.coverage, self.options
         return MemberFactory(*shared, set(), self._replayed, lambda: controllers)
 
     def children(self, gid: int) -> Iterator[tuple[SimulatedMachine, SimulatedMember]]:
@@ -307,7 +307,8 @@ class SimulatedMachine:
             random = self._world.random_for(f"{process_name}/arranger")
             call_leader = LeaderPool(child.host.clock, random, cluster.hub.at(child.host))
             wall, take = self._world.clock.seconds, partial(self._take_backup, child.host)
-            handlers |= Arranger(child.member, child.machine, call_leader, wall, failed, take).handlers
+            thresholds = cluster.options.knobs.thresholds
+            handlers |= Arranger(child.member, child.machine, call_leader, wall, failed, take, thresholds).handlers
         cluster.hub.listen(self.address.endpoint(server.slot), child.host, handlers)
         child.host.clock.callLater(0, lambda: child.member.start().addErrback(failed))
 

@@ -212,9 +212,10 @@ class MemberFactory:
         if spec.name in self.power_fails_at_start:
             self._fail_power(spec, process_name)
         report = self._checker.add_violation
-        opened = open_directory(spec.path, ballast_bytes=0)
+        settings = self._options.knobs.member
+        opened = open_directory(spec.path, ballast_bytes=0, settings=self._options.knobs.storage)
         directory = SimulatedDirectory(opened, observed)
-        machine: Any = GroupMachine(gid) if gid else ControllerMachine()
+        machine: Any = GroupMachine(gid, settings=settings.machine) if gid else ControllerMachine()
         log_disk, data_disk = self._make_disk(host, process_name, "log"), self._make_disk(host, process_name, "data")
         forwards = ForwardingChecker(network, report, self._on_forward_lost, spec.name, self._on_forward)
 
@@ -275,6 +276,7 @@ class MemberFactory:
             is_spare=spec.is_spare,
             replace_seconds=self._options.replace_seconds,
             memory=GroupMemory(read_memory if gid and self._options.limits_memory else None, clock.seconds),
+            settings=settings,
         )
         try:
             if gid:

@@ -13,6 +13,7 @@ from twisted.python.failure import Failure
 from twisted_kv.client import clerk
 from twisted_kv.client.batching.pending_calls import READ_VERBS
 from twisted_kv.client.calls.router import Router
+from twisted_kv.client.settings import CLIENT_SETTINGS, ClientSettings
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import INetwork
 from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall, Verb
@@ -151,8 +152,9 @@ class SimulatedClerk(clerk.Clerk):
         clock: IReactorTime,
         random: Random,
         network: INetwork,
+        settings: ClientSettings = CLIENT_SETTINGS,
     ) -> None:
-        super().__init__(controllers, clock, random, network)
+        super().__init__(controllers, clock, random, network, settings=settings)
         self.name = name
         self._history = history
         self._is_recorded = False

@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
-from unittest.mock import patch
 
 import msgspec
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -26,8 +25,7 @@ from twisted_kv.errors import KVError
 from twisted_kv.operations.hosts.host_admin import HostAdmin
 from twisted_kv.operations.hosts.messages import REPLACE_SECONDS_MIN, SILENT_SECONDS, Overview
 from twisted_kv.operations.hosts.tokens import JoinToken
-from twisted_kv.operations.placement import balance, growth
-from twisted_kv.operations.placement.layout import Action
+from twisted_kv.operations.placement.layout import Action, Thresholds
 from twisted_kv.simulation.checkers import checkers
 from twisted_kv.simulation.checkers.checkers import PLACEMENT, Violation
 from twisted_kv.simulation.checkers.history import CallHistory
@@ -56,10 +54,8 @@ CHECK_SECONDS: Final = 0.5
 CLIENT_PAUSE_SECONDS: Final = (0.0, 1.2)
 ROUND_TRIP_SECONDS: Final = 0.3
 """The configured round trip time. A long one means fewer heartbeats, which speeds up these long runs."""
-LOAD_MIN: Final = balance.ShardLoad(balance.LOAD_MIN.size_bytes, 1.0)
-"""A low threshold, so that a run's few clients cause shard exchanges."""
-HOT_SHARE: Final = 1.0
-"""A high threshold, so that a cluster grows although most calls of a run go to one shard."""
+THRESHOLDS: Final = Thresholds(requests_min=1.0, hot_share=1.0)
+"""With these, a run's few clients cause shard exchanges, and the cluster grows although most calls go to one shard."""
 GROWTH_SECONDS: Final = 30.0
 FAULTS: Final[Mapping[str, float]] = {
     "add_host": 3.0,
@@ -101,8 +97,7 @@ def run_hosts(seed: int, plan: HostsPlan, sink: Callable[[Event], None] | None =
         run = HostsRun(world, plan, path)
         observer: Any = run.on_log_event
         globalLogPublisher.addObserver(observer)
-        thresholds = patch.object(balance, "LOAD_MIN", LOAD_MIN), patch.object(growth, "HOT_SHARE", HOT_SHARE)
-        with thresholds[0], thresholds[1], collecting_afterwards(run.cluster.hub.handler_errors):
+        with collecting_afterwards(run.cluster.hub.handler_errors):
             try:
                 run.execute()
             except RecoveryTimeout as stuck:
@@ -133,7 +128,7 @@ class HostsRun:
         # With --groups auto, expensive requests make the cluster grow during the faults.
         self._groups: Any = one_of(world.random_for("groups"), (msgspec.UNSET, "auto"))
         self._request_seconds = one_of(world.random_for("request costs"), (0.0, 5.0, 5.0))
-        knobs = Knobs(settings_for(ROUND_TRIP_SECONDS))
+        knobs = Knobs(settings_for(ROUND_TRIP_SECONDS), thresholds=THRESHOLDS)
         options = ClusterOptions(shards=SHARDS, log_bytes_max=one_of(random, (2_000, 1 << 20)), knobs=knobs)
         self.cluster = HostedCluster(world, path, options, self._consensus)
         self.cluster.checker.on_violation = lambda found: world.trace.record_notable(

@@ -6,24 +6,20 @@ succeed. From ``NOTICE_SECONDS`` later, and during large work (workloads/neighbo
 bound.
 """
 
-import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count
 from typing import Any, Final
-from unittest.mock import patch
 
 import msgspec
 from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, SHARDS_DEFAULT
-from twisted_kv.replica.log import work_queue
 from twisted_kv.simulation.checkers.checkers import LARGE_WORK_ENDS, LIGHT_CALLS, Violation
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.cluster.lasting_faults import CUTS_BETWEEN_MEMBERS, LASTING_FAULTS, MACHINES, Machines
-from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
+from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs
 from twisted_kv.simulation.runner.recovery import RecoveryPhase
 from twisted_kv.simulation.runner.reports import NEMESIS, RUN, Report
 from twisted_kv.simulation.runner.run_parameters import draw_consensus
@@ -32,6 +28,7 @@ from twisted_kv.simulation.workloads.actor import ClientContext
 from twisted_kv.simulation.workloads.neighbours import LARGE_WORK, WORK_SECONDS_MAX, LightClient, NoWork
 from twisted_kv.simulation.world.clock import VirtualClock
 from twisted_kv.simulation.world.world import Event, World, one_of
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.slices import Work
 
 BOUND_SECONDS: Final = 0.5
@@ -41,25 +38,6 @@ NOTICE_SECONDS: Final = 3.0
 CALLS_MIN: Final = 3
 GROUPS: Final = {100: MACHINES, 101: MACHINES}
 LIGHT_CLIENT: Final = "light-client"
-SCALED_LIMITS: Final = (
-    "SLICE_WORK",
-    "LONG_KEYS",
-    "LOCKED_BYTES_PER_SECOND",
-    "_HASHED_AT_ONCE",
-    "RUN_KEYS",
-    "STEP_KEYS",
-    "LARGER_STEP_WORK",
-    "SORTED_AT_ONCE",
-    "EXPIRED_AT_ONCE",
-    "DELETED_AT_ONCE",
-    "_PUTS_AT_ONCE",
-    "_CHECKED_AT_ONCE",
-    "_CHUNK_WORK",
-)
-"""The names of the state machine and replica constants that divide work. They are scaled with the processor speed.
-
-None of them may be declared ``Final``, or compiled modules would keep its real value.
-"""
 
 
 class NeighboursPlan(msgspec.Struct, frozen=True):
@@ -69,6 +47,7 @@ class NeighboursPlan(msgspec.Struct, frozen=True):
     faults: tuple[str, ...] = ("",)
     work: tuple[str, ...] = ("",)
     consensus: str = "raft"
+    slice_work: int = MACHINE_SETTINGS.slice_work
 
 
 NEIGHBOURS_PLAN: Final = NeighboursPlan("neighbours", ("", *LASTING_FAULTS), ("", *LARGE_WORK))
@@ -84,7 +63,7 @@ NEIGHBOURS_PLANS: Final[Mapping[str, NeighboursPlan]] = {
 
 def run_neighbours(seed: int, plan: NeighboursPlan, sink: Callable[[Event], None] | None = None) -> Report:
     """Run one seed, and return the report. ``sink`` is called with every event of the trace."""
-    return execute_run(plan.name, DEFAULT_KNOBS, partial(NeighboursRun, World(seed, sink), plan))
+    return execute_run(plan.name, partial(NeighboursRun, World(seed, sink), plan))
 
 
 class NeighboursRun(ClusterRun):
@@ -97,8 +76,15 @@ class NeighboursRun(ClusterRun):
         faults = [name for name in plan.faults if not (self._kind.lacks_member and name in CUTS_BETWEEN_MEMBERS)]
         self._fault_name = one_of(random, faults)
         cores = draw_consensus(world.random_for("consensus"), plan.consensus, (CONTROLLERS, *GROUPS))
+        knobs = taking_time(world.clock, self._kind.speeds.scale, DEFAULT_KNOBS.changed(slice_work=plan.slice_work))
         options = ClusterOptions(
-            MACHINES, GROUPS, SHARDS_DEFAULT, log_bytes_max=self._kind.log_bytes_max, wire=True, consensus=cores
+            MACHINES,
+            GROUPS,
+            SHARDS_DEFAULT,
+            log_bytes_max=self._kind.log_bytes_max,
+            knobs=knobs,
+            wire=True,
+            consensus=cores,
         )
         super().__init__(world, path, options)
         self._light: LightClient | None = None
@@ -112,26 +98,25 @@ class NeighboursRun(ClusterRun):
         machines = Machines(cluster, self._kind.speeds, world.random_for(NEMESIS), LIGHT_CLIENT)
         light = self._light = LightClient(client_context(world, cluster, LIGHT_CLIENT), cluster)
         work = self._kind(client_context(world, cluster, "large-client"), cluster)
-        with taking_time(world.clock, self._kind.speeds.scale):
-            light.start()
-            self._finish(work.prepare())
-            world.run_for(0.5)
-            machines.set_speeds()
-            bound = BOUND_SECONDS + work.delay_seconds
-            if fault is not None:
-                world.trace.record_notable(RUN, "the fault begins", fault=self._fault_name)
-                bound += fault(machines)
-                world.run_for(NOTICE_SECONDS)
-            light.set_bound(bound)
-            world.trace.record_notable(RUN, "the work begins", work=self._work_name, bound=bound)
-            began = world.clock.seconds()
-            self._finish(work.do())
-            self._work_seconds = world.clock.seconds() - began
-            recovery.wait_for_calls([light])
-            if not (light.violations or self.recorded_violations):
-                world.trace.record_notable(RUN, "the fault ends")
-                cluster.hub.heal()
-                recovery.check_equal(recovery.all_members())
+        light.start()
+        self._finish(work.prepare())
+        world.run_for(0.5)
+        machines.set_speeds()
+        bound = BOUND_SECONDS + work.delay_seconds
+        if fault is not None:
+            world.trace.record_notable(RUN, "the fault begins", fault=self._fault_name)
+            bound += fault(machines)
+            world.run_for(NOTICE_SECONDS)
+        light.set_bound(bound)
+        world.trace.record_notable(RUN, "the work begins", work=self._work_name, bound=bound)
+        began = world.clock.seconds()
+        self._finish(work.do())
+        self._work_seconds = world.clock.seconds() - began
+        recovery.wait_for_calls([light])
+        if not (light.violations or self.recorded_violations):
+            world.trace.record_notable(RUN, "the fault ends")
+            cluster.hub.heal()
+            recovery.check_equal(recovery.all_members())
 
     def violations(self) -> Iterator[Violation]:
         yield from super().violations()
@@ -173,19 +158,24 @@ def client_context(world: World, cluster: Cluster, name: str) -> ClientContext:
     return ClientContext(name, world.clock, world.random_for(name), make_clerk, CALL_TIMEOUT_SECONDS)
 
 
-@contextmanager
-def taking_time(clock: VirtualClock, scale: int) -> Iterator[None]:
-    """Within a ``with`` block, make sliced work take virtual time, and divide the ``SCALED_LIMITS`` by ``scale``."""
+def taking_time(clock: VirtualClock, scale: int, knobs: Knobs = DEFAULT_KNOBS) -> Knobs:
+    """Return knobs with which sliced work takes virtual time, and is divided into steps ``scale`` times smaller."""
 
     def do_step(work: Work[Any]) -> int:
         amount = next(work)
         clock.spend(amount)
         return amount
 
-    with ExitStack() as stack:
-        stack.enter_context(patch.object(work_queue, "do_step", do_step))
-        for name, module in [*sys.modules.items()]:
-            if name.startswith(("twisted_kv.state_machine.", "twisted_kv.replica.")):
-                for limit in vars(module).keys() & SCALED_LIMITS:
-                    stack.enter_context(patch.object(module, limit, max(1, getattr(module, limit) // scale)))
-        yield
+    machine = knobs.member.machine
+    limits = {
+        "slice_work": machine.slice_work,
+        "sort_work": machine.sort_work,
+        "step_work": machine.step_work,
+        "long_keys": machine.long_keys,
+        "sorted_keys": machine.sorted_keys,
+        "deleted_keys": machine.deleted_keys,
+        "expired_keys": machine.replicated.expired_keys,
+        "locked_bytes_per_second": knobs.member.contention.coordinator.locked_bytes_per_second,
+        "many_steps": knobs.client.many_steps,
+    }
+    return knobs.changed(do_step=do_step, **{name: max(1, value // scale) for name, value in limits.items()})

@@ -14,12 +14,11 @@ from twisted.internet.defer import ensureDeferred
 from twisted.python.failure import Failure
 
 from twisted_kv.common.constants import SHARDS_DEFAULT
-from twisted_kv.replica.log import proposals
 from twisted_kv.simulation.checkers.checkers import ALL_ADVANCE, LIGHT_CALLS, Violation
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, ClusterOptions
 from twisted_kv.simulation.cluster.lasting_faults import MACHINES, Machines, Speeds
-from twisted_kv.simulation.nemesis.random_limits import Knobs
+from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, fragments_of
 from twisted_kv.simulation.runner.neighbours_run import GROUPS, LIGHT_CLIENT, client_context, taking_time
 from twisted_kv.simulation.runner.recovery import RecoveryPhase
 from twisted_kv.simulation.runner.reports import NEMESIS, RUN, Report
@@ -29,7 +28,7 @@ from twisted_kv.simulation.workloads.neighbours import SCALE, WORK_SECONDS_MAX, 
 from twisted_kv.simulation.workloads.overload import IMPATIENT_SECONDS, HeavyCaller, SystemCommandTimer, timing_pauses
 from twisted_kv.simulation.world.world import Event, World, chance, one_of
 
-KNOBS: Final = Knobs(fragment_bytes=proposals.FRAGMENT_BYTES // SCALE)
+KNOBS: Final = DEFAULT_KNOBS.changed(**fragments_of(DEFAULT_KNOBS.member.fragment_bytes // SCALE))
 LOG_BYTES_MAX: Final = 100_000
 LIGHT_SECONDS: Final = 2.0
 """The time limit for a small call. A cross-group transaction takes several log entries, each behind a full window."""
@@ -53,7 +52,7 @@ OVERLOAD_PLAN: Final = OverloadPlan("overload")
 
 def run_overload(seed: int, plan: OverloadPlan, sink: Callable[[Event], None] | None = None) -> Report:
     """Run one seed, and return the report. ``sink`` is called with every event of the trace."""
-    return execute_run(plan.name, KNOBS, partial(OverloadRun, World(seed, sink), plan))
+    return execute_run(plan.name, partial(OverloadRun, World(seed, sink), plan))
 
 
 class OverloadRun(ClusterRun):
@@ -61,8 +60,9 @@ class OverloadRun(ClusterRun):
 
     def __init__(self, world: World, plan: OverloadPlan, path: str) -> None:
         cores = draw_consensus(world.random_for("consensus"), plan.consensus, (CONTROLLERS, *GROUPS))
+        knobs = taking_time(world.clock, SCALE, KNOBS)
         options = ClusterOptions(
-            MACHINES, GROUPS, SHARDS_DEFAULT, LOG_BYTES_MAX, KNOBS, wire=True, consensus=cores, limits_memory=True
+            MACHINES, GROUPS, SHARDS_DEFAULT, LOG_BYTES_MAX, knobs, wire=True, consensus=cores, limits_memory=True
         )
         super().__init__(world, path, options)
         random = world.random_for("shape")
@@ -84,7 +84,7 @@ class OverloadRun(ClusterRun):
             found = [Violation(ALL_ADVANCE, f"beside {self._count} times {self._kind}, {text}") for text in texts]
             return found + [Violation(LIGHT_CALLS, text) for text in light.violations]
 
-        with taking_time(world.clock, SCALE), timing_pauses(world.clock.seconds) as light.paused_seconds:
+        with timing_pauses(world.clock.seconds) as light.paused_seconds:
             self._finish(commands.prepare())
             Machines(cluster, Speeds(SCALE), world.random_for(NEMESIS), LIGHT_CLIENT).set_speeds()
             alone = {kind: self._seconds_alone(caller) for kind, caller in {k: c for c, k in kinds.items()}.items()}

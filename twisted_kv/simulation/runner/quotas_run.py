@@ -10,11 +10,10 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any, Final
-from unittest.mock import patch
 
 import msgspec
 from twisted.internet.defer import ensureDeferred, succeed
@@ -24,8 +23,7 @@ from twisted_kv.common.constants import KIB, MIB, ROWS_CHUNK_BYTES
 from twisted_kv.errors import QuotaExceeded
 from twisted_kv.operations.admin.quota_changes import restore_quotas
 from twisted_kv.operations.admin.restore import restore
-from twisted_kv.replica import quota_ledger
-from twisted_kv.replica.tasks import cache_eviction, quota_watch
+from twisted_kv.replica.tasks import quota_watch
 from twisted_kv.simulation.checkers.checkers import QUOTA_ACCOUNTING, QUOTAS_ENFORCED, Violation
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
@@ -79,17 +77,15 @@ def run_quotas(seed: int, plan: QuotasPlan, sink: Callable[[Event], None] | None
     world = World(seed, sink)
     random = world.random_for("knobs")
     knobs = draw_knobs(random, (0.0,), (4096,), (1000, ROWS_CHUNK_BYTES))
-    limits = [
-        (quota_watch, "COUNTED_AT_ONCE", (1, quota_watch.COUNTED_AT_ONCE)),
-        (quota_watch, "RESERVE_BYTES_MIN", (500, quota_watch.RESERVE_BYTES_MIN)),
-        (quota_watch, "CACHE_MARGIN_BYTES_MIN", (2 * KIB, quota_watch.CACHE_MARGIN_BYTES_MIN)),
-        (quota_ledger, "PAGE_SIZES_MAX", (8, quota_ledger.PAGE_SIZES_MAX)),
-        (cache_eviction, "COMMAND_KEYS_MAX", (2, cache_eviction.COMMAND_KEYS_MAX)),
-    ]
-    with ExitStack() as stack:
-        for module, name, choices in limits:
-            stack.enter_context(patch.object(module, name, one_of(random, choices)))
-        return execute_run(plan.name, knobs, partial(QuotasRun, world, plan, knobs))
+    small = {
+        "counted_keys": 1,
+        "quota_reserve_bytes": 500,
+        "cache_margin_bytes": 2 * KIB,
+        "usage_sizes_max": 8,
+        "evicted_keys": 2,
+    }
+    drawn = {name: one_of(random, (value, getattr(knobs.member, name))) for name, value in small.items()}
+    return execute_run(plan.name, partial(QuotasRun, world, plan, knobs.changed(**drawn)))
 
 
 class QuotasRun(ClusterRun):

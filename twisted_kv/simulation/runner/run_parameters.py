@@ -7,10 +7,10 @@ from typing import Final, Literal
 import msgspec
 
 from twisted_kv.common.constants import COMMAND_BYTES_MAX
-from twisted_kv.replica.log.proposals import FRAGMENT_BYTES
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 from twisted_kv.simulation.cluster.member_factory import CORE_KINDS
 from twisted_kv.simulation.nemesis.plans import MIXED, Plan, ShapeHints
-from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs, draw_knobs
+from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs, draw_knobs, fragments_of
 from twisted_kv.simulation.workloads.keys import LARGE_VALUE_CHARACTERS
 from twisted_kv.simulation.world.world import one_of
 
@@ -21,7 +21,7 @@ SELF_CHANGING: Final = ((2, 0), (2, 0), (2, 1), (3, 1))
 
 Ending = Literal["all heals", "a majority heals", "the power fails"]
 ENDINGS: Final[Sequence[Ending]] = ("all heals", "the power fails", "a majority heals", "a majority heals")
-FRAGMENT_BYTES_MIN: Final = LARGE_VALUE_CHARACTERS[1] * FRAGMENT_BYTES // COMMAND_BYTES_MAX
+FRAGMENT_BYTES_MIN: Final = LARGE_VALUE_CHARACTERS[1] * MEMBER_SETTINGS.fragment_bytes // COMMAND_BYTES_MAX
 """The smallest fragment size in runs with large values.
 
 The largest value then has as many fragments as a real server's largest command.
@@ -65,6 +65,8 @@ class Shape(msgspec.Struct, frozen=True):
         wipes_founder: whether a server loses its directory while its group forms.
         is_short: as in ``ShapeHints``. Only some of the clients with scans, leases, watches and locks are used, and the
             idle cluster is checked in some runs only.
+        warmup_seconds: the virtual time for which clients run before the faults begin, unless the run is short.
+        extra_seconds_max: with too little load, the phases before and during the faults are each extended by this.
         one_process, rivals, knobs, spares: as for ``ClusterOptions``.
         apart_from_clients: whether isolated members cannot be reached by clients either.
     """
@@ -102,6 +104,8 @@ class Shape(msgspec.Struct, frozen=True):
     lost_phase: str = ""
     wipes_founder: bool = False
     is_short: bool = False
+    warmup_seconds: float = 0.5
+    extra_seconds_max: float = 12.0
     spares: Mapping[int, int] = {}
 
 
@@ -179,10 +183,11 @@ def _with_replayable_log(shape: Shape) -> Shape:
 
 
 def _with_mistake(random: Random, shape: Shape, mistake: str) -> Shape:
+    reporting = shape.knobs.changed(report_seconds=0.0, configuration_poll_seconds=0.2)
     return msgspec.structs.replace(
         shape,
         groups={100: 3, 101: 3} if mistake == "other group" else shape.groups,
-        knobs=msgspec.structs.replace(shape.knobs, report_seconds=0.2 if mistake == "older copies" else None),
+        knobs=reporting if mistake == "older copies" else shape.knobs,
         ending=one_of(random, ENDINGS[:2]),
         mistake=mistake,
         wipes_founder=random.random() < 0.25,
@@ -194,10 +199,10 @@ def _with_parts(random: Random, shape: Shape) -> Shape:
     if random.random() < 0.4:
         # With thousands of fragments a value would still be on its way when the run ends. No real command has that
         # many.
-        knobs = msgspec.structs.replace(shape.knobs, fragment_bytes=max(shape.knobs.fragment_bytes, FRAGMENT_BYTES_MIN))
+        knobs = shape.knobs.changed(**fragments_of(max(shape.knobs.member.fragment_bytes, FRAGMENT_BYTES_MIN)))
         return msgspec.structs.replace(shape, large_value_clients=1, knobs=knobs)
     part_bytes = one_of(random, (150, 400, 2_000))
-    return msgspec.structs.replace(shape, knobs=msgspec.structs.replace(shape.knobs, part_bytes=part_bytes))
+    return msgspec.structs.replace(shape, knobs=shape.knobs.changed(part_bytes=part_bytes))
 
 
 def _draw_usable_knobs(random: Random, hints: ShapeHints) -> Knobs:
@@ -209,5 +214,5 @@ def _draw_usable_knobs(random: Random, hints: ShapeHints) -> Knobs:
     knobs = draw_knobs(random, hints.drift, hints.sessions_max, hints.chunk_bytes)
     slowest, fastest = 1 - knobs.drift, 1 + knobs.drift
     if knobs.settings.election_ticks * slowest <= 1.2 * knobs.settings.heartbeat_ticks * fastest:
-        return msgspec.structs.replace(knobs, drift=0.1)
+        return knobs.changed(drift=0.1)
     return knobs

@@ -45,7 +45,6 @@ from twisted_kv.simulation.checkers.serializability import repeated_or_failed_wr
 from twisted_kv.simulation.cluster.cluster import CONTROLLERS, Cluster, ClusterOptions
 from twisted_kv.simulation.nemesis.nemesis import Nemesis
 from twisted_kv.simulation.nemesis.plans import DISK_LOSSES, LOSING_DISKS, Plan
-from twisted_kv.simulation.nemesis.random_limits import Knobs
 from twisted_kv.simulation.runner.clients import SHARDS, SHORT_RUN_SHARE, RunClients, checker_of
 from twisted_kv.simulation.runner.recovery import RECOVERY_SECONDS, SETTLE_SECONDS, RecoveryPhase, RecoveryTimeout
 from twisted_kv.simulation.runner.reports import CHECKER, RUN, Report, shorten_events
@@ -60,10 +59,11 @@ from twisted_kv.simulation.world.disk import InjectedDiskFull, InjectedError
 from twisted_kv.simulation.world.tcp_network import TcpHub
 from twisted_kv.simulation.world.world import Event, World, chance
 
-WARMUP_SECONDS: Final = 0.5
-"""The virtual time for which clients run before the faults begin."""
-EXTRA_SECONDS_MAX: Final = 12.0
-"""If the load is too low, the phases before and during the faults are each extended by up to this virtual time."""
+WATCH_POLL_SECONDS: Final = 2.0
+"""A shorter watch poll than real servers use.
+
+The simulated network silently loses some requests, which the production transport's connections would notice.
+"""
 WRITES_BEFORE_MIN: Final = 5
 WRITES_DURING_MIN: Final = 10
 """A run with fewer writes than these limits, before or during the faults, proves nothing."""
@@ -77,14 +77,14 @@ def run_seed(seed: int, plan: Plan, sink: Callable[[Event], None] | None = None)
     """
     world = World(seed, sink)
     shape = draw_shape(world.random_for("shape"), plan)
-    return execute_run(plan.name, shape.knobs, partial(SingleRun, world, plan, shape))
+    return execute_run(plan.name, partial(SingleRun, world, plan, shape))
 
 
-def execute_run(plan: str, knobs: Knobs, make_run: Callable[[str], ClusterRun]) -> Report:
+def execute_run(plan: str, make_run: Callable[[str], ClusterRun]) -> Report:
     """Make a run in a temporary directory, execute it, and return the report."""
     with tempfile.TemporaryDirectory(prefix="twisted-kv-", dir=memory_directory()) as path:
         run = make_run(path)
-        with knobs.patched(), _observing_logs(run), collecting_afterwards(run.handler_errors):
+        with _observing_logs(run), collecting_afterwards(run.handler_errors):
             try:
                 run.execute()
             except RecoveryTimeout as stuck:
@@ -114,7 +114,8 @@ class ClusterRun(ABC):
         self.world = world
         self.recorded_violations: list[Violation] = []
         self._path = path
-        self._cluster = Cluster(world, path, options)
+        knobs = options.knobs.changed(watch_poll_seconds=WATCH_POLL_SECONDS)
+        self._cluster = Cluster(world, path, options._replace(knobs=knobs))
         self.handler_errors = self._cluster.hub.handler_errors
         self._cluster.checker.now = world.clock.seconds
         self._cluster.checker.on_violation = self._on_violation
@@ -330,15 +331,15 @@ class SingleRun(ClusterRun):
     def _run_with_faults(self) -> None:
         for client in self._clients.callers:
             client.start()
-        self.world.run_for(0.0 if self._shape.is_short else WARMUP_SECONDS)
-        self.world.run_until(lambda: self._history.writes_count >= WRITES_BEFORE_MIN, EXTRA_SECONDS_MAX)
+        self.world.run_for(0.0 if self._shape.is_short else self._shape.warmup_seconds)
+        self.world.run_until(lambda: self._history.writes_count >= WRITES_BEFORE_MIN, self._shape.extra_seconds_max)
         self._writes_before = self._history.writes_count
         self.world.trace.record_notable(RUN, "faults begin")
         self._nemesis.start()
         for hostile in self._hostile_clients:
             hostile.start()
         if self._shape.mistake:  # a mistake can stop all writes until the faults end
-            self.world.run_until(lambda: self._writes_since() >= WRITES_DURING_MIN, EXTRA_SECONDS_MAX)
+            self.world.run_until(lambda: self._writes_since() >= WRITES_DURING_MIN, self._shape.extra_seconds_max)
         for operator in self._operators:
             operator.start()
         for actor in self._users.actors if self._users is not None else ():
@@ -350,7 +351,7 @@ class SingleRun(ClusterRun):
             for each in self._clients.administrators if self._plan.churn_seconds is not None else ():
                 each.start()
             self.world.run_for(self._shape.seconds)
-        self.world.run_until(lambda: self._writes_since() >= WRITES_DURING_MIN, EXTRA_SECONDS_MAX)
+        self.world.run_until(lambda: self._writes_since() >= WRITES_DURING_MIN, self._shape.extra_seconds_max)
         self._writes_during = self._writes_since()
 
     def _writes_since(self) -> int:

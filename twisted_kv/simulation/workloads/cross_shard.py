@@ -285,5 +285,7 @@ async def taking_backup(clerk: Clerk, controllers: Sequence[str], path: str, sec
     router = clerk.router
     with tempfile.TemporaryDirectory(dir=path) as folder:
         archive = ArchiveWriter(Path(folder, "backup"))
-        backup = Backup(router.network, router.clock, router.random, controllers, archive, seconds, lambda *_: None)
+        # A backup whose request is lost must end within the time that a run gives its last calls.
+        parts = router.network, router.clock, router.random
+        backup = Backup(*parts, controllers, archive, seconds, lambda *_: None, snapshot_seconds_max=5.0)
         yield Archive(archive.directory, await backup.take(lambda: "2000-01-01T00:00:00Z"))

@@ -17,8 +17,9 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
-from twisted_kv.client.calls.key_scans import PAGE_KEYS, PageRequest
+from twisted_kv.client.calls.key_scans import PageRequest
 from twisted_kv.client.calls.transactions import Append, Delete, Get, Is
+from twisted_kv.client.settings import CLIENT_SETTINGS
 from twisted_kv.errors import KVError
 from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall, Verb
 from twisted_kv.simulation.workloads.actor import Actor, ClerkOwner, ClientContext, IClerk
@@ -403,7 +404,9 @@ class ScanningClient(ClerkOwner):
         names = sorted({self._keys.pick(self._random) for _ in range(KEYS_PER_PAGE)})
         calls = [self._history.begin(self._name, "get", name, None, self._clock.seconds()) for name in names]
         # A later page of a scan, whose first page was full.
-        request = PageRequest((names[0], None), chance(self._random, 0.5), PAGE_KEYS, "items", is_continued=True)
+        request = PageRequest(
+            (names[0], None), chance(self._random, 0.5), CLIENT_SETTINGS.page_keys, "items", is_continued=True
+        )
         try:
             page = await self._clerk.router.read_page(request, timeout=self._timeout)
         except KVError, CancelledError:

@@ -19,7 +19,7 @@ from twisted_kv.errors import CommandRefused, KVError
 from twisted_kv.operations.admin.lost_groups import find_lost_member
 from twisted_kv.operations.admin.restore import announce_revision, raise_revisions
 from twisted_kv.replica.handlers.move_commits import COMMIT_SECONDS
-from twisted_kv.replica.tasks.group_tasks import NEW_OWNER_TIMEOUT_SECONDS
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 from twisted_kv.simulation.checkers.checkers import CALLS_RETURN, UNFROZEN_AVAILABLE
 from twisted_kv.simulation.checkers.history import CallHistory
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
@@ -44,7 +44,7 @@ PHASE_SECONDS_MAX: Final = 8.0
 GRACE_SECONDS: Final = 1.0
 LAST_REQUEST_SECONDS: Final = 0.3
 """How long to wait for the dead group's last request, which can still commit a move."""
-REMOVAL_DELAYS: Final = (0.0, 0.0, 0.0, NEW_OWNER_TIMEOUT_SECONDS)
+REMOVAL_DELAYS: Final = (0.0, 0.0, 0.0, MEMBER_SETTINGS.new_owner_seconds)
 """The delays before removal, to which the controllers add a few seconds.
 
 A long outage checks that no source gives up and freezes its shards.

@@ -14,6 +14,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
+from twisted_kv.common.constants import WIRE_PART_BYTES
 from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import Handler, INetwork, NotSent, Random, connections_of
@@ -41,8 +42,9 @@ class TcpHub(Hub):
         streams: the connections.
     """
 
-    def __init__(self, world: World, conditions: Conditions = RELIABLE) -> None:
+    def __init__(self, world: World, conditions: Conditions = RELIABLE, part_bytes: int = WIRE_PART_BYTES) -> None:
         super().__init__(world, conditions)
+        self._part_bytes = part_bytes
         self.streams = TcpConnections(world, self)
         self._jitter = world.random_for("jitter")
         self._transports: dict[Host, _HostTransport] = {}
@@ -122,7 +124,9 @@ class TcpHub(Hub):
     def _transport_of(self, host: Host) -> _HostTransport:
         transport = self._transports.get(host)
         if transport is None:
-            transport = self._transports[host] = _HostTransport(self.streams.reactor(host), self._jitter)
+            transport = self._transports[host] = _HostTransport(
+                self.streams.reactor(host), self._jitter, self._part_bytes
+            )
         return transport
 
     def _find_leaks(self, host: Host, transport: _HostTransport) -> None:
@@ -154,9 +158,9 @@ def port_of(endpoint: str) -> int:
 class _HostTransport:
     """The transport of one process."""
 
-    def __init__(self, reactor: HostReactor, random: Random) -> None:
+    def __init__(self, reactor: HostReactor, random: Random, part_bytes: int) -> None:
         self.reactor = reactor
-        self.network = PBNetwork(reactor, random=random)
+        self.network = PBNetwork(reactor, random=random, part_bytes=part_bytes)
         self.ports: list[ListeningPort] = []
         self.closing_ports: list[Deferred[None]] = []
 

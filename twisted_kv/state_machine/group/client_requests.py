@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from twisted_kv.common.constants import OUTCOMES_CHARACTERS_MAX, ROWS_CHUNK_BYTES
+from twisted_kv.common.constants import OUTCOMES_CHARACTERS_MAX
 from twisted_kv.state_machine.commands import (
     FROM_NOW_ON,
     LOCKED,
@@ -60,7 +60,7 @@ from twisted_kv.state_machine.readable_ranges import fingerprint
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.shards.status import AccessDenied
-from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work
 from twisted_kv.state_machine.status import MachineStatus
 from twisted_kv.state_machine.transactions import (
     TRANSACT_CROSS_SHARD,
@@ -263,7 +263,7 @@ class ClientRequests:
             return self._wrong_group(query.shard)
         readable = [(prefix, end_of_prefix(prefix)) for prefix in self.group_state.users.readable(query.caller)]
         yield from copy.contents.keys.order.sort()
-        page = copy.contents.scan(query.after, min(query.bytes_max, ROWS_CHUNK_BYTES), readable)
+        page = copy.contents.scan(query.after, min(query.bytes_max, self.shard_table.settings.page_bytes), readable)
         self.shard_table.count_page([query.shard], len(page.keys))
         yield len(page.keys) * 2 * KEY_WORK + sum(map(len, page.values))
         covered = Footprint((), [(query.after or "", None if page.last else page.keys[-1])])
@@ -289,7 +289,7 @@ class ClientRequests:
         for each in (page, *(page.others or ())):
             if each.values and not query.length_max:
                 self._note_reads(each.keys)
-            yield len(each.keys) * KEY_WORK + (0 if each.rest is None else ROWS_CHUNK_BYTES)
+            yield len(each.keys) * KEY_WORK + (0 if each.rest is None else self.shard_table.settings.page_bytes)
         readable = users.readable_in_pages(query.caller)
         if readable is None:
             return page
@@ -354,7 +354,7 @@ class ClientRequests:
         return page
 
     def watch(self, query: ReadChanges) -> Work[ChangesPage]:
-        """Return the changes after some positions, up to about ROWS_CHUNK_BYTES, but at least one if there are any."""
+        """Return the changes after some positions, up to about one page, but at least one if there are any."""
         users = self.group_state.users
         is_visible = None if users.has_all_permissions(query.caller) else partial(users.may_read, query.caller)
         changes: list[ShardChange] = []
@@ -362,7 +362,7 @@ class ClientRequests:
         lost: list[int] = []
         missing: list[int] = []
         revisions: list[int] = []
-        left = ROWS_CHUNK_BYTES
+        left = self.shard_table.settings.page_bytes
         shards, count = [each.shard for each in query.positions], len(self.group_state.applied.configuration.shards)
         own = ranges_by_shard(query.ranges or ((query.start, query.end),), shards, count or 1)
         for position in query.positions:
@@ -395,7 +395,7 @@ class ClientRequests:
         Return whether all the ranges are ready. Shards that a long-running command has reserved (``ShardTable.held``)
         are skipped, because no other command that uses them is logged in the meantime.
         """
-        shards, left = len(self.group_state.applied.configuration.shards), SLICE_WORK
+        shards, left = len(self.group_state.applied.configuration.shards), self.shard_table.settings.sort_work
         for extent in extents:
             while extent.ranges:
                 needed = extent.ranges[-1]

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from twisted_kv.common.constants import KIB, MIB
+from twisted_kv.common.constants import KIB
 from twisted_kv.state_machine.abort_reasons import TOO_MANY_OPEN, is_redirect
 from twisted_kv.state_machine.commands import (
     LOCKED,
@@ -68,13 +68,6 @@ from twisted_kv.state_machine.shards.shard_table import ShardTable
 from twisted_kv.state_machine.slices import KEY_WORK, PASS_WORK, STEP_WORK, Work, returning
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
-OPEN_MAX = 1024
-"""The limit on open transactions per coordinator shard.
-
-Others wait in their Clerks, and may time out with Overloaded. Tests lower it.
-"""
-OPEN_BYTES_MAX = 64 * MIB
-"""A large transaction cannot begin while the group's open transactions total this many bytes. Tests lower it."""
 _LARGE_BYTES: Final = 16 * KIB
 _HASHED_AT_ONCE = 2000
 
@@ -154,8 +147,8 @@ class CrossShardTransactions:
         return effect.outcome
 
     def _begin(self, coordinator: Shard, id_: TransactionId, begun: Begun) -> Outcome:
-        rows = coordinator.keys.coordinated.rows
-        limit = open_transactions_max(self._level, OPEN_MAX)
+        rows, open_max = coordinator.keys.coordinated.rows, self.shard_table.settings.replicated.open_max
+        limit = open_transactions_max(self._level, open_max)
         if len(rows) >= limit and [*map(type, rows.values())].count(Begun) >= limit:
             return ErrorOutcome("Overloaded", f"{limit}{TOO_MANY_OPEN}")
         if len(begun.transaction) > _LARGE_BYTES and limits_open_bytes(self._level) and self._is_full_of_open():
@@ -166,7 +159,10 @@ class CrossShardTransactions:
         return UNDECIDED
 
     def _is_full_of_open(self) -> bool:
-        return sum([len(row.transaction) for _, row in self.coordinated() if type(row) is Begun]) >= OPEN_BYTES_MAX
+        return (
+            sum([len(row.transaction) for _, row in self.coordinated() if type(row) is Begun])
+            >= self.shard_table.settings.replicated.open_bytes_max
+        )
 
     def read(self, transaction: Transaction, caller: str, known: tuple[int, ...] | None = None) -> Work[Outcome]:
         """Execute a transaction that only reads, if the group serves all its shards.
@@ -479,14 +475,15 @@ class CrossShardTransactions:
 
     def _store(self, effect: Effect) -> Work[None]:
         """Store a transaction's changes. All the changes within one shard get the same revision."""
-        count = len(self.group_state.applied.configuration.shards)
+        count, large_keys = len(self.group_state.applied.configuration.shards), self.shard_table.settings.large_keys
         changed: dict[int, MutableMapping[str, Value | None]] = {}
         ends: dict[int, MutableMapping[str, End]] = {}
         for key, record in effect.changed.items():
             shard = shard_of(key, count)
             if shard not in changed:
                 changed[shard], ends[shard] = {}, {}
-            changed[shard], ends[shard] = with_room(changed[shard], 1), with_room(ends[shard], 1)
+            changed[shard] = with_room(changed[shard], 1, large_keys)
+            ends[shard] = with_room(ends[shard], 1, large_keys)
             changed[shard][key] = record
             if key in effect.ends:
                 ends[shard][key] = effect.ends[key]

@@ -12,11 +12,9 @@ from typing import NamedTuple
 from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine.keys.jobs import range_of_kind
 from twisted_kv.state_machine.keys.key_table import KeyTable
+from twisted_kv.state_machine.settings import MachineSettings
 from twisted_kv.state_machine.slices import Work
 from twisted_kv.state_machine.transactions import Condition, Step, Transaction, count_outer_parts
-
-LONG_KEYS = 2000
-"""Work on more keys than this is *long*. Some simulated runs lower it."""
 
 
 class NeededRange(NamedTuple):
@@ -53,30 +51,20 @@ class Extent:
         self.keys = keys
         self.ranges = ranges
 
-    @property
-    def is_long(self) -> bool:
-        """Whether the work would delay other calls."""
-        return is_long(self.keys)
+
+def may_be_long(extents: Collection[Extent], settings: MachineSettings) -> bool:
+    """Return whether the total work is long, or might be because some ranges are not counted yet."""
+    return settings.is_long(sum([extent.keys for extent in extents])) or any(extent.ranges for extent in extents)
 
 
-def is_long(keys: int) -> bool:
-    """Return whether work on this many keys would delay other calls."""
-    return keys > LONG_KEYS
-
-
-def may_be_long(extents: Collection[Extent]) -> bool:
-    """Return whether the total work exceeds LONG_KEYS, or might do so because some ranges are not counted yet."""
-    return is_long(sum([extent.keys for extent in extents])) or any(extent.ranges for extent in extents)
-
-
-def count_many_steps(transaction: object) -> int:
+def count_many_steps(transaction: object, piece_keys: int) -> int:
     """Return the number of top-level conditions and steps in an encoded transaction, without decoding them.
 
-    Return 0 if there are at most ``piece_keys()``, or if the transaction is malformed.
+    Return 0 if there are at most ``piece_keys``, or if the transaction is malformed.
     """
     with suppress(Malformed):
-        if isinstance(transaction, bytes) and len(transaction) > piece_keys():
-            return count if (count := count_outer_parts(transaction)) > piece_keys() else 0
+        if isinstance(transaction, bytes) and len(transaction) > piece_keys:
+            return count if (count := count_outer_parts(transaction)) > piece_keys else 0
     return 0
 
 
@@ -94,22 +82,17 @@ def extent_of_jobs(queue: str) -> Extent:
     return Extent(1, [NeededRange(queue, *range_of_kind(queue, "waiting"), keys_max=1, is_by_age=True)])
 
 
-def piece_keys() -> int:
-    """Return the maximum number of keys in each piece when long work is split up."""
-    return max(1, LONG_KEYS // 4)
-
-
-def in_pieces[T](items: Iterable[T], count_keys: Callable[[T], int]) -> Iterator[list[T]]:
+def in_pieces[T](items: Iterable[T], count_keys: Callable[[T], int], piece_keys: int) -> Iterator[list[T]]:
     """Split work into pieces, so that other calls can run in between. A long item gets its own piece.
 
-    >>> [*in_pieces([100, 300, 300, 5000, 1], int)]
+    >>> [*in_pieces([100, 300, 300, 5000, 1], int, 500)]
     [[100, 300], [300], [5000], [1]]
     """
     piece: list[T] = []
     total = 0
     for item in items:
         keys = count_keys(item)
-        if piece and total + keys > piece_keys():
+        if piece and total + keys > piece_keys:
             yield piece
             piece, total = [], 0
         piece.append(item)

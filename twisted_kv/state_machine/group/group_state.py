@@ -35,9 +35,6 @@ _EXHAUSTED_SPACE: Final = "exhausted"
 _USAGE_SPACE: Final = "usage"
 _SESSION_AGES_SPACE: Final = "ages"
 
-SESSION_PERIOD_MS = 30 * 60 * 1000
-"""A session is old once it has gone unused for one whole period of this length."""
-
 
 class AppliedConfiguration(msgspec.Struct, frozen=True):
     """The configuration that the group has applied, and the ID of its cluster.
@@ -71,11 +68,6 @@ class SessionAges(msgspec.Struct, frozen=True):
     began: int = 0
     recent: dict[int, int] = {}
     old: dict[int, int] = {}
-
-    @property
-    def ends(self) -> int:
-        """The end of the current period."""
-        return self.began + SESSION_PERIOD_MS
 
 
 class PendingDrop(msgspec.Struct, frozen=True):

@@ -6,7 +6,6 @@ from typing import Any, Final
 
 import msgspec
 
-from twisted_kv.common.constants import ROWS_CHUNK_BYTES
 from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.commands import (
     DatabaseUsage,
@@ -106,7 +105,7 @@ def read_at(query: ReadAt, keys: KeyTable) -> Work[PageAt]:
     if past is not None:
         count, names = past.count(count, start, end), past.keys(names, start, end, query.reverse)
     entries: list[Entry] = []
-    left = ROWS_CHUNK_BYTES
+    left = keys.settings.page_bytes
     for name in names:
         if left <= 0 or len(entries) >= query.keys_max:
             break

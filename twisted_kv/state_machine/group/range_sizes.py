@@ -10,9 +10,9 @@ from collections.abc import Iterable, Sequence
 from heapq import nlargest
 from itertools import accumulate, chain, compress, islice, repeat
 from operator import add, getitem
-from typing import Any, Final
+from typing import Any
 
-from twisted_kv.common.constants import KIB, REDIS_PAGE_MARK, REDIS_PREFIXES
+from twisted_kv.common.constants import REDIS_PAGE_MARK, REDIS_PREFIXES
 from twisted_kv.state_machine.commands import RANGE_SIZES, KeyRange, RangePage, RangeSizes, ReadRange
 from twisted_kv.state_machine.key_prefixes import next_level, next_levels
 from twisted_kv.state_machine.key_ranges import end_of_prefix
@@ -20,11 +20,6 @@ from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.records import value_sizes
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.shards.shard_table import ShardTable
-
-PAGE_KEYS = 3000
-"""Not a constant: tests use small pages."""
-PAGE_CHARACTERS: Final = 256 * KIB
-"""The approximate limit on the total length of a page's keys."""
 
 
 def read_sizes(query: ReadRange, copies: ShardTable, shards: int, readable: Iterable[str]) -> RangePage:
@@ -39,9 +34,9 @@ def read_sizes(query: ReadRange, copies: ShardTable, shards: int, readable: Iter
     if not tables or not (order := copies.order_of(tables, shards)).advance():
         return RangePage((), (RANGE_SIZES.encode(RangeSizes()), 0), 0, (query.start, query.end), missing)
     ranges = [_within(query, prefix) for prefix in readable]
-    keys = [*islice(chain.from_iterable(order.range(*bounds) for bounds in ranges), PAGE_KEYS)]
-    if sum(map(len, keys)) > PAGE_CHARACTERS:
-        del keys[bisect_left([*accumulate(map(len, keys))], PAGE_CHARACTERS) + 1 :]
+    keys = [*islice(chain.from_iterable(order.range(*bounds) for bounds in ranges), copies.settings.sizes_keys)]
+    if sum(map(len, keys)) > copies.settings.page_bytes:
+        del keys[bisect_left([*accumulate(map(len, keys))], copies.settings.page_bytes) + 1 :]
     keys_left = sum([order.count(*bounds) for bounds in ranges]) - len(keys)
     rest = (keys[-1] + "\0", query.end) if keys_left else None
     owners = shards_of(keys, shards)

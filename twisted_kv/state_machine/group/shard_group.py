@@ -63,6 +63,7 @@ from twisted_kv.state_machine.replay.old_commands import OLD_MARK, OldGroupComma
 from twisted_kv.state_machine.replay.old_levels import ages_sessions, stores_limits, stores_previous_passwords
 from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, Rows, SpaceKey
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
 from twisted_kv.state_machine.shards.memory_need import index_need, memory_need
 from twisted_kv.state_machine.shards.migration import Handing, Leaving, Pulling, is_frozen
 from twisted_kv.state_machine.shards.shard_table import ContentHashes, LocalShard, ShardTable
@@ -97,10 +98,13 @@ class GroupMachine:
     """
 
     def __init__(
-        self, gid: int, on_event: Callable[[ConfigurationApplied | PhaseChanged | AccessDenied], None] = lambda _: None
+        self,
+        gid: int,
+        on_event: Callable[[ConfigurationApplied | PhaseChanged | AccessDenied], None] = lambda _: None,
+        settings: MachineSettings = MACHINE_SETTINGS,
     ) -> None:
         self._gid = gid
-        self.shard_table = ShardTable()
+        self.shard_table = ShardTable(settings)
         self.group_state = GroupState()
         self._client_requests = ClientRequests(gid, self.shard_table, self.group_state, on_event)
         self._moves = ShardMoves(gid, self.shard_table, self.group_state, on_event)
@@ -405,9 +409,12 @@ class GroupMachine:
         """The clock of the group, in ms (state_machine/keys/expiry)."""
         return self.group_state.clock
 
+    def _session_period_end(self) -> int:
+        return self.session_ages.began + self.shard_table.settings.replicated.session_period_ms
+
     def next_clock_time(self) -> int | None:
         """Return the next time at which the clock must advance, for keys or sessions; None if it need not advance."""
-        deadline, ends = self.next_deadline(), self.session_ages.ends
+        deadline, ends = self.next_deadline(), self._session_period_end()
         if not any(len(copy.unchecked.sessions) for copy in self.served_copies):
             return deadline
         return ends if deadline is None else min(deadline, ends)
@@ -525,7 +532,7 @@ class GroupMachine:
             return IGNORED
         self.group_state.advance_clock(command.now)
         # A session period covers all shards, so only a command for all shards can start one.
-        if ages_sessions(self.level) and not command.shards and command.now >= self.session_ages.ends:
+        if ages_sessions(self.level) and not command.shards and command.now >= self._session_period_end():
             self.group_state.begin_session_period(self.session_uses())
         serving = self.shard_table.serving
         for shard in sorted(serving.keys() & (command.shards or serving)):

@@ -17,18 +17,19 @@ from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.keys.records import numbers_of
 from twisted_kv.state_machine.large_dict import discard, sublists_of
 from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.settings import MachineSettings
 from twisted_kv.state_machine.slices import KEY_WORK, Work
 
 SHORT_KEYS = 8
 """A range with more keys gets an index. Tests lower it."""
-STEP_KEYS = 200
-"""Keys that are added to a new index at a time."""
 
 _OFFERS_JOB: Final = re.compile(r"queue/\{[^{}]+\}/(running|waiting)/")
 
 
 class Keys(Protocol):
     """The part of a KeyTable that this module uses."""
+
+    settings: MachineSettings
 
     @property
     def order(self) -> KeyOrder: ...
@@ -113,10 +114,11 @@ class CreationOrders:
             index = _Index(start, end)
             self.starts.insert(positions.start, start)
             self._indexes.insert(positions.start, index)
+        step_keys = max(1, keys.settings.sorted_keys // 50)
         while index.filled_to != end:
             yield from keys.order.sort()
-            names = [*islice(keys.order.range(index.filled_to, end), STEP_KEYS + 1)]
-            index.filled_to = names.pop() if len(names) > STEP_KEYS else end
+            names = [*islice(keys.order.range(index.filled_to, end), step_keys + 1)]
+            index.filled_to = names.pop() if len(names) > step_keys else end
             index.order.update(_with_ages(keys, names))
             self.key_count += len(names)
             yield len(names) * 4 * KEY_WORK

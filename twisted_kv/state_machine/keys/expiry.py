@@ -20,13 +20,12 @@ from twisted_kv.state_machine.keys.database_counts import COUNTED_MARK, Database
 from twisted_kv.state_machine.large_dict import discard, large_sorted_list, store_hashes, with_room
 from twisted_kv.state_machine.object_sizes import memory_size, shrink, shrink_now
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, in_order
 
 EXPIRY_SPACE: Final = "expiry"
 CLOCK_ROW: Final = ""
 """The name of the row that stores the shard's clock. No key can have this name."""
-EXPIRED_AT_ONCE = 2000
-"""Roughly the most keys that one clock entry deletes in a shard. Later entries delete the rest."""
 
 
 class Expiry(msgspec.Struct, frozen=True, order=True, gc=False):
@@ -90,13 +89,15 @@ class ExpiryTable:
         "_expiring",
         "_keys_of_lease",
         "_listener",
+        "_settings",
         "_times",
         "_waiting",
         "entries",
         "name_bytes",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, settings: MachineSettings = MACHINE_SETTINGS) -> None:
+        self._settings = settings
         self._clock = _UNUSED
         self.entries: dict[str, Expiry] = {}
         self.name_bytes = 0
@@ -147,7 +148,7 @@ class ExpiryTable:
         self.name_bytes -= sum(map(memory_size, names))
         for counts, amount in ((self._expiring, len(names)), (self._begun, len(names)), (self._times, sum(deadlines))):
             counts.add(removed[0].name, -amount)
-        self._changed = with_room(self._changed, len(names))
+        self._changed = with_room(self._changed, len(names), self._settings.large_keys)
         self._changed.update(dict.fromkeys(names))
         if not self.entries:
             self._set_clock(_UNUSED)
@@ -187,7 +188,7 @@ class ExpiryTable:
         now = self._clock.now + (0 if self._clock.group is None else group - self._clock.group)
         keys = 0
         for expiry in self._deadlines:
-            if keys >= EXPIRED_AT_ONCE or expiry.deadline > now:
+            if keys >= self._settings.replicated.expired_keys or expiry.deadline > now:
                 break
             keys += count_keys(expiry.name)
         return keys + len(self._waiting)
@@ -207,7 +208,7 @@ class ExpiryTable:
 
         Args:
             count_keys: returns how many keys would be deleted along with a name. Once the total reaches
-                EXPIRED_AT_ONCE, the remaining names are left for a later call.
+                ``expired_keys``, the remaining names are left for a later call.
             is_locked: returns whether a transaction has locked a name. A locked name is skipped, both here and by
                 ``next_deadline``. The caller must delete it when the lock is released (see ``is_overdue``).
         """
@@ -217,14 +218,14 @@ class ExpiryTable:
         self._set_clock(ShardClock(now, group))
         due: list[str] = []
         keys = 0
-        while keys < EXPIRED_AT_ONCE and self._deadlines and self._deadlines[0].deadline <= now:
+        while keys < self._settings.replicated.expired_keys and self._deadlines and self._deadlines[0].deadline <= now:
             name = self._deadlines.pop(0).name
             if not is_locked(name):
                 due.append(name)
                 keys += count_keys(name)
             yield 2 * KEY_WORK
         # Use an order that does not depend on restarts, because changes are numbered while the shard moves.
-        names = yield from in_order(self._waiting)
+        names = yield from in_order(self._waiting, self._settings.sorted_keys)
         for name in names:
             waiting = self.entries[name]
             self.entries[name] = begun = msgspec.structs.replace(waiting, deadline=_shared(now + waiting.ttl_ms))
@@ -290,7 +291,7 @@ class ExpiryTable:
         self._mark(CLOCK_ROW)
 
     def _mark(self, name: str) -> None:
-        self._changed = with_room(self._changed, 1)
+        self._changed = with_room(self._changed, 1, self._settings.large_keys)
         self._changed[name] = self._row(name)
         if self._listener is not None:
             self._listener(name)
@@ -320,7 +321,7 @@ class ExpiryTable:
     def install(self, rows: Mapping[str, Value | None]) -> None:
         """Store rows received from a shard's source group, for the next checkpoint to write. None deletes a row."""
         self.load(rows)
-        self._changed = with_room(self._changed, len(rows))
+        self._changed = with_room(self._changed, len(rows), self._settings.large_keys)
         self._changed.update({name: self._row(name) for name in rows})
 
     def load(self, rows: Mapping[str, Value | None]) -> None:

@@ -36,7 +36,6 @@ from typing import Any, Final, cast
 import msgspec
 
 from twisted_kv.common.codec import Codec
-from twisted_kv.common.constants import MIB, VALUE_BYTES_CEILING
 from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.keys.recorded_ranges import ALL_KEYS, RecordedRange, RecordedRanges
 from twisted_kv.state_machine.large_dict import Parts, large_sorted_list, with_room
@@ -44,20 +43,12 @@ from twisted_kv.state_machine.object_sizes import memory_size, shrink, shrink_no
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.packed_records import pack, unpack
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish, in_order
 
 HISTORY_SPACE: Final = "history"
 BEGINNING_ROW: Final = ""
 """The row with the revision at which the history began, or with the _Header of a selective history."""
-HISTORY_BYTES_MAX: Final = 4 * MIB
-"""The size limit of the common part. The last revision is included regardless, unless it exceeds ROW_BYTES_MAX."""
-ROW_BYTES_MAX: Final = VALUE_BYTES_CEILING
-"""The size limit of a row, which must fit into one command when the shard moves.
-
-A larger revision is kept only in memory, and the stored history begins after it.
-"""
-PART_CHANGES = 2000
-"""A revision with more changes is stored in parts. Some simulated runs lower it."""
 PAST_RANGES_MAX: Final = 8
 QUIET_RANGES_MAX: Final = 8
 QUIET_REVISIONS_MIN: Final = 4
@@ -137,12 +128,12 @@ class _LargeRevision(_Measured):
         self.keys = _Measured()
         self.row_bytes = 0
 
-    def add(self, part: tuple[ChangedKey, ...]) -> None:
+    def add(self, part: tuple[ChangedKey, ...], row_bytes_max: int) -> None:
         self.parts.append(part)
         self.size += _size(part)
         self.keys.parts.append(tuple(map(_KEY, part)))
         self.keys.size += _size_of_keys(self.keys.parts[-1])
-        if self.row_bytes <= ROW_BYTES_MAX:
+        if self.row_bytes <= row_bytes_max:
             self.row_bytes += _row_bytes(part)
 
 
@@ -179,7 +170,8 @@ class History:
             histories.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, settings: MachineSettings = MACHINE_SETTINGS) -> None:
+        self._settings = settings
         self.on_growth: Callable[[History, int], Work[None] | None] | None = None
         self.grown_at = 0
         self.was_limited = False
@@ -305,13 +297,13 @@ class History:
     def add_all(self, revision: int, changed: list[ChangedKey]) -> Work[None]:
         """Record any number of changes, in any order, with the next revision."""
         changes: _Revision
-        if len(changed) <= PART_CHANGES:
+        if len(changed) <= self._settings.part_changes:
             changes = tuple(sorted(changed, key=_KEY))
         else:
             changes = _LargeRevision()
-            ascending = yield from in_order(changed, _KEY)
-            while part := tuple(islice(ascending, PART_CHANGES)):
-                changes.add(part)
+            ascending = yield from in_order(changed, self._settings.sorted_keys, _KEY)
+            while part := tuple(islice(ascending, self._settings.part_changes)):
+                changes.add(part, self._settings.replicated.history_row_bytes)
                 yield len(part) * 2 * KEY_WORK
         if (dropping := self._add(revision, changes)) is not None:
             yield from dropping
@@ -327,10 +319,10 @@ class History:
         size = _size(changed)
         self._changes[number] = changed
         self._bytes += size
-        if _fits_into_row(changed, size):
+        if _fits_into_row(changed, size, self._settings.replicated.history_row_bytes):
             self._note(row_name(number), self._row_of(number))
             self._common_bytes += size
-            self._shorten_common_part(HISTORY_BYTES_MAX, number - 1)
+            self._shorten_common_part(self._settings.replicated.history_bytes, number - 1)
         else:
             self._stored_after = self._common_after = number
             self._common_bytes = 0
@@ -401,7 +393,7 @@ class History:
         if past is None:
             if revision < self._revision_of(self.beginning):
                 return None
-            past = PastRange(revision, start, end)
+            past = PastRange(revision, start, end, self._settings.large_keys)
         self._past_ranges = [past, *[each for each in self._past_ranges if each is not past]][:PAST_RANGES_MAX]
         for later in range(max(self.beginning + 1, self._first_number(past.followed + 1)), self.last + 1):
             yield from past.follow(self._revision_of(later), self._changes[later])
@@ -463,7 +455,7 @@ class History:
 
     def _note(self, name: str, row: _Row | None = None) -> None:
         """Mark a row for the next checkpoint to write or delete. ``take_changes`` fills in the beginning row itself."""
-        self._changed = with_room(self._changed, 1)
+        self._changed = with_room(self._changed, 1, self._settings.large_keys)
         self._changed[name] = row
 
     def _forget(self, number: int) -> None:
@@ -522,12 +514,12 @@ class History:
             del self._revisions[number]
         shrink_now(self._revisions)
         # Find the common part from whichever end is nearer, because the history can be much longer than it.
-        is_long = self._bytes > 2 * HISTORY_BYTES_MAX
+        is_long = self._bytes > 2 * self._settings.replicated.history_bytes
         self._common_after, self._common_bytes = (self.last, 0) if is_long else (self._beginning, self._bytes)
-        while self._common_after > self._beginning and self._common_bytes <= HISTORY_BYTES_MAX:
+        while self._common_after > self._beginning and self._common_bytes <= self._settings.replicated.history_bytes:
             self._common_bytes += _size(self._changes[self._common_after])
             self._common_after -= 1
-        self._shorten_common_part(HISTORY_BYTES_MAX, self.last - 1)
+        self._shorten_common_part(self._settings.replicated.history_bytes, self.last - 1)
 
     # ── rows ───────────────────────────────────────────────────────────────────────────────────────
 
@@ -628,7 +620,7 @@ class History:
     def digest(self) -> int:
         """Return a hash of the common part. It has no side effects, because not all members call it."""
         if self._is_loaded:
-            complete = History()
+            complete = History(self._settings)
             complete.is_kept, complete._beginning, complete._is_loaded = self.is_kept, self._beginning, True
             complete._changes, complete._bytes = dict(self._changes), self._bytes
             complete.ranges, complete._revisions, complete._loaded_last = (
@@ -664,10 +656,10 @@ def _unpacked(row: _Revision) -> tuple[ChangedKey, ...]:
     return tuple([ChangedKey(c.key, unpack(c.record), c.lease, unpack(c.old), c.old_lease) for c in row])
 
 
-def _fits_into_row(changes: _Revision, memory_bytes: int) -> bool:
-    if memory_bytes <= ROW_BYTES_MAX:
+def _fits_into_row(changes: _Revision, memory_bytes: int, row_bytes_max: int) -> bool:
+    if memory_bytes <= row_bytes_max:
         return True
-    return (_row_bytes(changes) if isinstance(changes, tuple) else changes.row_bytes) <= ROW_BYTES_MAX
+    return (_row_bytes(changes) if isinstance(changes, tuple) else changes.row_bytes) <= row_bytes_max
 
 
 def _row_bytes(changes: tuple[ChangedKey, ...]) -> int:
@@ -699,7 +691,8 @@ class PastRange:
         idle_checks: the number of ``forget_idle_ranges`` calls since it was last read.
     """
 
-    def __init__(self, revision: int, start: str, end: str) -> None:
+    def __init__(self, revision: int, start: str, end: str, large_keys: int) -> None:
+        self._large_keys = large_keys
         self.revision = self.followed = revision
         self.first_changes: MutableMapping[str, ChangedKey] = {}
         self.idle_checks = 0
@@ -720,7 +713,7 @@ class PastRange:
             if self._start <= key < self._end:
                 first, work = self.first_changes.get(key), STEP_WORK
                 if first is None:
-                    self.first_changes = with_room(self.first_changes, 1)
+                    self.first_changes = with_room(self.first_changes, 1, self._large_keys)
                     first = self.first_changes[key] = change
                 if (change.old is None) is not (change.record is None):
                     different = self._created if first.old is None else self._deleted

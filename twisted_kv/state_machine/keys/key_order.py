@@ -11,12 +11,9 @@ from typing import Final
 from twisted_kv.common.memory.heap import hide_from_collector
 from twisted_kv.state_machine.large_dict import Parts, large_sorted_list, sublists_of
 from twisted_kv.state_machine.rows import merge_names, sort_names
-from twisted_kv.state_machine.slices import KEY_WORK, SLICE_WORK, STEP_WORK, Work, finish
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
+from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish
 
-RUN_KEYS = 20_000
-"""The number of keys that are sorted in one step. The sorted runs are then merged."""
-STEP_KEYS = 1000
-"""The number of keys that are merged in one step."""
 HIDDEN_KEYS: Final = 200_000
 """An order is hidden from the garbage collector whenever it has grown by this many keys, to keep collections short."""
 CHANGES_MIN: Final = 250
@@ -40,7 +37,13 @@ class KeyOrder:
             create a new one.
     """
 
-    def __init__(self, tables: Sequence[Collection[str]], exists: Callable[[str], bool]) -> None:
+    def __init__(
+        self,
+        tables: Sequence[Collection[str]],
+        exists: Callable[[str], bool],
+        settings: MachineSettings = MACHINE_SETTINGS,
+    ) -> None:
+        self._settings = settings
         self._exists = exists
         self._sorted = large_sorted_list()
         self._first_size = sum(map(len, tables))
@@ -78,7 +81,7 @@ class KeyOrder:
 
     def advance(self) -> bool:
         """Do one slice of ``sort``; return whether all keys are sorted."""
-        left = SLICE_WORK
+        left = self._settings.sort_work
         for amount in self.sort():
             left -= amount
             if left <= 0:
@@ -112,11 +115,11 @@ class KeyOrder:
         """Sort the keys of these tables."""
         runs = Parts()
         # A key that is created or deleted before its table is read is also among the changes.
-        for run in sort_names(tables, RUN_KEYS):
+        for run in sort_names(tables, 2 * self._settings.sorted_keys):
             runs.append(run)
             yield len(run) * KEY_WORK // 2
         hidden = 0
-        for names in merge_names(runs, STEP_KEYS):
+        for names in merge_names(runs, max(1, self._settings.sorted_keys // 10)):
             self._sorted.update(names)
             if len(self._sorted) // HIDDEN_KEYS > hidden:
                 hidden += 1

@@ -44,6 +44,7 @@ from twisted_kv.state_machine.packed_records import pack, unpack
 from twisted_kv.state_machine.parted_dict import PartedDict, UnchangedRows
 from twisted_kv.state_machine.rows import KEY_SPACE as KEY_SPACE
 from twisted_kv.state_machine.rows import Rows, Value
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, in_order
 
 REVISION_SPACE: Final = "revision"
@@ -51,15 +52,7 @@ REVISION_SPACE: Final = "revision"
 REVISION_ROW: Final = "current"
 
 
-SPLIT_KEYS = 20_000
-"""A table is split into smaller dicts when it has between SPLIT_KEYS / 2 and SPLIT_KEYS keys.
-
-The size varies because shards grow equally fast, and would otherwise all be split at the same moment. Some simulated
-runs lower it.
-"""
 NO_END: Final = End()
-DELETED_AT_ONCE = 250
-"""The number of keys that a large deletion processes between pauses. Some simulated runs lower it."""
 
 
 class StoredTable(Protocol):
@@ -128,20 +121,22 @@ class KeyTable:
         "meter",
         "records",
         "revision",
+        "settings",
         "tables",
         "wide_bytes",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, settings: MachineSettings = MACHINE_SETTINGS) -> None:
+        self.settings = settings
         self.records = PartedDict()
         self.revision = FIRST_REVISION
         self.bytes = self.wide_bytes = 0
         self.databases = DatabaseCounts()
         self.may_have_queues = False
         self.meter: ShardMeter | None = None
-        self.expiries = ExpiryTable()
-        self.leases = ExpiryTable()
-        self.history = History()
+        self.expiries = ExpiryTable(settings)
+        self.leases = ExpiryTable(settings)
+        self.history = History(settings)
         self.locks = LockTable()
         self.coordinated = TransactionRows(COORDINATOR_ROWS)
         self.tables: Mapping[str, StoredTable] = {
@@ -272,12 +267,12 @@ class KeyTable:
 
         ``ends`` has the new time to live or lease of each key for which that changes.
         """
-        self._changed_records = with_room(self._changed_records, len(changed))
-        if len(changed) > DELETED_AT_ONCE:
+        self._changed_records = with_room(self._changed_records, len(changed), self.settings.large_keys)
+        if len(changed) > self.settings.deleted_keys:
             self._deletions = None  # starting again is faster, and most counters would change anyway
         changes: list[ChangedKey] = []
         unstored: Iterable[tuple[str, Value | None]] = changed.items()
-        if len(changed) > DELETED_AT_ONCE and not self.history.is_kept and not self.creation_orders.starts:
+        if len(changed) > self.settings.deleted_keys and not self.history.is_kept and not self.creation_orders.starts:
             unstored = yield from self._delete_first(iter(unstored))
         for key, record in unstored:
             records = self.records.part(key)
@@ -293,7 +288,7 @@ class KeyTable:
             yield from self.history.add_all(self.revision + 1, changes)
         self.revision += 1  # only now, since watches are read during a long command
         unset: Iterable[tuple[str, End]] = ends.items()
-        if len(ends) > DELETED_AT_ONCE:
+        if len(ends) > self.settings.deleted_keys:
             unset = yield from self._remove_first_ends(iter(unset))
         for key, end in unset:
             if end is not NO_END or key in self.expiries.entries:
@@ -304,7 +299,7 @@ class KeyTable:
 
     def _delete_first(self, changes: Iterator[tuple[str, Value | None]]) -> Work[Iterable[tuple[str, Value | None]]]:
         """Apply the leading deletions in bulk, and return the remaining changes."""
-        while (some := dict(islice(changes, DELETED_AT_ONCE))) and not any(some.values()):
+        while (some := dict(islice(changes, self.settings.deleted_keys))) and not any(some.values()):
             self._changed_records.update(some)
             deleted = self.records.replace_all(some)
             self._count_rows(deleted, -1)
@@ -319,7 +314,7 @@ class KeyTable:
 
     def _remove_first_ends(self, ends: Iterator[tuple[str, End]]) -> Work[Iterable[tuple[str, End]]]:
         """Remove expiries in bulk for the leading keys that lose theirs, and return the remaining items of ``ends``."""
-        while (some := dict(islice(ends, DELETED_AT_ONCE))) and all(end is NO_END for end in some.values()):
+        while (some := dict(islice(ends, self.settings.deleted_keys))) and all(end is NO_END for end in some.values()):
             self.expiries.remove_all(some)
             yield 2 * KEY_WORK * len(some)
         return chain(some.items(), ends)
@@ -350,10 +345,14 @@ class KeyTable:
         return ChangedKey(key, record, old_lease if end is None else end.lease, old, old_lease)
 
     def _split_if_large(self) -> None:
-        parts = self.records.parts
-        if len(parts) == 1 and 2 * len(parts[0]) > SPLIT_KEYS:
+        """Split the table at a size between half of ``large_keys`` and all of it.
+
+        The size varies because shards grow equally fast, and would otherwise all be split at the same moment.
+        """
+        parts, large_keys = self.records.parts, self.settings.large_keys
+        if len(parts) == 1 and 2 * len(parts[0]) > large_keys:
             if not self._split_keys:
-                self._split_keys = SPLIT_KEYS - zlib.crc32(next(iter(parts[0])).encode()) % (SPLIT_KEYS // 2 + 1)
+                self._split_keys = large_keys - zlib.crc32(next(iter(parts[0])).encode()) % (large_keys // 2 + 1)
             if len(parts[0]) > self._split_keys:
                 self.records.split()
 
@@ -377,7 +376,7 @@ class KeyTable:
             return
         if space != REVISION_SPACE:
             rows = self._as_in_memory(rows)
-            self._changed_records = with_room(self._changed_records, len(rows))
+            self._changed_records = with_room(self._changed_records, len(rows), self.settings.large_keys)
             self._changed_records.update(rows)
         self.load(space, rows)
 
@@ -492,11 +491,11 @@ class KeyTable:
             if start <= key and (end is None or key < end):
                 keys.append(key)
             yield KEY_WORK
-        return (yield from in_order(keys))
+        return (yield from in_order(keys, self.settings.sorted_keys))
 
     @property
     def order(self) -> KeyOrder:
         """The keys in ascending order; made at the first use, then updated by every change."""
         if self._order is None or self._order.is_outdated:
-            self._order = KeyOrder(self.records.parts, self.__contains__)
+            self._order = KeyOrder(self.records.parts, self.__contains__, self.settings)
         return self._order

@@ -8,12 +8,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from twisted_kv.common.constants import KIB, VALUE_BYTES_CEILING
+from twisted_kv.common.constants import KIB
 from twisted_kv.common.entry import Entry
 from twisted_kv.errors import Reason
 from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.commit_commands import BranchResults
-from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.keys.expiry import Expiry
 from twisted_kv.state_machine.keys.key_table import NO_END, KeyTable
 from twisted_kv.state_machine.keys.leases import KEYS_PER_LEASE_MAX, End
@@ -39,8 +38,8 @@ from twisted_kv.state_machine.transactions import (
 _RELATIONS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
 _pack: Final = msgspec.msgpack.Encoder().encode
 _NO_NUMBERS: Final = (0, 0, 0)
-RESULT_BYTES_MAX: Final = VALUE_BYTES_CEILING + 32 * KIB
-"""The size limit of an encoded result.
+ENCODING_BYTES: Final = 32 * KIB
+"""An encoded result may exceed ``result_bytes`` by this much.
 
 It is stored in the session, and must fit into a command when the shard moves.
 """
@@ -116,7 +115,7 @@ def execute_transaction(
         branch = yield from execution.choose(transaction)
         result = yield from execution.execute(branch)
         encoded = TRANSACTION_RESULTS.encode(result)
-        if len(encoded) > RESULT_BYTES_MAX:
+        if len(encoded) > keys.settings.replicated.result_bytes + ENCODING_BYTES:
             raise _results_too_large()
     except _StepRefused as refused:
         return Effect({}, {}, refused.refusal)
@@ -145,7 +144,7 @@ def try_part(
     """
     keys = next(iter(tables.values()))
     holds = yield from _Execution(keys, value_bytes_max, caller, level).hold_in(tables, part.when)
-    branches, bytes_left = [], VALUE_BYTES_CEILING
+    branches, bytes_left = [], keys.settings.replicated.result_bytes
     for steps in (part.then if holds else (), part.otherwise):
         results, refusal = yield from _Execution(keys, value_bytes_max, caller, level).execute_in(tables, steps)
         size = len(_pack(results)) if results else 0
@@ -293,12 +292,12 @@ class _Execution:
     def _delete_range(self, start: str, end: str, tells_old: bool) -> Work[msgspec.Raw | int]:
         keys = yield from self._range(start, end)
         more = self._keys.order.count(start, end)
-        changed = self.changed = with_room(self.changed, more)
-        ends = self.ends = with_room(self.ends, more)
+        changed = self.changed = with_room(self.changed, more, self._keys.settings.large_keys)
+        ends = self.ends = with_room(self.ends, more, self._keys.settings.large_keys)
         entries, count = _Entries(), 0
         if not changed and not tells_old:  # a fast path for the loop below
             unread, expiring = iter(keys), self._keys.expiries.entries
-            while some := [*islice(unread, key_table.DELETED_AT_ONCE)]:
+            while some := [*islice(unread, self._keys.settings.deleted_keys)]:
                 changed.update(dict.fromkeys(some))
                 ends.update({key: NO_END for key in some if key in expiring})
                 yield len(some) * KEY_WORK // 2
@@ -425,7 +424,7 @@ class _Execution:
 
     def _count_result(self, size: int) -> None:
         self._result_bytes += size
-        if self._result_bytes > VALUE_BYTES_CEILING:
+        if self._result_bytes > self._keys.settings.replicated.result_bytes:
             raise _results_too_large()
 
     def _holds(self, condition: Condition) -> Work[bool]:

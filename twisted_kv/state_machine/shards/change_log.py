@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import Final
 
-from twisted_kv.state_machine.large_dict import discard, with_room
+from twisted_kv.state_machine.large_dict import LARGE_KEYS, discard, with_room
 from twisted_kv.state_machine.object_sizes import shrink_now
 from twisted_kv.state_machine.rows import Rows, Value
 
@@ -25,9 +25,10 @@ class ChangeLog:
         count: number of the newest change; 0 before the first.
     """
 
-    __slots__ = ("_changed", "_numbers", "_pages", "_recent", "count")
+    __slots__ = ("_changed", "_large_keys", "_numbers", "_pages", "_recent", "count")
 
-    def __init__(self) -> None:
+    def __init__(self, large_keys: int = LARGE_KEYS) -> None:
+        self._large_keys = large_keys
         self.count = 0
         # A row is named "space/name". Row → its number, and for each page of numbers, number → row.
         self._numbers: MutableMapping[str, int] = {}
@@ -89,11 +90,11 @@ class ChangeLog:
     def _file_recent(self) -> None:
         numbers, self._recent = self._recent, {}
         self._add(numbers)
-        self._changed = with_room(self._changed, len(numbers))
+        self._changed = with_room(self._changed, len(numbers), self._large_keys)
         self._changed.update(zip(numbers, map(str, numbers.values()), strict=True))
 
     def _add(self, numbers: Mapping[str, int]) -> None:
-        self._numbers = with_room(self._numbers, len(numbers))
+        self._numbers = with_room(self._numbers, len(numbers), self._large_keys)
         pages, former, thinned = self._pages, self._numbers.get, set[int]()
         for row, number in numbers.items():
             pages[number // _PAGE_NUMBERS][number] = row

@@ -9,12 +9,10 @@ from functools import partial
 from itertools import chain, islice, repeat
 from typing import Final
 
-from twisted_kv.common.constants import SESSION_RESULTS_MAX, SESSIONS_PER_SHARD_MAX
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import LOCKED, Done, ErrorOutcome, Expired, KeyRange, Operation, Outcome, Scanned
 from twisted_kv.state_machine.commit_commands import Branch, TransactionId
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
-from twisted_kv.state_machine.keys import key_table
 from twisted_kv.state_machine.keys.footprints import access_of_write
 from twisted_kv.state_machine.keys.growth import GrowthLimits
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, row_name
@@ -30,6 +28,7 @@ from twisted_kv.state_machine.large_dict import with_room
 from twisted_kv.state_machine.operations import CHANGE_JOB, RULES, WRITE_BULK, size_of
 from twisted_kv.state_machine.rows import Batch, Rows, Value
 from twisted_kv.state_machine.sessions import NUMBERS_SKIPPED, Sessions, request_digest
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
 from twisted_kv.state_machine.shards.change_log import ChangeLog
 from twisted_kv.state_machine.shards.content_hash import HashJob
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish, in_larger_steps, in_order
@@ -40,8 +39,6 @@ CHANGE_LOG_SPACE: Final = "ledger"
 
 PUT_VALUE_MAX: Final = 1024
 DISCARDED_AT_ONCE: Final = 100
-SESSIONS_MAX, RESULTS_MAX = SESSIONS_PER_SHARD_MAX, SESSION_RESULTS_MAX
-"""Some simulated runs lower these."""
 
 TOO_MANY_RESULTS: Final = ErrorOutcome(
     "Overloaded", "this session has too many stored results; retry when earlier calls are done"
@@ -71,9 +68,10 @@ class Shard:
         "writes",
     )
 
-    def __init__(self) -> None:
-        self.keys = KeyTable()
-        self.sessions = Sessions(SESSIONS_MAX, RESULTS_MAX)
+    def __init__(self, settings: MachineSettings = MACHINE_SETTINGS) -> None:
+        limits = settings.replicated
+        self.keys = KeyTable(settings)
+        self.sessions = Sessions(limits.sessions_max, limits.results_max, inline_bytes=limits.inline_bytes)
         self.writes = self.reads = self.first_change = 0
         self._change_log: ChangeLog | None = None
         self._deleted_changes: dict[str, Value | None] = {}
@@ -114,7 +112,7 @@ class Shard:
     def track_changes(self) -> None:
         """Record all row changes from now on in a change log."""
         if self._change_log is None:
-            self._change_log = ChangeLog()
+            self._change_log = ChangeLog(self.keys.settings.large_keys)
             self._change_log.count = self.first_change
             self.sessions.set_listener(partial(self._change_log.record, SESSION_SPACE))
             for space, table in self.keys.tables.items():
@@ -368,9 +366,9 @@ class Shard:
 
     def _sort_leased(self, lease: int) -> Work[list[str]]:
         """Return a lease's keys in order. Sorting can pause, because a transaction can exceed KEYS_PER_LEASE_MAX."""
-        unread = yield from in_order(self.keys.expiries.keys_of(lease))
+        unread = yield from in_order(self.keys.expiries.keys_of(lease), self.keys.settings.sorted_keys)
         keys: list[str] = []
-        while some := [*islice(unread, key_table.DELETED_AT_ONCE)]:
+        while some := [*islice(unread, self.keys.settings.deleted_keys)]:
             keys += some
             yield len(some) * KEY_WORK // 2
         yield STEP_WORK
@@ -378,8 +376,8 @@ class Shard:
 
     def delete_keys(self, keys: Collection[str]) -> Work[None]:
         """Delete these keys in one revision."""
-        deleted: MutableMapping[str, Value | None] = with_room({}, len(keys))
-        ends: MutableMapping[str, End] = with_room({}, len(keys))
+        deleted: MutableMapping[str, Value | None] = with_room({}, len(keys), self.keys.settings.large_keys)
+        ends: MutableMapping[str, End] = with_room({}, len(keys), self.keys.settings.large_keys)
         for key in keys:
             deleted[key], ends[key] = None, NO_END
             yield KEY_WORK
@@ -406,7 +404,7 @@ class Shard:
                 self._record_change(key, old, None if record is None else value_in(record))
                 yield STEP_WORK + 2 * (len(old or "") + len(record or ""))
         if changed:
-            yield from in_larger_steps(self.keys.store_all(changed, ends))
+            yield from in_larger_steps(self.keys.store_all(changed, ends), self.keys.settings.step_work)
 
     def _record_change(self, key: str, old: Value | None, new: Value | None) -> None:
         """Update the change log and the content hash. Call this before a key changes."""
@@ -459,7 +457,7 @@ class Shard:
         spaces: list[tuple[str, Collection[str]]] = [(KEY_SPACE, self.keys.records), *tables]
         spaces.append((SESSION_SPACE, self._undecoded_sessions))
         for space, rows in spaces:
-            remaining = yield from in_order(rows)
+            remaining = yield from in_order(rows, self.keys.settings.sorted_keys)
             while some := dict.fromkeys(islice(remaining, DISCARDED_AT_ONCE)):
                 before = self.bytes
                 self.install([Batch(0, 0, space, some)])

@@ -18,8 +18,6 @@ from twisted_kv.state_machine.large_dict import FREED_AT_ONCE, Parts
 from twisted_kv.state_machine.rows import BEGINNING, NOT_STARTED, Batch, Cursor, Value, merge_names, sort_names
 from twisted_kv.state_machine.shards.shard import SESSION_SPACE, Shard
 
-RUN_KEYS = 10_000
-"""Keys that are sorted in one reactor iteration."""
 SKIPPED_MAX: Final = 10_000
 """A chunk ends, even if it is empty, after skipping this many rows that were deleted since the move began."""
 _ROW_BYTES: Final = 16
@@ -58,7 +56,12 @@ class ShardExport:
         }
         self._names: Mapping[str, list[Sequence[str]]] = {space: Parts() for space in unsorted}
         self._names[HISTORY_SPACE].extend(history.name_parts())
-        self._sorting = chain.from_iterable([_sort(tables, self._names[space]) for space, tables in unsorted.items()])
+        self._sorting = chain.from_iterable(
+            [
+                _sort(tables, self._names[space], contents.keys.settings.sorted_keys)
+                for space, tables in unsorted.items()
+            ]
+        )
 
     def sort_some(self) -> bool:
         """Do the next step of sorting the rows' names. Return whether all are sorted."""
@@ -149,21 +152,21 @@ class _RowCollector:
             yield space, dict(sorted(named.items()))
 
 
-def _sort(tables: Iterable[Iterable[str]], into: list[Sequence[str]]) -> Iterator[bool]:
+def _sort(tables: Iterable[Iterable[str]], into: list[Sequence[str]], run_keys: int) -> Iterator[bool]:
     """Sort the names in these tables, and append them to ``into`` as tuples in ascending order.
 
     Yield False after each step except the last, so that the caller can pause.
     """
     runs: list[tuple[str, ...]] = []
-    for run in sort_names(tables, RUN_KEYS):
+    for run in sort_names(tables, run_keys):
         if run:
             runs.append(run)
-        if len(run) == RUN_KEYS:
+        if len(run) == run_keys:
             yield False
     if len(runs) == 1:
         into += runs
     elif runs:
-        for merged in merge_names(runs, RUN_KEYS):
+        for merged in merge_names(runs, run_keys):
             yield False
             into.append(tuple(merged))
         while runs:  # freeing them all at once would also take long

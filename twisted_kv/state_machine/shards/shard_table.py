@@ -21,6 +21,7 @@ from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.rows import RECOVERY_BITS, Batch, Row, Rows, SpaceKey, Value
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
 from twisted_kv.state_machine.shards.content_hash import IDLE_TICKS_MAX, REQUESTS_MAX, ContentHash
 from twisted_kv.state_machine.shards.migration import (
     COPY_ROWS,
@@ -59,7 +60,8 @@ class ShardTable:
         on_history_growth: the ``on_growth`` callback for each new history.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, settings: MachineSettings = MACHINE_SETTINGS) -> None:
+        self.settings = settings
         self.serving: dict[int, LocalShard] = {}
         self.held: frozenset[int] = frozenset()
         self.forbidden: frozenset[int] = frozenset()
@@ -209,7 +211,7 @@ class ShardTable:
                 return copy is not None and key in copy.unchecked.keys
 
             tables = [part for copy in self.serving.values() for part in copy.unchecked.keys.records.parts]
-            self._order = KeyOrder(tables, exists)
+            self._order = KeyOrder(tables, exists, self.settings)
             for copy in self.serving.values():
                 copy.unchecked.keys.group_order = self._order
         return self._order
@@ -298,7 +300,7 @@ class LocalShard:
         self.num = rows_num
         self.rows_num = rows_num
         self.state: State = Absent()
-        self.unchecked = Shard()
+        self.unchecked = Shard(table.settings)
         self._is_changed = False
         self._saved_revision = 0
         self._export: ShardExport | None = None
