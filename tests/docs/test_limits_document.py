@@ -57,23 +57,25 @@ SOURCES = {
     "Arguments per request, including the command name": ("listeners.redis.requests.LIMITS.words_max",),
     "Size of a request or a whole `MULTI`": ("listeners.redis.requests.LIMITS.bytes_max",),
     "Reply size": ("listeners.redis.replies.REPLY_BYTES_MAX",),
-    "Keys read by a command, `MULTI` or script": ("listeners.redis.execution.view.KEYS_MAX",),
+    "Keys read by a command, `MULTI` or script": ("listeners.redis.settings.REDIS_SETTINGS.keys_max",),
     "Keys and collection pages changed by a command, `MULTI` or script (count, total size)": (
         "state_machine.transactions.STEPS_MAX",
         "common.constants.VALUE_BYTES_CEILING",
     ),
-    "Bytes read and written by a command, `MULTI` or script": ("listeners.redis.execution.view.HANDLED_BYTES_MAX",),
+    "Bytes read and written by a command, `MULTI` or script": (
+        "listeners.redis.settings.REDIS_SETTINGS.handled_bytes_max",
+    ),
     "Collection members read or written by one command": ("listeners.redis.commands.containers.MEMBERS_MAX",),
     "List elements searched by one command": ("listeners.redis.commands.list_commands.SEARCHED_MAX",),
     "Key size for a collection": ("listeners.redis.execution.view.COLLECTION_KEY_BYTES_MAX",),
     "Keys that clients are blocked on, per server": ("listeners.redis.execution.waiters.KEYS_MAX",),
     "Script size": ("listeners.redis.commands.script_commands.SCRIPT_BYTES_MAX",),
-    "Script memory": ("listeners.redis.lua.processes.SCRIPT_MEMORY_BYTES_MAX",),
+    "Script memory": ("listeners.redis.settings.REDIS_SETTINGS.script_bytes_max",),
     "Script run time, excluding the Redis commands that it calls": (
-        "listeners.redis.lua.processes.SCRIPT_SECONDS_MAX",
+        "listeners.redis.settings.REDIS_SETTINGS.script_seconds",
     ),
     "Script run time, including those commands": ("listeners.redis.lua.processes.TOTAL_SECONDS_MAX",),
-    "Commands per script": ("listeners.redis.lua.processes.CALLS_MAX",),
+    "Commands per script": ("listeners.redis.settings.REDIS_SETTINGS.script_calls_max",),
 }
 """First cell of a row → constants with its figures, in this order."""
 IN_SENTENCES = [

@@ -16,7 +16,7 @@ from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
 from twisted_kv.listeners.redis.dispatch import COMMANDS, OTHER_COMMANDS
-from twisted_kv.listeners.redis.execution.view import KEYS_MAX
+from twisted_kv.listeners.redis.settings import REDIS_SETTINGS
 from twisted_kv.operations.admin.local_cluster import free_ports, twistd
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
@@ -63,7 +63,7 @@ def test_the_page_names_the_commands_that_are_served() -> None:
     )
     named = set(re.findall(r"`([A-Z_]+)`", served))
     assert named == {name.decode().upper() for name in (*COMMANDS, *OTHER_COMMANDS)}
-    assert served.count(f"{KEYS_MAX:,}") == 2
+    assert served.count(f"{REDIS_SETTINGS.keys_max:,}") == 2
 
 
 @pytest.mark.process

@@ -4,9 +4,7 @@ import pytest
 
 from tests.listeners.redis.simulated_redis import SHARDS, Connection, RunningRedis, SimulatedRedis
 from tests.support.inspected_cluster import InspectedCluster
-from twisted_kv.listeners.redis import store
-from twisted_kv.listeners.redis.commands import script_runs, transaction_commands
-from twisted_kv.listeners.redis.execution import view
+from twisted_kv.listeners.redis.settings import RedisSettings
 from twisted_kv.state_machine.redis_values import tree
 
 
@@ -17,8 +15,15 @@ def cluster(knobs) -> Iterator[InspectedCluster]:
 
 
 @pytest.fixture
-def server(cluster: InspectedCluster) -> Iterator[SimulatedRedis]:
-    made = SimulatedRedis(cluster)
+def redis_settings(request: pytest.FixtureRequest) -> RedisSettings:
+    """The default settings, changed by the marks of this name of the module and then of the test."""
+    marks = reversed([*request.node.iter_markers("redis_settings")])
+    return RedisSettings(**{name: value for mark in marks for name, value in mark.kwargs.items()})
+
+
+@pytest.fixture
+def server(cluster: InspectedCluster, redis_settings: RedisSettings) -> Iterator[SimulatedRedis]:
+    made = SimulatedRedis(cluster, settings=redis_settings)
     yield made
     made.close()
 
@@ -30,9 +35,9 @@ def client(server: SimulatedRedis) -> Connection:
 
 
 @pytest.fixture
-def listeners(cluster: InspectedCluster) -> Iterator[list[SimulatedRedis]]:
+def listeners(cluster: InspectedCluster, redis_settings: RedisSettings) -> Iterator[list[SimulatedRedis]]:
     """Two listeners, whose clocks run."""
-    made = [RunningRedis(cluster, name) for name in ("first", "second")]
+    made = [RunningRedis(cluster, name, settings=redis_settings) for name in ("first", "second")]
     yield [*made]
     for listener in made:
         listener.close()
@@ -42,11 +47,3 @@ def listeners(cluster: InspectedCluster) -> Iterator[list[SimulatedRedis]]:
 def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A few members make a tree of several levels."""
     monkeypatch.setattr(tree, "ENTRIES_MAX", 4)
-
-
-@pytest.fixture
-def keys_max(monkeypatch: pytest.MonkeyPatch) -> int:
-    """A lower limit for the keys of a command, which is still above those of earlier releases. Needs the mark pure."""
-    for module in (view, store, script_runs, transaction_commands):
-        monkeypatch.setattr(module, "KEYS_MAX", 1100)
-    return 1100

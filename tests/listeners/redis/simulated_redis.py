@@ -14,6 +14,7 @@ from twisted_kv.listeners.redis.connection import RedisFactory
 from twisted_kv.listeners.redis.execution.background import ListenerTasks
 from twisted_kv.listeners.redis.execution.group_clock import GroupClock
 from twisted_kv.listeners.redis.execution.shared import SharedParts
+from twisted_kv.listeners.redis.settings import REDIS_SETTINGS, RedisSettings
 from twisted_kv.listeners.redis.state import RedisListener
 from twisted_kv.listeners.redis.store import RedisStore
 from twisted_kv.state_machine.users import User, Users
@@ -21,6 +22,8 @@ from twisted_kv.testing import SimulatedCluster
 
 SHARDS = 4
 NOW = 1_800_000_000_000
+FEW_KEYS_MAX = 1100
+"""A lower limit for the keys of a command."""
 """The wall clock of a new listener, in ms. It moves only if a test moves it."""
 
 
@@ -94,6 +97,7 @@ class SimulatedRedis:
         name: str = "redis",
         has_tls: bool = False,
         group_clock: GroupClock | None = None,
+        settings: RedisSettings = REDIS_SETTINGS,
     ) -> None:
         self.cluster, self.name = cluster, name
         self.now = NOW
@@ -106,6 +110,7 @@ class SimulatedRedis:
         self.shared = SharedParts(
             ListenerTasks(self._host.router.clock, now, lambda: self._make_clerk("", "own"), self._run_in_thread),
             group_clock,
+            settings,
         )
         self.factory = RedisFactory(RedisListener(access, self.store_of, cluster.clock, self.shared))
 

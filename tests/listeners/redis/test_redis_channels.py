@@ -1,8 +1,6 @@
 import pytest
 
 from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
-from twisted_kv.listeners.redis import connection
-from twisted_kv.listeners.redis.commands import channel_commands
 from twisted_kv.listeners.redis.execution import channels
 
 
@@ -29,10 +27,10 @@ def test_messages_reach_all_listeners_once_and_in_order(listeners: list[Simulate
     assert listeners[0].stored_keys() == ["redis:k"]
 
 
+@pytest.mark.redis_settings(channel_pause_seconds=60)
 def test_own_messages_do_not_each_cost_a_request(
     server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(channels, "PAUSE_SECONDS", 60)
     subscriber, asked, ask = server.connect(), [], channels.next_changes
     subscriber.ask("SUBSCRIBE a")
     monkeypatch.setattr(channels, "next_changes", lambda *arguments: asked.append(1) or ask(*arguments))
@@ -40,10 +38,8 @@ def test_own_messages_do_not_each_cost_a_request(
     assert len(subscriber.received()) == 5 and not asked
 
 
-def test_a_client_with_many_patterns_does_not_lock_out_others(
-    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(channel_commands, "PATTERNS_MAX", 20)
+@pytest.mark.redis_settings(patterns_max=20)
+def test_a_client_with_many_patterns_does_not_lock_out_others(server: SimulatedRedis, client: Connection) -> None:
     client.ask_all(["PSUBSCRIBE", *[f"{number}*" for number in range(20)]])
     client.received()
     assert client.ask("PSUBSCRIBE more*").startswith("-ERR the clients of a server can subscribe")
@@ -87,11 +83,8 @@ def test_what_a_subscriber_may_send(server: SimulatedRedis, client: Connection) 
     assert other.ask("PUBLISH a 3") == 0
 
 
-@pytest.mark.pure
-def test_a_subscriber_that_does_not_read_is_cut(
-    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(connection, "UNREAD_BYTES_MAX", 1500)
+@pytest.mark.redis_settings(unread_bytes_max=1500)
+def test_a_subscriber_that_does_not_read_is_cut(server: SimulatedRedis, client: Connection) -> None:
     subscriber = server.connect()
     subscriber.ask("SUBSCRIBE a")
     subscriber.protocol.pauseProducing()

@@ -7,8 +7,7 @@ import pytest
 from twisted.logger import Logger
 
 from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
-from twisted_kv.listeners.redis.commands import sorted_set_commands
-from twisted_kv.listeners.redis.execution import commits, pages, sweeper
+from twisted_kv.listeners.redis.execution import sweeper
 from twisted_kv.operations.admin.import_export import dump, load
 from twisted_kv.replica.handlers import deletion_log
 from twisted_kv.state_machine.redis_values.paged_values import PagedValue
@@ -30,17 +29,17 @@ def dead_pages(server: SimulatedRedis, key: str = "{redis:1}k") -> set[str]:
     return stored.keys() - value.pages.keys()
 
 
-@pytest.fixture
-def small_transactions(monkeypatch: pytest.MonkeyPatch) -> Any:
-    def shrink() -> None:
-        monkeypatch.setattr(pages, "DELETED_MAX", 5)
-        monkeypatch.setattr(pages, "READ_TOGETHER", 2)
-        monkeypatch.setattr(commits, "STEPS_MAX", 70)
-        monkeypatch.setattr(sorted_set_commands, "REMOVED_MAX", 200)
-        monkeypatch.setattr(sorted_set_commands, "COPIED_MAX", 10)
-        monkeypatch.setattr(sweeper, "PAGES_PER_STEP", 20)
+SMALL_TRANSACTIONS = pytest.mark.redis_settings(
+    deleted_pages=5, inner_pages=2, steps_max=70, removed_max=200, copied_max=10, swept_pages=20
+)
 
-    return shrink
+
+def fill(server: SimulatedRedis, *commands: Any) -> None:
+    """Execute commands in database 1, through a listener with the usual limits."""
+    other = SimulatedRedis(server.cluster, "filler")
+    other.now = server.now
+    other.connect(1).ask_all(*commands)
+    other.close()
 
 
 @pytest.mark.slow
@@ -52,13 +51,13 @@ def small_transactions(monkeypatch: pytest.MonkeyPatch) -> Any:
         ([["XADD", "k", "*", "f", member] for member in MEMBERS], "XTRIM k MAXLEN 150", "XLEN k"),
     ],
 )
+@SMALL_TRANSACTIONS
 def test_a_trim_leaves_most_pages_to_the_sweeper(
-    listeners: list[SimulatedRedis], small_transactions: Any, filling: list[Any], removal: str, count: str
+    listeners: list[SimulatedRedis], filling: list[Any], removal: str, count: str
 ) -> None:
     """Also to that of another listener."""
     client = listeners[0].connect(1)
-    client.ask_all(*filling)
-    small_transactions()
+    fill(listeners[0], *filling)
     listeners[0].shared.sweeper.sweep_soon = lambda keys: None
     assert client.ask_all("MULTI", removal, count, "EXEC")[-1][1] == 150 and len(dead_pages(listeners[1])) > 50
     listeners[0].close()
@@ -66,11 +65,9 @@ def test_a_trim_leaves_most_pages_to_the_sweeper(
     assert not dead_pages(listeners[1])
 
 
-def test_a_dump_leaves_out_the_pages_that_a_trim_has_left(
-    server: SimulatedRedis, client: Connection, small_transactions: Any
-) -> None:
-    client.ask(["RPUSH", "k", *MEMBERS])
-    small_transactions()
+@SMALL_TRANSACTIONS
+def test_a_dump_leaves_out_the_pages_that_a_trim_has_left(server: SimulatedRedis, client: Connection) -> None:
+    fill(server, ["RPUSH", "k", *MEMBERS])
     server.shared.sweeper.sweep_soon = lambda keys: None
     client.ask("LTRIM k -20 -1")
     cluster, clerk, lines = server.cluster, server.cluster.clerk(), []
@@ -90,11 +87,11 @@ def test_a_dump_leaves_out_the_pages_that_a_trim_has_left(
 
 
 @pytest.mark.slow
+@SMALL_TRANSACTIONS
 def test_the_sweeper_leaves_the_pages_of_a_list_that_changes_meanwhile(
-    server: SimulatedRedis, client: Connection, small_transactions: Any
+    server: SimulatedRedis, client: Connection
 ) -> None:
-    client.ask(["RPUSH", "k", *MEMBERS])
-    small_transactions()
+    fill(server, ["RPUSH", "k", *MEMBERS])
     client.ask("LTRIM k 200 -1")
     for member in MEMBERS[200:260]:
         assert client.ask("LMOVE k k LEFT RIGHT") == member
@@ -104,11 +101,11 @@ def test_the_sweeper_leaves_the_pages_of_a_list_that_changes_meanwhile(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("removal", ["ZREMRANGEBYSCORE k 20 (320", "ZREMRANGEBYRANK k 20 -81"])
+@SMALL_TRANSACTIONS
 def test_a_large_range_of_a_sorted_set_is_removed_in_parts(
-    server: SimulatedRedis, client: Connection, small_transactions: Any, removal: str
+    server: SimulatedRedis, client: Connection, removal: str
 ) -> None:
-    client.ask(["ZADD", "k", *SCORED])
-    small_transactions()
+    fill(server, ["ZADD", "k", *SCORED])
     assert "send it by itself" in client.ask_all("MULTI", removal, "EXEC")[-1]
     kept = [member[::-1] for member in MEMBERS[:20] + MEMBERS[320:]]
     assert client.ask_all("ZCARD k", removal, "ZRANGE k 0 -1") == [400, 300, kept]
@@ -118,22 +115,18 @@ def test_a_large_range_of_a_sorted_set_is_removed_in_parts(
 
 
 @pytest.mark.slow
-def test_to_remove_nearly_all_of_a_sorted_set_takes_one_transaction(
-    client: Connection, small_transactions: Any
-) -> None:
-    client.ask_all(["ZADD", "k", *SCORED], "EXPIRE k 100")
-    small_transactions()
+@SMALL_TRANSACTIONS
+def test_to_remove_nearly_all_of_a_sorted_set_takes_one_transaction(server: SimulatedRedis, client: Connection) -> None:
+    fill(server, ["ZADD", "k", *SCORED], "EXPIRE k 100")
     commands = ("ZREMRANGEBYRANK k 1 -3", "ZRANGE k 0 -1", "TTL k", "ZREMRANGEBYLEX k - +", "EXISTS k")
     assert client.ask_all("MULTI", *commands, "EXEC")[-1] == [397, [b"000", b"893", b"993"], 100, 3, 0]
 
 
 @pytest.mark.slow
-def test_a_removal_in_parts_is_finished_after_its_client_has_left(
-    server: SimulatedRedis, client: Connection, small_transactions: Any
-) -> None:
+@SMALL_TRANSACTIONS
+def test_a_removal_in_parts_is_finished_after_its_client_has_left(server: SimulatedRedis, client: Connection) -> None:
     other = server.connect(1)
-    client.ask(["ZADD", "k", *SCORED])
-    small_transactions()
+    fill(server, ["ZADD", "k", *SCORED])
     client.send("ZREMRANGEBYRANK k 0 299")
     while (count := other.ask("ZCARD k")) == 400:
         pass

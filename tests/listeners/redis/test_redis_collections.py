@@ -12,6 +12,7 @@ from twisted_kv.state_machine.redis_values.stored_keys import PAGE_MARK
 
 pytestmark = pytest.mark.usefixtures("small_nodes")
 MEMBERS = [b"%03d" % number for number in range(40)]
+MANY = [b"%d" % number for number in range(jobs.WORK_MAX + 10)]
 TYPES = {
     "hash": ([["HSET", "k", member, 1] for member in MEMBERS], "HKEYS {}"),
     "list": ([["RPUSH", "k", *MEMBERS]], "LRANGE {} 0 -1"),
@@ -59,13 +60,13 @@ def test_the_pages_of_a_removed_collection_are_deleted(listeners: list[Simulated
     assert members_of(listeners[1].connect(1), "list", "kept") == MEMBERS
 
 
+@pytest.mark.redis_settings(swept_keys=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_rewritten", [False, True])
 def test_expired_collections_are_swept_without_waiting_for_the_register(
-    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch, is_rewritten: bool
+    server: SimulatedRedis, client: Connection, is_rewritten: bool
 ) -> None:
     """A pass through the register takes long if there are many permanent collections."""
-    monkeypatch.setattr(sweeper, "KEYS_PER_STEP", 1)
     client.ask_all(*[["SADD", f"a{number}", *MEMBERS] for number in range(30)], ["SADD", "renewed", *MEMBERS])
     client.ask_all(["SADD", "z", *MEMBERS], "PEXPIRE z 500", "PEXPIRE renewed 500", "PERSIST renewed")
     expired = {key for key in pages_of(server) if key.startswith("{redis:1}z")}
@@ -108,6 +109,7 @@ def test_a_key_is_swept_by_one_worker_at_a_time(
     assert len(started) == 2 and not pages_of(server)
 
 
+@pytest.mark.redis_settings(sweepers_max=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["_sweep_key", "sweep_soon"])
 def test_sweeps_continue_after_an_unexpected_error(
@@ -118,7 +120,6 @@ def test_sweeps_continue_after_an_unexpected_error(
         server.now += 3000
         server.cluster.pass_time(1.5)
 
-    monkeypatch.setattr(sweeper, "WORKERS_MAX", 1)
     client.ask_all(["SADD", "k", *MEMBERS], "PEXPIRE k 500")
     with monkeypatch.context() as broken:
         broken.setattr(sweeper.Sweeper, method, lambda *_: 1 / 0)
@@ -212,22 +213,23 @@ def test_dump_and_restore(client: Connection, kind: str) -> None:
     assert members_of(client, kind, "new") == MEMBERS
 
 
-def test_a_long_command_runs_once_in_a_thread(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(jobs, "WORK_MAX", 30)
+@pytest.mark.slow
+def test_a_long_command_runs_once_in_a_thread(server: SimulatedRedis) -> None:
     client = server.connect()
     assert client.ask(["RPUSH", "k", *MEMBERS[:10]]) == 10 and server.thread_count == 0
-    replies = client.ask_all("MULTI", "LPOP k", ["RPUSH", "k", *MEMBERS], "RPOP k 35", "LLEN k", "EXEC")[-1]
-    assert replies == [MEMBERS[0], 49, MEMBERS[:4:-1], 14] and server.thread_count >= 2
+    replies = client.ask_all("MULTI", "LPOP k", ["RPUSH", "k", *MANY], f"RPOP k {len(MANY) - 5}", "LLEN k", "EXEC")[-1]
+    assert replies == [MEMBERS[0], len(MANY) + 9, MANY[:4:-1], 14] and server.thread_count >= 2
 
 
 @pytest.mark.parametrize(
     ("request_", "count"),
-    [("LRANGE k 0 -1", 2), ("RENAME k new", 1), (["ZADD", "z", *["no score"] * 40], 1), ("LPOP k", 0)],
+    [("LRANGE k 0 -1", 2), ("RENAME k new", 1), (["ZADD", "z", *["no score"] * len(MANY)], 1), ("LPOP k", 0)],
 )
+@pytest.mark.slow
 def test_long_replies_copies_and_requests_are_handled_in_threads(
-    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch, request_: Any, count: int
+    server: SimulatedRedis, client: Connection, request_: Any, count: int
 ) -> None:
-    client.ask(["RPUSH", "k", *MEMBERS])
-    monkeypatch.setattr(jobs, "WORK_MAX", 30)
+    client.ask(["RPUSH", "k", *MANY])
+    server.thread_count = 0
     client.ask(request_)
     assert server.thread_count == count

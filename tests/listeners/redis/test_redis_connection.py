@@ -41,8 +41,8 @@ def test_commands_that_have_arrived_are_executed(server: SimulatedRedis, client:
     assert server.connect(1).ask("GET a") == b"2"
 
 
-def test_the_connection_with_most_waiting_bytes_is_cut(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "WAITING_BYTES_MAX", 10_000)
+@pytest.mark.redis_settings(waiting_bytes_max=10_000)
+def test_the_connection_with_most_waiting_bytes_is_cut(server: SimulatedRedis) -> None:
     large, small = server.connect(), server.connect()
     large.ask_all("MULTI", ["SET", "a", bytes(7000)])
     small.protocol.dataReceived(b"*1\r\n$9000\r\n" + bytes(4000))
@@ -51,8 +51,8 @@ def test_the_connection_with_most_waiting_bytes_is_cut(server: SimulatedRedis, m
     assert server.factory.waiting_bytes == 0
 
 
-def test_one_of_many_equal_requests_arrives_while_the_others_are_cut(server: SimulatedRedis, monkeypatch) -> None:
-    monkeypatch.setattr(connection, "WAITING_BYTES_MAX", 10_000)
+@pytest.mark.redis_settings(waiting_bytes_max=10_000)
+def test_one_of_many_equal_requests_arrives_while_the_others_are_cut(server: SimulatedRedis) -> None:
     request = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$9000\r\n" + bytes(9000) + b"\r\n"
     first = server.connect()
     first.protocol.dataReceived(request[:-100])

@@ -3,7 +3,6 @@
 import pytest
 
 from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
-from twisted_kv.listeners.redis.commands import group_commands
 from twisted_kv.listeners.redis.commands.streams import Stream
 from twisted_kv.listeners.redis.execution import commits
 from twisted_kv.state_machine.redis_values.paged_values import owner_of_page
@@ -40,10 +39,8 @@ def test_an_entry_is_pending_until_it_is_acknowledged(server: SimulatedRedis) ->
     assert client.ask("XINFO GROUPS s")[0][1::2] == [b"g", 1, 3, b"30-0", 30, 0]
 
 
-def test_idle_entries_are_found_among_others(
-    client: Connection, server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(group_commands, "SEARCHED_TOGETHER", 5)
+@pytest.mark.redis_settings(searched_entries=5)
+def test_idle_entries_are_found_among_others(client: Connection, server: SimulatedRedis) -> None:
     fill(client)
     client.ask("XCLAIM s g b 0 28 IDLE 9000")
     client.check(("XPENDING s g IDLE 1 - + 1", [[b"28-0", b"b", 9000, 2]]), ("XPENDING s g IDLE 1 - 27 1", []))
@@ -89,6 +86,7 @@ def test_a_destroyed_group_leaves_no_pages(server: SimulatedRedis, client: Conne
 
 @pytest.mark.parametrize("others", [[], ["MSET a 1 b 1 c 1 d 1"]])
 @pytest.mark.pure
+@pytest.mark.redis_settings(edited_bytes_max=0)
 def test_a_listener_that_knows_no_groups_cannot_erase_them(
     client: Connection, monkeypatch: pytest.MonkeyPatch, others: list[str]
 ) -> None:
@@ -96,17 +94,14 @@ def test_a_listener_that_knows_no_groups_cannot_erase_them(
     with monkeypatch.context() as as_087eefe5:
         as_087eefe5.setattr(Stream, "roots", lambda self: (self.tree.root,))
         as_087eefe5.setattr(commits, "_has_groups", lambda _: False)
-        as_087eefe5.setattr(commits, "EDITED_BYTES_MAX", 0)
         for command in ("XADD s * f v", "XDEL s 1", "XTRIM s MAXLEN 1"):
             assert "too old to keep" in str(client.ask_all("MULTI", command, *others, "EXEC")[-1])
     assert client.ask("XPENDING s g")[0] == 29
 
 
+@pytest.mark.redis_settings(edited_bytes_max=0)
 @pytest.mark.parametrize("commands", [["XGROUP DESTROY s g"], ["RENAME t s"], ["DEL s", "XADD s 1 f v"]])
-def test_a_stream_loses_its_groups_on_purpose_also_without_an_edit(
-    client: Connection, monkeypatch: pytest.MonkeyPatch, commands: list[str]
-) -> None:
-    monkeypatch.setattr(commits, "EDITED_BYTES_MAX", 0)
+def test_a_stream_loses_its_groups_on_purpose_also_without_an_edit(client: Connection, commands: list[str]) -> None:
     fill(client)
     client.ask_all("XADD t 1 f v", "MULTI", *commands, "EXEC")
     assert client.ask("XINFO GROUPS s") == []

@@ -25,16 +25,9 @@ def test_a_scan_returns_each_key_once_while_others_are_deleted(server: Simulated
     assert client.ask("DBSIZE") == 900
 
 
-def limit_cursors(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
-    monkeypatch.setattr(cursors, "CURSORS_MAX", count)
-    server.factory.listener.cursors = cursors.Cursors()
-
-
 @pytest.mark.slow
-def test_a_paused_scan_survives_finished_scans_and_other_users(
-    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    limit_cursors(server, monkeypatch, 4)
+def test_a_paused_scan_survives_finished_scans_and_other_users(server: SimulatedRedis, client: Connection) -> None:
+    server.factory.listener.cursors = cursors.Cursors(4)
     fill(client)
     paused, cursor = client.ask("SCAN 0")[0], b"0"
     while (cursor := client.ask(["SCAN", cursor])[0]) != b"0":
@@ -44,8 +37,8 @@ def test_a_paused_scan_survives_finished_scans_and_other_users(
         assert client.ask(["SCAN", paused])[1] == KEYS[100:200]
 
 
-def test_cursors_are_limited(server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
-    limit_cursors(server, monkeypatch, 1)
+def test_cursors_are_limited(server: SimulatedRedis, client: Connection) -> None:
+    server.factory.listener.cursors = cursors.Cursors(1)
     fill(client)
     (old, _), (new, _) = client.ask_all("SCAN 0", "SCAN 0")
     assert client.ask(["SCAN", old]).startswith("-ERR invalid cursor")

@@ -178,11 +178,9 @@ def test_a_restore_leaves_no_unused_page(server: SimulatedRedis, tmp_path: Path,
         assert (pages(server), members(server), done.others) == (saved, [*range(1000, 1000 + SIZE)], 0)
 
 
+@pytest.mark.redis_settings(swept_pages=1)
 @pytest.mark.slow
-def test_a_sweep_ends_when_the_collection_is_loaded_again(
-    server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sweeper, "PAGES_PER_STEP", 1)
+def test_a_sweep_ends_when_the_collection_is_loaded_again(server: SimulatedRedis) -> None:
     client = server.connect()
     for first in range(1000, 1200, SIZE):
         fill(client, first=first)

@@ -3,8 +3,6 @@
 import pytest
 
 from tests.support.limited_cluster import CAPACITY, limited_cluster
-from twisted_kv.listeners.redis.commands import sorted_set_commands
-from twisted_kv.listeners.redis.execution import pages
 
 pytestmark = pytest.mark.usefixtures("small_nodes")
 
@@ -54,11 +52,9 @@ def test_commands_that_remove_or_move_data_go_on(client):
     )
 
 
+@pytest.mark.redis_settings(deleted_pages=0, removed_max=8)
 @pytest.mark.slow
-@pytest.mark.pure
-def test_large_ranges_are_removed(client, monkeypatch):
-    monkeypatch.setattr(pages, "DELETED_MAX", 0)
-    monkeypatch.setattr(sorted_set_commands, "REMOVED_MAX", 8)
+def test_large_ranges_are_removed(client):
     client.check(("LTRIM list 30 -1", "OK"), ("ZREMRANGEBYRANK scores 0 8", 9), ("LLEN list", 10), ("FLUSHALL", "OK"))
 
 

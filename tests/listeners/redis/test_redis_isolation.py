@@ -7,7 +7,6 @@ import pytest
 from tests.listeners.redis.simulated_redis import SHARDS, Connection, SimulatedRedis
 from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.listeners.redis.execution.sweeper import REGISTER
-from twisted_kv.listeners.redis.lua import processes
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.testing import SimulatedCluster
 
@@ -86,12 +85,12 @@ def test_a_waiter_whose_destination_is_down_delays_nobody(listeners: list[Simula
     assert pusher.ask(f"LRANGE {keys.dead} 0 -1") == [b"second"]
 
 
+@pytest.mark.redis_settings(processes_max=1)
 @pytest.mark.process
 @pytest.mark.parametrize("command", ["incr", "set"])
 def test_scripts_that_need_a_dead_group_delay_no_other_commands_or_scripts(
-    server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch, command: str
+    server: SimulatedRedis, command: str
 ) -> None:
-    monkeypatch.setattr(processes, "PROCESSES_MAX", 1)
     keys, (stuck, plain, scripted) = Keys(server), [server.connect() for _ in range(3)]
     script = ["EVAL", "return redis.call(unpack(ARGV))", 0]
     assert stuck.ask([*script, "ping"]) == "PONG"

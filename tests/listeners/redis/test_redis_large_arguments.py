@@ -9,7 +9,6 @@ import pytest
 from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
 from twisted_kv.listeners.redis.arguments import double
 from twisted_kv.listeners.redis.commands import containers, streams
-from twisted_kv.listeners.redis.execution import view
 from twisted_kv.listeners.redis.replies import RedisError
 from twisted_kv.state_machine.redis_values.tree import Tree
 
@@ -30,11 +29,9 @@ def costs_less(client: Connection, request: list[Any], factor: int, *others: lis
     return any(cost_of(client, request) < factor * cost_of(client, *others) for _ in range(3))
 
 
-@pytest.mark.pure
-def test_bitfield_reads_and_writes_its_value_once(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.redis_settings(handled_bytes_max=10_000)
+def test_bitfield_reads_and_writes_its_value_once(client: Connection) -> None:
     client.ask("SETBIT k 8000 1")
-    monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 10_000)
-    monkeypatch.setattr(view, "ALWAYS_BYTES", 0)
     assert client.ask(["BITFIELD", "k", *["INCRBY", "u8", 4, 1] * 20]) == [*range(1, 21)]
     assert client.ask(["BITFIELD_RO", "k", *["GET", "u8", 4] * 20]) == [20] * 20
 
@@ -45,10 +42,9 @@ def test_bitop_copies_a_long_value_only_once(client: Connection) -> None:
     assert costs_less(client, first, 4, last)
 
 
-@pytest.mark.pure
-def test_a_hyperloglog_that_is_named_again_is_read_once(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.redis_settings(handled_bytes_max=1_000_000)
+def test_a_hyperloglog_that_is_named_again_is_read_once(client: Connection) -> None:
     client.ask_all(*[["PFADD", number, number] for number in range(20)])
-    monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 1_000_000)
     assert client.ask(["PFCOUNT", *[*range(20)] * 5]) == 20
 
 
@@ -73,11 +69,9 @@ def test_sort_copies_no_long_pattern_for_each_member(client: Connection) -> None
     assert costs_less(client, ["SORT", "many", "BY", pattern], 10, ["SORT", "one", "BY", pattern])
 
 
-@pytest.mark.pure
-def test_sort_counts_the_bytes_that_it_stores(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.redis_settings(handled_bytes_max=10_000)
+def test_sort_counts_the_bytes_that_it_stores(client: Connection) -> None:
     client.ask(["RPUSH", "k", "x" * 1000])
-    monkeypatch.setattr(view, "HANDLED_BYTES_MAX", 10_000)
-    monkeypatch.setattr(view, "ALWAYS_BYTES", 0)
     assert "more than 10000 bytes" in str(client.ask(["SORT", "k", "ALPHA", *["GET", "#"] * 11, "STORE", "new"]))
     assert client.ask("EXISTS new") == 0
 

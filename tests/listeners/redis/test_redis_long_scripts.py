@@ -1,22 +1,17 @@
 """Scripts with many commands or many keys. Their processes execute the commands themselves."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from twisted.internet.defer import ensureDeferred
 
-from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
+from tests.listeners.redis.simulated_redis import FEW_KEYS_MAX, Connection, SimulatedRedis
 from twisted_kv.listeners.redis.commands import script_runs
-from twisted_kv.listeners.redis.execution import command_queue, key_reader
-from twisted_kv.listeners.redis.lua import processes
+from twisted_kv.listeners.redis.execution import key_reader
 
-pytestmark = pytest.mark.process
-
-
-@pytest.fixture(autouse=True)
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No script is stopped because the machine is slow."""
-    monkeypatch.setattr(processes, "SCRIPT_SECONDS_MAX", 120)
+# No script is stopped because the machine is slow.
+pytestmark = [pytest.mark.process, pytest.mark.redis_settings(script_seconds=120)]
 
 
 def run(client: Connection, script: str, *words: Any) -> Any:
@@ -30,7 +25,7 @@ def count_calls(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> list
 
 
 @pytest.mark.usefixtures("small_nodes")
-def test_commands_do_the_same_in_the_process(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_do_the_same_in_the_process(server: SimulatedRedis) -> None:
     script = """local replies = {}
         for command in string.gmatch(ARGV[1], '[^;]+') do
             local words = {} for word in string.gmatch(command, '%S+') do words[#words + 1] = word end
@@ -42,11 +37,14 @@ def test_commands_do_the_same_in_the_process(server: SimulatedRedis, monkeypatch
     )
     results = []
     for database, local_after in ((1, 1000), (2, 0), (3, 3)):
-        monkeypatch.setattr(script_runs, "LOCAL_AFTER", local_after)
-        client = server.connect(database)
+        other = SimulatedRedis(
+            server.cluster, f"after {local_after}", settings=replace(server.shared.settings, local_after=local_after)
+        )
+        client = other.connect(database)
         client.ask(["RPUSH", "old", *range(30)])
         results.append([run(client, script, commands), *client.ask_all("LRANGE new 0 -1", "KEYS *", "PTTL n")])
         assert "read-only" in client.ask(["EVAL_RO", "return redis.call('del', 'n')", 0])
+        other.close()
     assert results[0] == results[1] == results[2] and len(results[0][1]) == 30
 
 
@@ -79,8 +77,8 @@ def test_undeclared_keys_are_read_together(server: SimulatedRedis, monkeypatch: 
     assert client.ask("DBSIZE") == 1500
 
 
-def test_the_wrong_values_of_a_trial_do_no_harm(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(script_runs, "LOCAL_AFTER", 0)
+@pytest.mark.redis_settings(local_after=0)
+def test_the_wrong_values_of_a_trial_do_no_harm(server: SimulatedRedis) -> None:
     user = server.log_in("bob", ("{redis:1}own",), ("{redis:1}own",))
     user.ask(["MSET", *[word for name in range(40) for word in (f"own{name}", 1)]])
     for wrong in ("redis.call('get', 'secret')", "error('wrong')", "while true do redis.call('ping') end"):
@@ -110,11 +108,8 @@ def test_a_long_script_wins_against_writers_and_delays_no_others(listeners: list
     assert int(client.ask("GET n")) == 20_001 * 1_000_000 + len(written)
 
 
-@pytest.mark.pure
-def test_a_long_script_is_finished_after_its_client_has_left(
-    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(command_queue, "FINISHED_SECONDS", 0)
+@pytest.mark.redis_settings(finished_seconds=0)
+def test_a_long_script_is_finished_after_its_client_has_left(server: SimulatedRedis, client: Connection) -> None:
     client.send(["EVAL", "for i = 1, 5000 do redis.call('incr', 'n') end", 0])
     server.cluster.pass_time(0.01)
     client.protocol._serving.cancel()
@@ -123,13 +118,10 @@ def test_a_long_script_is_finished_after_its_client_has_left(
     assert server.connect(1).ask("GET n") == b"5000"
 
 
-@pytest.mark.pure
-def test_endless_scripts_are_stopped(
-    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch, keys_max: int
-) -> None:
-    monkeypatch.setattr(processes, "CALLS_MAX", 5000)
+@pytest.mark.redis_settings(script_calls_max=5000, keys_max=FEW_KEYS_MAX)
+def test_endless_scripts_are_stopped(server: SimulatedRedis, client: Connection) -> None:
     assert run(client, "while true do redis.pcall('incr', 'n') end") == (
         "-ERR the script has called more than 5000 commands; it has changed nothing"
     )
-    assert f"at most {keys_max} keys" in run(client, "for i = 1, 1e9 do redis.call('incr', i) end")
+    assert f"at most {FEW_KEYS_MAX} keys" in run(client, "for i = 1, 1e9 do redis.call('incr', i) end")
     assert server.stored_keys() == []

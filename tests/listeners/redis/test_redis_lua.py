@@ -15,6 +15,7 @@ from twisted_kv.common.constants import MIB
 from twisted_kv.common.memory.process_memory import ProcessMemory
 from twisted_kv.common.memory.request_memory import request_memory
 from twisted_kv.listeners.redis.lua import processes as lua_processes
+from twisted_kv.listeners.redis.settings import REDIS_SETTINGS
 
 pytestmark = pytest.mark.process
 
@@ -87,6 +88,7 @@ def test_a_script_reaches_nothing_but_its_libraries(client: Connection) -> None:
     assert "not allowed from script" in run(client, "return redis.call('auth', 'other', 'x')")
 
 
+@pytest.mark.redis_settings(script_seconds=0.3)
 @pytest.mark.parametrize(
     "endless",
     [
@@ -99,7 +101,6 @@ def test_a_script_is_stopped_in_time_and_never_holds_the_reactor(
     server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch, endless: str
 ) -> None:
     run(client, "return 1")
-    monkeypatch.setattr(lua_processes, "SCRIPT_SECONDS_MAX", 0.3)
     turns, call_later = [], server.cluster.clock.callLater
     monkeypatch.setattr(
         server.cluster.clock, "callLater", lambda *words: turns.append(time.process_time()) or call_later(*words)
@@ -125,14 +126,14 @@ def test_the_memory_of_a_script_is_limited(client: Connection) -> None:
     assert client.ask("EXISTS a") == 0
 
 
-@pytest.mark.pure
+@pytest.mark.redis_settings(process_bytes=40 * MIB)
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the memory of a process")
+@pytest.mark.pure
 def test_scripts_use_only_memory_that_is_free(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> None:
     memory, lua, free = ProcessMemory(now=time.monotonic), server.factory.listener.lua, [1 << 40]
     monkeypatch.setattr(memory, "free_after_trim", lambda _: free[0])
     monkeypatch.setattr(request_memory, "memory", memory)
     monkeypatch.setattr(request_memory, "_read_at", -math.inf)
-    monkeypatch.setattr(lua_processes, "PROCESS_BYTES", 40 * MIB)
     large = "local t = {} for i = 1, 50 do t[i] = string.rep('a', 1e6) .. i end for i = 1, 1e7 do end return #t"
     assert run(server.connect(), large) == 50 and not lua._idle, "its memory is given back"
     free[0] = 0
@@ -171,7 +172,7 @@ def test_a_script_has_the_rights_of_its_user(server: SimulatedRedis, client: Con
 @pytest.mark.pure
 def test_users_share_a_process_but_no_lua_state(server: SimulatedRedis) -> None:
     lua, script = server.factory.listener.lua, "return tostring(redis.call)"
-    users = [server.log_in(f"user{number}", (), ()) for number in range(lua_processes.PROCESSES_MAX + 2)]
+    users = [server.log_in(f"user{number}", (), ()) for number in range(REDIS_SETTINGS.processes_max + 2)]
     addresses = [run(user, script) for user in users]
     assert len({*addresses}) == len(users) and [run(user, script) for user in users] == addresses
     assert len(lua._idle) == 1
@@ -198,12 +199,8 @@ def test_spare_processes_end_when_they_are_idle(server: SimulatedRedis) -> None:
     assert len(lua._idle) == 1
 
 
-@pytest.mark.pure
-def test_a_loaded_script_survives_eval_and_other_users(
-    server: SimulatedRedis, client: Connection, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(lua_processes, "LOADED_MAX", 4)
-    server.factory.listener.scripts = lua_processes.LoadedScripts()
+def test_a_loaded_script_survives_eval_and_other_users(server: SimulatedRedis, client: Connection) -> None:
+    server.factory.listener.scripts = lua_processes.LoadedScripts(4)
     assert run(client, "return 'kept'") == b"kept"
     digest, other = client.ask(["SCRIPT", "LOAD", "return 'kept'"]), server.log_in("bob", (), ())
     for number in range(10):
@@ -247,8 +244,8 @@ def test_a_scan_returns_the_keys_that_the_transaction_has_written(client: Connec
     assert client.ask_all("MULTI", "MSET a 1 b 1", "SCAN 0 MATCH a", "EXEC")[-1] == ["OK", [b"0", [b"a"]]]
 
 
-def test_earlier_scripts_leave_room_for_the_next(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lua_processes, "SCRIPT_MEMORY_BYTES_MAX", 8_000_000)
+@pytest.mark.redis_settings(script_bytes_max=8_000_000)
+def test_earlier_scripts_leave_room_for_the_next(client: Connection) -> None:
     for number in range(10, 60):
         assert run(client, f"return #'{number}{'a' * 200_000}'") == 200_002
 
@@ -266,9 +263,8 @@ def test_a_script_is_refused_if_no_file_descriptor_is_left(client: Connection, m
     assert run(client, "return 1") == "-ERR the process for Lua could not be started (Too many open files)"
 
 
-def test_memory_can_run_out_within_a_library(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lua_processes, "SCRIPT_MEMORY_BYTES_MAX", 4_000_000)
-    monkeypatch.setattr(lua_processes, "SCRIPT_SECONDS_MAX", 60)
+@pytest.mark.redis_settings(script_bytes_max=4_000_000, script_seconds=60)
+def test_memory_can_run_out_within_a_library(client: Connection) -> None:
     client.ask(["SET", "large", "x" * 1_000_000])
     for script in (
         "local s = string.rep('a', 1e6) cmsgpack.pack(s, s, s, s, s)",
@@ -289,11 +285,9 @@ def test_no_library_calls_a_function_of_a_script(client: Connection) -> None:
     assert run(client, "return cjson.decode(5)") == 5
 
 
+@pytest.mark.redis_settings(script_bytes_max=4_000_000)
 @pytest.mark.parametrize("count", [12, 16, 24])
-def test_the_garbage_of_earlier_scripts_takes_no_memory_from_a_script(
-    client: Connection, monkeypatch: pytest.MonkeyPatch, count: int
-) -> None:
-    monkeypatch.setattr(lua_processes, "SCRIPT_MEMORY_BYTES_MAX", 4_000_000)
+def test_the_garbage_of_earlier_scripts_takes_no_memory_from_a_script(client: Connection, count: int) -> None:
     for call in range(12):
         arguments = [b"%d %d " % (call, number) + b"x" * 62_500 for number in range(count)]
         assert (
@@ -301,10 +295,8 @@ def test_the_garbage_of_earlier_scripts_takes_no_memory_from_a_script(
         )
 
 
-def test_arguments_beyond_the_memory_of_a_script_are_refused(
-    client: Connection, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(lua_processes, "SCRIPT_MEMORY_BYTES_MAX", 1_000_000)
+@pytest.mark.redis_settings(script_bytes_max=1_000_000)
+def test_arguments_beyond_the_memory_of_a_script_are_refused(client: Connection) -> None:
     reply = run(client, "return 1", *[b"%d" % number * 100_000 for number in range(12)])
     assert reply == "-ERR the script has needed more than 1000000 bytes of memory; it has changed nothing"
     assert run(client, "return 1") == 1

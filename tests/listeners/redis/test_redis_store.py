@@ -1,11 +1,11 @@
 import pytest
 
-from tests.listeners.redis.simulated_redis import SimulatedRedis
+from tests.listeners.redis.simulated_redis import FEW_KEYS_MAX, SimulatedRedis
 
 
 @pytest.mark.slow
 @pytest.mark.pure
-@pytest.mark.usefixtures("keys_max")
+@pytest.mark.redis_settings(keys_max=FEW_KEYS_MAX)
 @pytest.mark.parametrize(("database", "count"), [(0, 20), (1, 1800)])
 def test_commands_on_many_keys_are_divided(server: SimulatedRedis, database: int, count: int) -> None:
     client, keys = server.connect(database), range(count)
@@ -20,11 +20,13 @@ def test_commands_on_many_keys_are_divided(server: SimulatedRedis, database: int
     assert client.ask("DBSIZE") == 0
 
 
-@pytest.mark.pure
-def test_atomic_commands_are_not_divided(server: SimulatedRedis, keys_max: int) -> None:
+@pytest.mark.redis_settings(keys_max=FEW_KEYS_MAX)
+def test_atomic_commands_are_not_divided(server: SimulatedRedis) -> None:
     client = server.connect()
     assert client.ask_all(["MSETNX", *range(40)], ["MSETNX", *range(38, 80)], "DBSIZE") == [1, 0, 20]
-    assert client.ask(["MSETNX", *range(2 * keys_max + 2)]).startswith("-ERR a command, a MULTI or a script can read")
+    assert client.ask(["MSETNX", *range(2 * FEW_KEYS_MAX + 2)]).startswith(
+        "-ERR a command, a MULTI or a script can read"
+    )
 
 
 def test_the_error_of_a_part_is_that_of_the_command(server: SimulatedRedis) -> None:

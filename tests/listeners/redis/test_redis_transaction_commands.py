@@ -1,8 +1,6 @@
 import pytest
 
-from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
-from twisted_kv.listeners.redis import dispatch
-from twisted_kv.listeners.redis.requests import RequestLimits
+from tests.listeners.redis.simulated_redis import FEW_KEYS_MAX, Connection, SimulatedRedis
 
 ABORTED = "-EXECABORT Transaction discarded because of previous errors."
 
@@ -13,11 +11,11 @@ def test_an_error_of_a_command_does_not_stop_the_others(client: Connection) -> N
     assert replies[-1] == ["OK", "-ERR value is not an integer or out of range", "PONG", "OK", b"x"]
 
 
+@pytest.mark.redis_settings(multi_bytes_max=2000)
 @pytest.mark.parametrize(
     "refused", ["UNKNOWN a b", "GET", "SUBSCRIBE a", "WATCH", ["SET", "a", bytes(2000)]], ids=range(5)
 )
-def test_a_refused_command_discards_all(client: Connection, refused: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dispatch, "LIMITS", RequestLimits(10, 2000))
+def test_a_refused_command_discards_all(client: Connection, refused: str) -> None:
     assert client.ask_all("MULTI", "SET a 1", refused, "SET b 1", "EXEC", "DBSIZE")[-2:] == [ABORTED, 0]
 
 
@@ -94,25 +92,25 @@ def test_a_transaction_sees_its_own_keys_and_can_change_the_database(client: Con
     assert client.ask_all("KEYS *", "SELECT 1", "KEYS *") == [[b"d"], "OK", []]
 
 
+@pytest.mark.redis_settings(keys_max=FEW_KEYS_MAX)
 @pytest.mark.slow
-@pytest.mark.pure
-def test_large_transactions(client: Connection, keys_max: int) -> None:
+def test_large_transactions(client: Connection) -> None:
     """The first one is how Django stores many keys."""
-    keys = range(2 * keys_max)
+    keys = range(2 * FEW_KEYS_MAX)
     mset = ["MSET", *[word for key in keys for word in (key, 1)]]
     assert client.ask_all("MULTI", mset, *[f"EXPIRE {key} 9" for key in keys], "EXEC")[-1] == ["OK", *[1] * len(keys)]
     increments = [f"INCR {key}" for key in keys]
-    assert client.ask_all("MULTI", *increments[:keys_max], "EXEC")[-1] == [2] * keys_max
+    assert client.ask_all("MULTI", *increments[:FEW_KEYS_MAX], "EXEC")[-1] == [2] * FEW_KEYS_MAX
     refusal = "-ERR a command, a MULTI or a script can read at most 1100 keys"
     assert client.ask_all("MULTI", *increments, "EXEC")[-1] == refusal
     assert client.ask(["WATCH", *keys]) == "-ERR a connection can watch 1100 keys"
 
 
+@pytest.mark.redis_settings(keys_max=FEW_KEYS_MAX)
 @pytest.mark.slow
-@pytest.mark.pure
-def test_a_transaction_that_only_deletes_is_divided(client: Connection, keys_max: int) -> None:
+def test_a_transaction_that_only_deletes_is_divided(client: Connection) -> None:
     """So django-redis deletes the keys of a pattern."""
-    keys = range(2 * keys_max)
+    keys = range(2 * FEW_KEYS_MAX)
     assert client.ask(["MSET", *[word for key in keys[1:] for word in (key, 1)]]) == "OK"
     assert client.ask_all("MULTI", *[f"DEL {key}" for key in keys], "EXEC")[-1] == [0, *[1] * len(keys[1:])]
     assert client.ask("DBSIZE") == 0

@@ -5,7 +5,7 @@ import pytest
 from tests.support.request_checks import check_transaction
 from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.listeners.redis.execution.commits import Commit
-from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, HANDLED_BYTES_MAX, View
+from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, View
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.redis_values.stored_keys import Item
@@ -41,7 +41,7 @@ def test_limits() -> None:
     with pytest.raises(BadRequest):
         Commit({}, steps, 1)
     view = View(None, 0)
-    view.put("large", bytes(HANDLED_BYTES_MAX // 100))
+    view.put("large", bytes(view.settings.handled_bytes_max // 100))
     with pytest.raises(ValueTooLarge):
         for _ in range(100):
             view.get("large")

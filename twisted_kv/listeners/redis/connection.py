@@ -43,16 +43,12 @@ from twisted_kv.transport.tcp_options import set_tcp_options
 
 AHEAD_BYTES: Final = 1 * MIB
 """Reading pauses while this many bytes of requests are waiting for the store."""
-WAITING_BYTES_MAX = 256 * MIB
-"""The limit on unexecuted requests across all connections, and separately on unread replies."""
 SPARED_BYTES_MAX: Final = 3 * MIB
 UNREAD_SECONDS: Final = 1.0
 """While unread replies delay other clients, a client that has not read for this long is disconnected."""
 UNAUTHENTICATED_BYTES_MAX: Final = 2 * AHEAD_BYTES
 WRITE_BYTES: Final = 1 * MIB
 """After this many bytes of replies, further replies wait until the client reads."""
-UNREAD_BYTES_MAX = 32 * MIB
-"""A subscriber is disconnected if this many bytes of messages arrive while it is not reading."""
 GIVEN_UP_SECONDS: Final = 0.2
 """If a client closes its connection after waiting this long for a reply, its commands are cancelled."""
 UNATTENDED_SECONDS: Final = 1.0
@@ -212,7 +208,7 @@ class RedisConnection(Protocol):
             return
         data = encode(reply, self.client.protocol)
         self._unread_bytes += 0 if self._writable is None else len(data)
-        if self._unread_bytes <= UNREAD_BYTES_MAX:
+        if self._unread_bytes <= self._connections.settings.unread_bytes_max:
             self.transport.write(data)
         else:
             text = "Cut the Redis client {peer}: it has not read {bytes} bytes of published messages"
@@ -337,7 +333,7 @@ class RedisConnection(Protocol):
         self._update_reading()
         if client.login is None and size > UNAUTHENTICATED_BYTES_MAX:
             self.cut()
-        elif request_memory.exceeds(self._connections.waiting_bytes, WAITING_BYTES_MAX):
+        elif request_memory.exceeds(self._connections.waiting_bytes, self._connections.settings.waiting_bytes_max):
             self._connections.cut_largest()
 
     def _update_reading(self) -> None:
@@ -375,6 +371,7 @@ class RedisFactory(Factory):
 
     def __init__(self, listener: RedisListener, connections_max: int = CONNECTIONS_DEFAULT_MIN) -> None:
         self.listener = listener
+        self.settings = listener.shared.settings
         listener.connections_max = connections_max
         listener.listeners.on_replaced = partial(listener.shared.background.start, self._finish_all)
         self.logger = RateLimitedLogger(listener.clock)
@@ -441,7 +438,7 @@ class RedisFactory(Factory):
     async def wait_for_readers(self) -> None:
         """Wait while unread replies use too much memory, disconnecting the clients that read too slowly."""
         clock = self.listener.clock
-        while request_memory.exceeds(self.unread_bytes, WAITING_BYTES_MAX):
+        while request_memory.exceeds(self.unread_bytes, self.settings.waiting_bytes_max):
             oldest, (since, size) = next(iter(self._unread.items()))
             if clock.seconds() > since + UNREAD_SECONDS and not oldest.client.is_leaving:
                 text = "Cut the Redis client {peer}: it has not read {bytes} bytes of replies"

@@ -45,9 +45,9 @@ class Cursors:
     separately, so that they do not evict the cursors of paused scans.
     """
 
-    def __init__(self) -> None:
-        self._open = UserCache[Any](CURSORS_MAX)
-        self._used = UserCache[Any](CURSORS_MAX)
+    def __init__(self, count_max: int = CURSORS_MAX) -> None:
+        self._open = UserCache[Any](count_max)
+        self._used = UserCache[Any](count_max)
 
     def position(self, user: str, subject: Hashable, cursor: bytes) -> Any:
         """Return where a scan continues, or None at its start. Raises a RedisError for an unknown cursor."""

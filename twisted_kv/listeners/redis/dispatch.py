@@ -34,7 +34,7 @@ from twisted_kv.listeners.redis.execution.jobs import Blocked, Command, QueuedCo
 from twisted_kv.listeners.redis.execution.returned_pops import POP_COMMANDS
 from twisted_kv.listeners.redis.execution.view import View
 from twisted_kv.listeners.redis.replies import OK, RedisError, Reply, shown, translated, wrong_arity
-from twisted_kv.listeners.redis.requests import LIMITS, Request
+from twisted_kv.listeners.redis.requests import Request
 from twisted_kv.listeners.redis.state import Multi, RedisClient
 from twisted_kv.listeners.redis.store import SHARED_BYTES_MAX, RedisStore
 
@@ -238,8 +238,8 @@ def _queue(multi: Multi, request: Request) -> Reply:
     else:
         raise RedisError("ERR Command not allowed inside a transaction")
     size = multi.size + sum(map(len, request)) + 100 * len(request)
-    if size > LIMITS.bytes_max:
-        raise RedisError(f"ERR the transaction has more than {LIMITS.bytes_max} bytes")
+    if size > (bytes_max := client.listener.shared.settings.multi_bytes_max):
+        raise RedisError(f"ERR the transaction has more than {bytes_max} bytes")
     multi.jobs.append(job)
     multi.size = size
     return "QUEUED"

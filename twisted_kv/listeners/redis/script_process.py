@@ -65,7 +65,7 @@ class _ScriptCommands:
 
     Args:
         local_after: how many commands are sent to the listener.
-        seconds: the listener's SCRIPT_SECONDS_MAX.
+        seconds: the listener's ``script_seconds``.
     """
 
     def __init__(self, listener: _Parent, local_after: int, seconds: float) -> None:

@@ -50,7 +50,7 @@ class RedisListener:
     connections_max: int = CONNECTIONS_DEFAULT_MIN
 
     def __post_init__(self) -> None:
-        self.lua = LuaProcesses(self.clock)
+        self.lua = LuaProcesses(self.clock, self.shared.settings)
         self.listeners = Listeners(self.shared.background)
         self.started_at = self.clock.seconds()
 

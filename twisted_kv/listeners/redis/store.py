@@ -25,7 +25,7 @@ from twisted_kv.listeners.redis.execution.jobs import QueuedCommand
 from twisted_kv.listeners.redis.execution.key_reader import KeyReader
 from twisted_kv.listeners.redis.execution.recent_writes import RecentWrites
 from twisted_kv.listeners.redis.execution.shared import SharedParts
-from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, KEYS_MAX, Version, View, revision_of
+from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, Version, View, revision_of
 from twisted_kv.listeners.redis.replies import OK, RedisError, Reply
 from twisted_kv.state_machine.key_shards import shards_of
 
@@ -237,7 +237,7 @@ class RedisStore:
 
     def _route(self, job: QueuedCommand, replies: Replies, place: int, queue: CommandQueue | None) -> None:
         if not job.keys:
-            replies.set(place, job.reply(View(self._reader, self._now())))
+            replies.set(place, job.reply(View(self._reader, self._now(), self._shared.settings)))
         elif len(job.keys) > 1 and self._must_divide(job):
             self._divide(job, replies, place, queue)
         else:
@@ -248,7 +248,7 @@ class RedisStore:
         is_mset = job.run is string_commands.mset
         if job.run not in _COMBINATIONS or (is_mset and len(job.arguments) % 2):
             return False
-        if len(job.keys) > KEYS_MAX:
+        if len(job.keys) > self._shared.settings.keys_max:
             return True
         if is_mset and sum(map(len, job.arguments)) > MSET_BYTES_MAX:
             return len(job.keys) > BATCH_KEYS or len({*shards_of(job.keys, self._shards)}) > 1

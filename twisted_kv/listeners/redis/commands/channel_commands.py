@@ -17,11 +17,9 @@ from twisted_kv.state_machine.users import missing_right_text
 
 SUBSCRIPTIONS_MAX = 100_000
 """The maximum number of subscriptions per connection."""
-PATTERNS_MAX = 10_000
-"""The maximum number of patterns per listener. Every message is matched against each of them."""
 RESERVED_PATTERNS: Final = 1000
 FEW_PATTERNS: Final = 16
-"""A connection with at most this many patterns may use a reserve beyond PATTERNS_MAX.
+"""A connection with at most this many patterns may use a reserve beyond the listener's limit.
 
 One client therefore cannot lock out the others.
 """
@@ -42,8 +40,8 @@ async def subscribe(kind: str, client: RedisClient, *names: bytes) -> Reply:
     if sum(map(len, client.subscriptions.values())) + len(names) > SUBSCRIPTIONS_MAX:
         raise RedisError(f"ERR a connection can have {SUBSCRIPTIONS_MAX} subscriptions")
     reserve = RESERVED_PATTERNS if len(client.subscriptions.get(PATTERN, ())) + len(names) <= FEW_PATTERNS else 0
-    if kind == PATTERN and len(channels.subscribers[PATTERN]) + len(names) > PATTERNS_MAX + reserve:
-        raise RedisError(f"ERR the clients of a server can subscribe to {PATTERNS_MAX} patterns")
+    if kind == PATTERN and len(channels.subscribers[PATTERN]) + len(names) > shared.settings.patterns_max + reserve:
+        raise RedisError(f"ERR the clients of a server can subscribe to {shared.settings.patterns_max} patterns")
     patterns: dict[bytes, Pattern] = {}
     if kind == PATTERN:
         patterns = await shared.background.run_in_thread(lambda: {name: Pattern(name) for name in names})

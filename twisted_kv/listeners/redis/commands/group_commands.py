@@ -29,8 +29,6 @@ from twisted_kv.state_machine.redis_values.tree import each
 SECOND_KEY: Final = slice(1, 2, 1)
 LOOKS_PER_CLAIM: Final = 10
 """XAUTOCLAIM examines this many pending entries for each one that it may claim."""
-SEARCHED_TOGETHER: Final = 20_000
-"""The maximum number of pending entries that XPENDING and XAUTOCLAIM read in one step."""
 
 XGROUP_ARITIES: Final = {b"create": -5, b"setid": -5, b"destroy": 4, b"createconsumer": 5, b"delconsumer": 5}
 _NEEDS_KEY: Final = (
@@ -196,7 +194,7 @@ def xpending(view: View, key: str, name: bytes, *words: bytes) -> Reply:
             raise RedisError(SYNTAX)
     count, lowest, highest = integer(words[2]), end_of_range(words[0], False), stored_id(end_of_range(words[1], True))
     group, consumer, rows = _group_at(view, key, name), words[3] if words[3:] else None, list[Reply]()
-    step = min(count, SEARCHED_TOGETHER)
+    step = min(count, view.settings.searched_entries)
     while len(rows) < count and (pending := group.pending(lowest, step, consumer)):
         for id_, (owner, at, times) in pending.items():
             if id_ <= highest and max(0, view.now - at) >= idle_ms and len(rows) < count:
@@ -205,7 +203,7 @@ def xpending(view: View, key: str, name: bytes, *words: bytes) -> Reply:
         if max(pending) >= highest:
             break
         # The command runs again after each read of pages, so the steps must grow.
-        lowest, step = int.from_bytes(max(pending)) + 1, min(8 * step, SEARCHED_TOGETHER)
+        lowest, step = int.from_bytes(max(pending)) + 1, min(8 * step, view.settings.searched_entries)
     return rows
 
 
@@ -263,7 +261,7 @@ def xautoclaim(view: View, key: str, name: bytes, consumer: bytes, idle: bytes, 
             raise RedisError(SYNTAX)
         elif not 0 < (count := integer(word, "ERR COUNT must be > 0")) <= INTEGER_MAX // 16:
             raise RedisError("ERR COUNT must be > 0")
-    group, looks = _group_at(view, key, name), min(count * LOOKS_PER_CLAIM, SEARCHED_TOGETHER)
+    group, looks = _group_at(view, key, name), min(count * LOOKS_PER_CLAIM, view.settings.searched_entries)
     pending = group.pending(lowest, looks + 1)
     ids, looked = [*pending][:looks], 0
     claim = _Claim(group, consumer, pending, view.now, idle_ms, only_ids)

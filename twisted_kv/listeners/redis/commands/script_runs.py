@@ -24,18 +24,13 @@ from twisted_kv.listeners.redis.commands.info_commands import info
 from twisted_kv.listeners.redis.commands.process_commands import READ_ONLY, decode_item
 from twisted_kv.listeners.redis.commands.table import NESTED_COMMANDS, make_job, unknown_command
 from twisted_kv.listeners.redis.execution.jobs import Blocked, is_long, run_all
-from twisted_kv.listeners.redis.execution.view import KEYS_MAX, View
+from twisted_kv.listeners.redis.execution.view import View
 from twisted_kv.listeners.redis.lua.processes import LimitExceeded, ScriptCall, ScriptEvicted, ScriptStopped
 from twisted_kv.listeners.redis.replies import Encoded, RedisError, Reply, encode
 from twisted_kv.listeners.redis.requests import Request
 from twisted_kv.listeners.redis.state import RedisClient
 from twisted_kv.state_machine.redis_values.stored_keys import PAGE_MARK
 
-LOCAL_AFTER = 300
-"""A script's first LOCAL_AFTER commands are sent to the listener. Later ones run in the script's process.
-
-Most scripts have fewer, and need no copy of their keys.
-"""
 TRIAL_AFTER: Final = 16
 """A trial starts after this many key reads. The threshold doubles after each trial."""
 FURTHER_MAX: Final = 256
@@ -55,7 +50,7 @@ class _TrialEnded(Exception):
 async def run_script(client: RedisClient, view: View, script: ScriptCall, only_reads: bool) -> Reply:
     """Run a script and return its reply."""
     changes, message_count = {**view.changes}, len(view.messages)
-    local_after, trial_after, may_be_evicted = LOCAL_AFTER, float(TRIAL_AFTER), True
+    local_after, trial_after, may_be_evicted = view.settings.local_after, float(TRIAL_AFTER), True
     while True:
         run = _Run(replace(client), view, only_reads, trial_after, may_be_evicted)
         stopped: Exception | None = None
@@ -84,7 +79,7 @@ async def run_script(client: RedisClient, view: View, script: ScriptCall, only_r
 async def _read_ahead(view: View, keys: Iterable[str]) -> bool:
     """Read the keys that a trial found. Return False if the read is refused."""
     unread = [key for key in keys if key not in view.found]
-    view.wanted_keys.update(dict.fromkeys(unread[: KEYS_MAX - len(view.found)]))
+    view.wanted_keys.update(dict.fromkeys(unread[: view.settings.keys_max - len(view.found)]))
     try:
         await view.load()
     except BadRequest, NotAuthorized:
@@ -193,7 +188,7 @@ class _Run:
         """Record the unread keys that a speculative run has found. End the run if there are none or too many."""
         if self.wanted is not None:
             self.wanted.update(dict.fromkeys(wanted))
-            if not wanted or len(self.wanted) > KEYS_MAX:
+            if not wanted or len(self.wanted) > self._view.settings.keys_max:
                 raise _TrialEnded
 
 

@@ -35,6 +35,7 @@ from twisted_kv.listeners.redis.execution.jobs import (
 )
 from twisted_kv.listeners.redis.execution.view import View
 from twisted_kv.listeners.redis.replies import SYNTAX, RedisError, Reply, Shaped
+from twisted_kv.listeners.redis.settings import RedisSettings
 from twisted_kv.listeners.redis.state import RedisClient
 from twisted_kv.state_machine.redis_values.stored_keys import Item, name_of
 from twisted_kv.state_machine.redis_values.tree import TreeNode, each
@@ -43,12 +44,8 @@ ZSET: Final = "zset"
 RANK: Final = b"BYRANK"
 SCORE: Final = b"BYSCORE"
 LEX: Final = b"BYLEX"
-REMOVED_MAX = 400_000
-"""The maximum number of members that one transaction removes. Tests lower it."""
 REMOVAL_BYTES: Final = 320
 """The temporary memory needed to remove one member."""
-COPIED_MAX: Final = 10_000
-"""If a removal leaves fewer members than this, and fewer than it removes, they are copied to a new set instead."""
 
 _DOUBLE: Final = struct.Struct(">d")
 _SIGN: Final = 1 << 63
@@ -110,21 +107,21 @@ class SortedSet(Container):
 
     def remove_between(self, start: int, stop: int) -> int:
         """Remove the members in a range of positions, and save the set. Return the number removed."""
-        count = stop - start
+        count, settings = stop - start, self._view.settings
         if count <= 0:
             return 0
-        if len(self) - count < min(count, COPIED_MAX):
+        if len(self) - count < min(count, settings.copied_max):
             kept = chain(*each(lambda ends: self.between(*ends), ((0, start), (stop, len(self)))))
             self.item = self.item and Item(b"", self.item.deadline)
             self.tree = self.order = self.open_tree(0)
             self.change(dict(kept))
             return count
-        if count > REMOVED_MAX:
+        if count > settings.removed_max:
             raise ValueTooLarge(
-                f"in a MULTI or a script, a command can remove {REMOVED_MAX} members of a sorted set, and this one has "
-                f"{count}; send it by itself"
+                f"in a MULTI or a script, a command can remove {settings.removed_max} members of a sorted set, "
+                f"and this one has {count}; send it by itself"
             )
-        View.check_size(count * REMOVAL_BYTES)
+        self._view.check_size(count * REMOVAL_BYTES)
         spend(count)
         members = dict.fromkeys([key[8:] for key in self.order.slice(start, stop)[0]])
         self.tree, self.order = self.tree.update(members, members), self.order.splice(start, stop)
@@ -252,8 +249,8 @@ class RangeRemoval(Divisible):
         removed = self.removed + zset.remove_between(start, end)
         return removed if ends is None else replace(self, removed=removed, left=stop - end, ends=(ends[0], ends[1]))
 
-    def smaller(self) -> Divisible | None:
-        part_max = self.part_max // 4 if self.part_max else max(1, REMOVED_MAX // 16)
+    def smaller(self, settings: RedisSettings) -> Divisible | None:
+        part_max = self.part_max // 4 if self.part_max else max(1, settings.removed_max // 16)
         return replace(self, part_max=part_max) if part_max else None
 
 

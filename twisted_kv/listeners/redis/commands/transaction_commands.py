@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from twisted_kv.listeners.redis.commands.key_commands import delete
 from twisted_kv.listeners.redis.execution.jobs import QueuedCommand, run_all, try_all, without_waiting
-from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, KEYS_MAX, Version, View
+from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, Version, View
 from twisted_kv.listeners.redis.replies import NO_ARRAY, OK, RedisError, Reply
 from twisted_kv.listeners.redis.state import Multi, RedisClient
 from twisted_kv.listeners.redis.store import SHARED_BYTES_MAX
@@ -61,8 +61,8 @@ async def watch(client: RedisClient, *keys: bytes) -> Reply:
     if client.multi is not None:
         raise RedisError("ERR WATCH inside MULTI is not allowed")
     new = [*{*map(client.key, keys)} - client.watched.keys()]
-    if len(client.watched) + len(new) > KEYS_MAX:
-        raise RedisError(f"ERR a connection can watch {KEYS_MAX} keys")
+    if len(client.watched) + len(new) > (keys_max := client.listener.shared.settings.keys_max):
+        raise RedisError(f"ERR a connection can watch {keys_max} keys")
     if new:
         with client.using_store() as store:
             client.watched |= await store.read_versions(new)

@@ -130,7 +130,7 @@ class CommandBatch:
             last.check_abandoned()
             self._attempt_began = self._clock.seconds()
             # The view's time is taken before its reads, so that no key expires between two commands of a MULTI.
-            self.view = view = View(self._reader, self._shared.background.now())
+            self.view = view = View(self._reader, self._shared.background.now(), self._shared.settings)
             view.is_shared, self._replies = last.is_shared, []
             if last.used:
                 await run_one(view, View.require, [*last.used])
@@ -221,7 +221,7 @@ class CommandBatch:
         def encode(view: View) -> Commit:
             spend(len(view.used) + len(steps))
             turn = self._turn.number if self._turn else 0
-            return Commit(view.used, steps, shard_count, bool(self._full), turn)
+            return Commit(view.used, steps, shard_count, bool(self._full), turn, steps_max=view.settings.steps_max)
 
         commit: Commit = await run_one(view, encode)
         if paged:

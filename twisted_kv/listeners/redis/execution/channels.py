@@ -21,17 +21,13 @@ from twisted_kv.listeners.redis.execution.background import ListenerTasks
 from twisted_kv.listeners.redis.execution.view import Message
 from twisted_kv.listeners.redis.patterns import Pattern
 from twisted_kv.listeners.redis.replies import Reply, Shaped
+from twisted_kv.listeners.redis.settings import RedisSettings
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ChangesPage, ShardChange, ShardPosition
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.key_shards import shard_of
 
 PREFIX: Final = "{redis:channels}"
 MESSAGE_TTL_MS: Final = 1000
-PAUSE_SECONDS: Final = 0.03
-"""The watch pauses this long when it has caught up and found only this listener's own messages.
-
-Otherwise each of them would cost a request.
-"""
 PLAIN: Final = ""
 PATTERN: Final = "p"
 SHARDED: Final = "s"
@@ -79,7 +75,8 @@ class Channels:
         subscribers: kind → channel or pattern → its subscribers.
     """
 
-    def __init__(self, background: ListenerTasks) -> None:
+    def __init__(self, background: ListenerTasks, settings: RedisSettings) -> None:
+        self._settings = settings
         self._background = background
         self._patterns: dict[bytes, Pattern] = {}
         self._position: ShardPosition | None = None
@@ -153,7 +150,7 @@ class Channels:
             messages = self._messages_in(changes[: len(changes) - len(self._incomplete)])
             self.deliver(messages)
             if not messages and any(change.new for change in changes) and position.revision > page.revisions[0]:
-                await self._background.sleep(PAUSE_SECONDS)
+                await self._background.sleep(self._settings.channel_pause_seconds)
 
     def _messages_in(self, changes: Sequence[ShardChange]) -> list[Message]:
         numbered: list[tuple[int, int, Message]] = []

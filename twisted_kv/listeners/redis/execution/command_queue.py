@@ -33,11 +33,6 @@ MOVES_MAX: Final = 4
 
 If it is too slow to share a batch, it must then take a turn (an advisory lock) instead.
 """
-FINISHED_SECONDS: Final = 1.0
-"""A command that has run this long is finished even if its client leaves.
-
-Otherwise a script that takes longer than the client's timeout would never succeed.
-"""
 
 QueueName = frozenset[object]
 """Identifies a queue by the group leaders that its commands need."""
@@ -197,7 +192,7 @@ class CommandQueue:
     def _is_given_up(self) -> bool:
         assert self._batch is not None
         view = self._batch.view
-        if view.work_seconds > FINISHED_SECONDS and not self._batch.has_company and self._jobs:
+        if view.work_seconds > view.settings.finished_seconds and not self._batch.has_company and self._jobs:
             self._jobs[0][1].finish_anyway()
         return any(each.is_cancelled for _, each, _ in self._jobs) or any(each.is_gone for each in view.served)
 
@@ -334,7 +329,11 @@ class CommandQueue:
         elif is_refused and view.served and self._serves_waiters:
             self._serves_waiters = False  # the command of a waiter may be the one that is refused
             self._repeat_batch()
-        elif isinstance(error, BadRequest) and isinstance(run, Divisible) and (smaller := run.smaller()):
+        elif (
+            isinstance(error, BadRequest)
+            and isinstance(run, Divisible)
+            and (smaller := run.smaller(self._shared.settings))
+        ):
             self._continue_with(smaller)
         elif is_refused:
             self._serves_waiters = True

@@ -16,7 +16,7 @@ from twisted_kv.listeners.redis.execution.jobs import spend
 from twisted_kv.listeners.redis.execution.pages import PAGE_WORK, PageChanges
 from twisted_kv.listeners.redis.execution.view import Version, View
 from twisted_kv.state_machine.commit_commands import SMALL_BYTES_MAX
-from twisted_kv.state_machine.edits import EDITED_BYTES_MAX, make_edit
+from twisted_kv.state_machine.edits import make_edit
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
@@ -60,6 +60,7 @@ class Commit:
         shard_count: int,
         uses_reserve: bool = False,
         turn: int = 0,
+        steps_max: int = STEPS_MAX,
     ) -> None:
         keys = [*versions, *[step.key for step in steps]]
         edited = {step.key for step in steps if step.verb == EDIT}
@@ -73,8 +74,8 @@ class Commit:
         elif not (versions or turn) and len(steps) == 1 and steps[0].verb in (PUT, EDIT) and not steps[0].ttl_ms:
             self._verb, self._argument = steps[0].verb, steps[0].argument  # faster
             return
-        if len(steps) > STEPS_MAX:
-            raise BadRequest(f"this would change {len(steps)} keys and pages; a transaction can change {STEPS_MAX}")
+        if len(steps) > steps_max:
+            raise BadRequest(f"this would change {len(steps)} keys and pages; a transaction can change {steps_max}")
         conditions = tuple([_condition(key, version) for key, version in versions.items()])
         self._verb = TRANSACT_CROSS_SHARD if self.is_cross_shard else TRANSACT
         self._argument = encoded = encode_in_turn(Transaction(conditions, tuple(steps)), turn)
@@ -165,7 +166,7 @@ class ViewChanges:
         if item is not None and stored is not None:
             if self._may_edit and item.roots and old is not None and old.roots and old.deadline == item.deadline:
                 before = stored_bytes(view, key) or b""
-                if type(stored) is bytes and max(len(before), len(stored)) <= EDITED_BYTES_MAX:
+                if type(stored) is bytes and max(len(before), len(stored)) <= view.settings.edited_bytes_max:
                     spend(PAGE_WORK)
                     self._put(key, make_edit(before, stored), 0, EDIT)
                     return

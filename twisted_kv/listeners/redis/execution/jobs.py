@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from twisted_kv.listeners.redis.execution.view import BATCH_KEYS, View
 from twisted_kv.listeners.redis.replies import NO_ARRAY, RedisError, Reply, Shaped
+from twisted_kv.listeners.redis.settings import RedisSettings
 from twisted_kv.state_machine.redis_values.tree import NotRead
 
 NO_KEY: Final = slice(0, 0, 1)
@@ -113,7 +114,7 @@ class Divisible(ABC):
         """Execute the next part. Return the final reply, or a Divisible for the remaining parts."""
 
     @abstractmethod
-    def smaller(self) -> Divisible | None:
+    def smaller(self, settings: RedisSettings) -> Divisible | None:
         """Return the same command with smaller parts; None if they cannot be smaller."""
 
 

@@ -17,9 +17,6 @@ from twisted_kv.state_machine.redis_values.tree import EMPTY, NUMBER_BYTES, Tree
 
 PAGE_WORK: Final = 4
 """Writing a page takes as long as handling this many members."""
-READ_TOGETHER: Final = 32
-DELETED_MAX = 2000
-"""One transaction deletes about this many pages of a collection. The sweeper deletes the rest. Tests lower it."""
 
 
 class PageChanges:
@@ -35,6 +32,7 @@ class PageChanges:
 
     def __init__(self, view: View, key: str, old: Item | None, item: Item) -> None:
         self._load = partial(view.page, item.pages)
+        self._read_together = view.settings.inner_pages
         self._kept: set[bytes] = set()
         self._number = secrets.randbits(8 * NUMBER_BYTES - 1)
         self.written: dict[str, TreeNode] = {}
@@ -46,7 +44,7 @@ class PageChanges:
         roots = tuple(each(lambda root: self._save(Tree(root, self._load).flush().root), item.roots))
         self.leaves_pages = self.is_copy and old is not None and bool(old.pages)
         # Always delete at least as many pages as are written, so that a full group regains its memory.
-        if not self._delete_below(before, DELETED_MAX + len(self.written)):
+        if not self._delete_below(before, view.settings.deleted_pages + len(self.written)):
             self.leaves_pages = True
             self.written[garbage_mark(key)] = EMPTY
         self.item = replace(item, roots=roots, pages=self._prefix if any(root.height for root in roots) else "")
@@ -86,5 +84,5 @@ class PageChanges:
                     inner += numbers
             if len(self.deleted) >= count_max:
                 break
-            nodes, inner = each(self._load, inner[-READ_TOGETHER:]), inner[:-READ_TOGETHER]
+            nodes, inner = each(self._load, inner[-self._read_together :]), inner[: -self._read_together]
         return not inner

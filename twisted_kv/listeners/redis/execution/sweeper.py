@@ -23,6 +23,7 @@ from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import Conflict, KVError, Unavailable
 from twisted_kv.listeners.redis.execution.background import ListenerTasks
 from twisted_kv.listeners.redis.execution.commits import Commit
+from twisted_kv.listeners.redis.settings import RedisSettings
 from twisted_kv.state_machine.key_ranges import end_of_prefix
 from twisted_kv.state_machine.operations import PUT
 from twisted_kv.state_machine.redis_values.paged_values import decode_page
@@ -45,12 +46,8 @@ EXPIRY_LAG_MS: Final = 2000
 """The store has usually deleted a key this long after its deadline."""
 KEYS_MAX: Final = 100_000
 """The limit on queued sweeps, and separately on scheduled ones. Other keys are left to the registry scan."""
-WORKERS_MAX: Final = 64
-"""Keys are swept concurrently, so that the Clerk batches the deletions just as it batches the writes."""
 ENTRY_MS_MIN: Final = 120_000
 """An entry without pages is kept this long, because the transaction that writes them may still be in flight."""
-KEYS_PER_STEP: Final = 50
-PAGES_PER_STEP: Final = 500
 REGISTER_SECONDS: Final = 0.5
 """A command waits this long for its entry. The registry is in one group, which the command may not otherwise need."""
 
@@ -58,7 +55,8 @@ REGISTER_SECONDS: Final = 0.5
 class Sweeper:
     """Registers the keys that have pages, and deletes unused pages in the background."""
 
-    def __init__(self, background: ListenerTasks) -> None:
+    def __init__(self, background: ListenerTasks, settings: RedisSettings) -> None:
+        self._settings = settings
         self._background = background
         self._registered: OrderedDict[str, int] = OrderedDict()
         self._unregistered: dict[str, list[Deferred[None]]] = {}
@@ -95,7 +93,7 @@ class Sweeper:
                 self._is_register_slow = bool(self._unregistered)
 
     async def _write_register(self) -> None:
-        while keys := [*islice(self._unregistered, PAGES_PER_STEP)]:
+        while keys := [*islice(self._unregistered, self._settings.swept_pages)]:
             now = self._background.now()
             steps = [Step(PUT, REGISTER + key, str(now)) for key in keys]
             # Register even in a full group, because removing many members can start a new generation.
@@ -124,7 +122,7 @@ class Sweeper:
                 continue
             if len(self._abandoned) < KEYS_MAX:
                 self._abandoned[key] = None
-            if self._worker_count < WORKERS_MAX:
+            if self._worker_count < self._settings.sweepers_max:
                 self._background.start(self._sweep_abandoned)
 
     def sweep_after(self, deadlines: Mapping[str, int]) -> None:
@@ -181,10 +179,10 @@ class Sweeper:
             while self._registered and next(iter(self._registered.values())) <= now - ENTRY_MS_MIN:
                 self._registered.popitem(last=False)
             self._has_work = False
-            entries = await self._first_keys(REGISTER, self._position, KEYS_PER_STEP)
+            entries = await self._first_keys(REGISTER, self._position, self._settings.swept_keys)
             keys = [entry.removeprefix(REGISTER) for entry in entries]
             self._has_work = any(await gather([ensureDeferred(self._sweep_key(key)) for key in keys]))
-            self._position = entries[-1] + "\0" if len(entries) == KEYS_PER_STEP else ""
+            self._position = entries[-1] + "\0" if len(entries) == self._settings.swept_keys else ""
 
     async def _sweep_key(self, key: str) -> bool:
         """Sweep a key, and remove its entry if it has no pages. Return whether anything was deleted.
@@ -239,8 +237,8 @@ class Sweeper:
                 start, count, has_pages = end_of_prefix(generation) or "", 1, True
                 if item.has_expired(now := self._background.now()):  # the clock of its group is late
                     self._schedule(key, now + max(EXPIRY_LAG_MS, now - item.deadline))
-            elif count < PAGES_PER_STEP:
-                count = PAGES_PER_STEP
+            elif count < self._settings.swept_pages:
+                count = self._settings.swept_pages
             else:
                 await clerk.delete_many([page for page in pages if page.startswith(generation)])
                 has_deleted = True
@@ -255,7 +253,7 @@ class Sweeper:
         mark, prefix = await clerk.entry(garbage_mark(key)), from_stored(key, await clerk.get(key)).pages
         reached: set[str] = set()
         start = ""
-        while prefix and (pages := await self._first_keys(prefix, start, PAGES_PER_STEP)):
+        while prefix and (pages := await self._first_keys(prefix, start, self._settings.swept_pages)):
             stored = await clerk.get(key)
             item = from_stored(key, stored)
             if item.pages != prefix:

@@ -9,23 +9,18 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
-from twisted_kv.common.constants import MIB
 from twisted_kv.common.memory.request_memory import ALWAYS_BYTES, request_memory
 from twisted_kv.errors import BadRequest, ValueTooLarge
 from twisted_kv.listeners.redis.replies import WRONG_TYPE, RedisError
+from twisted_kv.listeners.redis.settings import REDIS_SETTINGS, RedisSettings
 from twisted_kv.state_machine.operations import size_of
 from twisted_kv.state_machine.redis_values.paged_values import damage_text
 from twisted_kv.state_machine.redis_values.stored_keys import PAGE_MARK, STRING, Item
 from twisted_kv.state_machine.redis_values.tree import NUMBER_BYTES, NotRead, TreeNode
-from twisted_kv.state_machine.transactions import STEPS_MAX
 
-KEYS_MAX: Final = STEPS_MAX
-"""The maximum number of keys read for one transaction. Each becomes a condition."""
 BATCH_KEYS: Final = 896
 """The maximum number of keys in one read or one shared transaction."""
-HANDLED_BYTES_MAX: Final = 128 * MIB
-"""The limit on all values and pages that the commands read and write, which bounds their time and memory."""
-AHEAD_BYTES_MAX: Final = HANDLED_BYTES_MAX // 4
+AHEAD_BYTES_MAX: Final = REDIS_SETTINGS.handled_bytes_max // 4
 """Read-ahead stops after this many bytes of pages."""
 COLLECTION_KEY_BYTES_MAX: Final = 2000
 """The maximum length of a collection's stored key, which each page's key contains twice."""
@@ -126,7 +121,8 @@ class View:
         wanted_keys, wanted_pages: what the next ``load`` reads.
     """
 
-    def __init__(self, source: IViewSource, now: int) -> None:
+    def __init__(self, source: IViewSource, now: int, settings: RedisSettings = REDIS_SETTINGS) -> None:
+        self.settings = settings
         self.source = source
         self.now = now
         self.found: Found = {}
@@ -159,7 +155,7 @@ class View:
 
         The keys and pages that its commands need are read by the next ``load`` of this view.
         """
-        copy = View(self.source, self.now)
+        copy = View(self.source, self.now, self.settings)
         copy.found, copy.changes, copy.seed, copy.is_trial = self.found, {**self.changes}, self.seed, True
         copy.guessed = self.guessed
         copy.pages, copy.wanted_keys, copy.wanted_pages = self.pages, self.wanted_keys, self.wanted_pages
@@ -266,8 +262,8 @@ class View:
         keys, pages = [*self.wanted_keys], [*self.wanted_pages]
         self.wanted_keys.clear()
         self.wanted_pages.clear()
-        if len(self.found) + sum([key not in self.found for key in keys]) > KEYS_MAX:
-            raise BadRequest(f"a command, a MULTI or a script can read at most {KEYS_MAX} keys")
+        if len(self.found) + sum([key not in self.found for key in keys]) > self.settings.keys_max:
+            raise BadRequest(f"a command, a MULTI or a script can read at most {self.settings.keys_max} keys")
         for first in range(0, len(keys), BATCH_KEYS):
             self.check_abandoned()
             found, is_snapshot = await self.source.read_keys(keys[first : first + BATCH_KEYS], self.now)
@@ -328,13 +324,12 @@ class View:
     def count_bytes(self, size: int) -> None:
         """Add ``size`` to the bytes that the commands have handled. Raises ValueTooLarge beyond the limit."""
         self._handled_bytes += size
-        if self._handled_bytes > ALWAYS_BYTES:
+        if self._handled_bytes > ALWAYS_BYTES or self._handled_bytes > self.settings.handled_bytes_max:
             self.check_size(self._handled_bytes)
 
-    @staticmethod
-    def check_size(size: int) -> None:
+    def check_size(self, size: int) -> None:
         """Raise ValueTooLarge if commands may not hold ``size`` bytes."""
-        if size > HANDLED_BYTES_MAX:
-            raise ValueTooLarge(f"the values that are read and written have more than {HANDLED_BYTES_MAX} bytes")
-        if request_memory.exceeds(size, HANDLED_BYTES_MAX):
+        if size > (bytes_max := self.settings.handled_bytes_max):
+            raise ValueTooLarge(f"the values that are read and written have more than {bytes_max} bytes")
+        if request_memory.exceeds(size, bytes_max):
             raise ValueTooLarge("the server has too little free memory for the values that are read and written")

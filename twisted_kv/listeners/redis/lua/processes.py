@@ -29,30 +29,16 @@ from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.listeners.access.user_cache import UserCache
 from twisted_kv.listeners.redis.execution.key_reader import ITERATION_SECONDS
 from twisted_kv.listeners.redis.replies import RedisError
+from twisted_kv.listeners.redis.settings import RedisSettings
 
 HAS_LUA = find_spec("lupa") is not None
-SCRIPT_SECONDS_MAX = 4.0
-"""A script's initial time budget, which is also its maximum.
-
-After 5 s, redis-py would resend the script and never get the error.
-"""
 CALL_SECONDS: Final = 0.0005
 """Each command adds this much to a script's time budget."""
-CALLS_MAX = 500_000
 TOTAL_SECONDS_MAX: Final = 120.0
 """The limit on a script's total time, including waits for the store."""
-SCRIPT_MEMORY_BYTES_MAX = 64 * MIB
 START_SECONDS_MAX: Final = 30.0
-PROCESSES_MAX: Final = 8
-"""The maximum number of processes, and so of scripts that run at a time."""
 IDLE_SECONDS: Final = 60.0
 """Every process but one is stopped after it has been idle this long."""
-PROCESS_BYTES: Final = 96 * MIB
-"""A process may always use this much memory.
-
-A larger one is stopped when its script ends, or as soon as it exceeds the free memory. Scripts run one at a time unless
-twice this amount is free.
-"""
 POLL_SECONDS: Final = 0.002
 """The reactor blocks this long for a process before doing other work. Most responses arrive much sooner."""
 WAITED_SECONDS_MIN: Final = 0.25
@@ -104,8 +90,8 @@ class IScriptHost(Protocol):
         """Record the elapsed time and CPU time that the process has used."""
 
 
-def _out_of_memory() -> ScriptStopped:
-    return LimitExceeded(f"the script has needed more than {SCRIPT_MEMORY_BYTES_MAX} bytes of memory")
+def _out_of_memory(settings: RedisSettings) -> ScriptStopped:
+    return LimitExceeded(f"the script has needed more than {settings.script_bytes_max} bytes of memory")
 
 
 class LoadedScripts:
@@ -115,9 +101,9 @@ class LoadedScripts:
     a client expects to stay.
     """
 
-    def __init__(self) -> None:
-        self._loaded = UserCache[bytes](LOADED_MAX, LOADED_BYTES_MAX, len)
-        self._evaluated = UserCache[bytes](LOADED_MAX, EVALUATED_BYTES_MAX, len)
+    def __init__(self, count_max: int = LOADED_MAX) -> None:
+        self._loaded = UserCache[bytes](count_max, LOADED_BYTES_MAX, len)
+        self._evaluated = UserCache[bytes](count_max, EVALUATED_BYTES_MAX, len)
 
     def __len__(self) -> int:
         return len(self._loaded) + len(self._evaluated)
@@ -155,7 +141,8 @@ class _Process:
         processor_seconds: its processor time at its last message.
     """
 
-    def __init__(self, clock: IReactorTime) -> None:
+    def __init__(self, clock: IReactorTime, settings: RedisSettings) -> None:
+        self._settings = settings
         self.caller = ""
         self.idle_since = 0.0
         self.stop_reason = ""
@@ -171,7 +158,7 @@ class _Process:
             "-P",
             "-m",
             "twisted_kv.listeners.redis.script_process",
-            str(SCRIPT_MEMORY_BYTES_MAX),
+            str(self._settings.script_bytes_max),
         ]
         variables = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
         with other:
@@ -203,8 +190,10 @@ class _Process:
                 received += (part := self._socket.recv(256 * 1024))
                 if not part:
                     raise ConnectionResetError
-                if int.from_bytes(received[:4]) > SCRIPT_MEMORY_BYTES_MAX:  # a command can repeat one long string
-                    raise _out_of_memory()
+                if (
+                    int.from_bytes(received[:4]) > self._settings.script_bytes_max
+                ):  # a command can repeat one long string
+                    raise _out_of_memory(self._settings)
         except OSError:
             raise ScriptStopped(self.stop_reason or "the process for Lua has ended during the script") from None
         answer: list[Any] = msgspec.msgpack.decode(memoryview(received)[4:])
@@ -222,7 +211,7 @@ class _Process:
         while not self.stop_reason:
             now = time.monotonic()
             if now > deadline:
-                raise LimitExceeded(f"the script has run for more than {SCRIPT_SECONDS_MAX:g} s")
+                raise LimitExceeded(f"the script has run for more than {self._settings.script_seconds:g} s")
             is_iteration_over = now - self._iteration_began > ITERATION_SECONDS
             self._poll.register(self._socket, event)
             if not is_iteration_over and self._poll.poll(1000 * POLL_SECONDS):
@@ -237,14 +226,15 @@ class _Process:
     def _check_memory(self) -> None:
         if request_memory.memory is not None:
             self.size = request_memory.memory.private_bytes(str(self._child.pid))
-            if self.size > PROCESS_BYTES and request_memory.has_less_free(self.size):
+            if self.size > self._settings.process_bytes and request_memory.has_less_free(self.size):
                 raise LimitExceeded("the server has too little free memory for the script")
 
 
 class LuaProcesses:
     """The processes of a listener. Methods raise ScriptStopped."""
 
-    def __init__(self, clock: IReactorTime) -> None:
+    def __init__(self, clock: IReactorTime, settings: RedisSettings) -> None:
+        self._settings = settings
         self._clock = clock
         self._idle: list[_Process] = []
         self._busy: list[_Process] = []
@@ -286,7 +276,7 @@ class LuaProcesses:
         async def talk(process: _Process, deadline: float) -> bytes:
             nonlocal failure
             last_deadline, calls = time.monotonic() + TOTAL_SECONDS_MAX, 0
-            message: list[Any] | None = ["run", caller, *script, protocol, local_after, SCRIPT_SECONDS_MAX]
+            message: list[Any] | None = ["run", caller, *script, protocol, local_after, self._settings.script_seconds]
             while True:
                 asked, used = time.monotonic(), process.processor_seconds
                 verb, *words = await process.ask(message, deadline)
@@ -298,8 +288,8 @@ class LuaProcesses:
                     message, deadline = [], began + START_SECONDS_MAX
                     continue
                 new_calls = words.pop() - calls if verb == "progress" else 0
-                if (calls := calls + new_calls) > CALLS_MAX:
-                    raise LimitExceeded(f"the script has called more than {CALLS_MAX} commands")
+                if (calls := calls + new_calls) > self._settings.script_calls_max:
+                    raise LimitExceeded(f"the script has called more than {self._settings.script_calls_max} commands")
                 process.waits_since = self._clock.seconds() if host.may_be_evicted else math.inf
                 try:
                     message = await host.answer(verb, *words)
@@ -310,9 +300,11 @@ class LuaProcesses:
                     raise ScriptEvicted
                 if failure is None:
                     deadline += now - began if verb != "call" or now - began > WAITED_SECONDS_MIN else 0
-                    deadline = min(deadline + new_calls * CALL_SECONDS, now + SCRIPT_SECONDS_MAX, last_deadline)
+                    deadline = min(
+                        deadline + new_calls * CALL_SECONDS, now + self._settings.script_seconds, last_deadline
+                    )
             if verb == "memory":
-                raise _out_of_memory()
+                raise _out_of_memory(self._settings)
             reply: bytes = words[0]
             return reply
 
@@ -343,7 +335,7 @@ class LuaProcesses:
             await self._wait_for_room()
             process = self._take_idle()
             try:
-                is_new, process = process is None, process or _Process(self._clock)
+                is_new, process = process is None, process or _Process(self._clock, self._settings)
             except OSError as error:
                 raise ScriptStopped(f"the process for Lua could not be started ({error.strerror})") from None
             process.caller = caller
@@ -351,8 +343,8 @@ class LuaProcesses:
         try:
             if is_new:
                 await process.ask(["start", caller], time.monotonic() + START_SECONDS_MAX)
-            result = await talk(process, time.monotonic() + SCRIPT_SECONDS_MAX)
-            if process.size > PROCESS_BYTES:
+            result = await talk(process, time.monotonic() + self._settings.script_seconds)
+            if process.size > self._settings.process_bytes:
                 process.stop("")
             else:
                 process.idle_since = self._clock.seconds()
@@ -370,7 +362,9 @@ class LuaProcesses:
 
     async def _wait_for_room(self) -> None:
         """Wait for a free process slot. Evict a script that is waiting for the store, since its group may be down."""
-        while len(self._busy) >= PROCESSES_MAX or (self._busy and request_memory.has_less_free(2 * PROCESS_BYTES)):
+        while len(self._busy) >= self._settings.processes_max or (
+            self._busy and request_memory.has_less_free(2 * self._settings.process_bytes)
+        ):
             process = min(self._busy, key=lambda each: each.waits_since)
             if self._clock.seconds() - process.waits_since > WAITED_SECONDS_MIN:
                 self._busy.remove(process)
@@ -385,7 +379,7 @@ class LuaProcesses:
         """Stop spare processes once they have been idle for long, or immediately if memory is short."""
         while len(self._idle) > 1:
             seconds_left = self._idle[0].idle_since + IDLE_SECONDS - self._clock.seconds()
-            if seconds_left > 0 and not request_memory.has_less_free(PROCESS_BYTES):
+            if seconds_left > 0 and not request_memory.has_less_free(self._settings.process_bytes):
                 if not self._idle_timer.is_running and not self._is_closed:
                     self._idle_timer.start(seconds_left + WAITED_SECONDS_MIN, self._stop_idle)
                 return
