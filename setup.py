@@ -19,11 +19,12 @@ from setuptools.command.build_ext import build_ext
 IS_REQUIRED = os.environ.get("TWISTED_KV_COMPILED") == "required"
 IS_REQUESTED = IS_REQUIRED or os.environ.get("TWISTED_KV_COMPILED") == "1"
 COMPILED = {
-    "twisted_kv": "codec",
     "twisted_kv/client/batching": (
         "batcher group_client key_router load_shedding pending_calls read_batcher write_batcher"
     ),
     "twisted_kv/client/routing": "controller_list failed_attempts leader_client leader_monitor",
+    "twisted_kv/common": "codec",
+    "twisted_kv/common/scheduling": "callers deadlines twisted_internals",
     "twisted_kv/consensus": "core leadership progress quorum read_index roles state",
     "twisted_kv/consensus/paxos": (
         "acceptor ballots dispatch election learner node progress promise proposer roles slots state"
@@ -35,7 +36,6 @@ COMPILED = {
     "twisted_kv/replica": "stats",
     "twisted_kv/replica/handlers": "base group_handlers group_writes",
     "twisted_kv/replica/log": "fair_queue log_writer peer_messages pending proposals ready_loop",
-    "twisted_kv/common/scheduling": "callers deadlines twisted_internals",
     "twisted_kv/state_machine": "key_shards operations parted_dict sessions",
     "twisted_kv/state_machine/group": "client_requests range_reads shard_group shard_moves",
     "twisted_kv/state_machine/keys": "key_order key_table records transaction_checks transaction_execution",
@@ -126,7 +126,7 @@ setup(
     ext_modules=extensions() if IS_REQUESTED else [],
     cmdclass={"build": CleanBuild, "build_ext": OptionalBuild},
     # The type checker needs what the package imports.
-    setup_requires=["mypy[mypyc]>=1.19", "mypy-zope>=1.0.14", "twisted>=26.4", "msgspec>=0.20", "zlib-ng>=0.5"]
+    setup_requires=["mypy[mypyc]>=2.4", "mypy-zope>=1.0.14", "twisted>=26.10", "msgspec>=0.23", "zlib-ng>=1.1"]
     if IS_REQUESTED
     else [],
 )

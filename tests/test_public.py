@@ -1,7 +1,10 @@
 """The names in twisted_kv, and the side effects of its import."""
 
+import inspect
 import subprocess
 import sys
+from importlib import import_module
+from typing import get_type_hints
 
 import pytest
 
@@ -48,6 +51,40 @@ def test_names_are_imported_on_first_use():
 def test_submodules_need_no_import_of_their_own():
     """Programs written for the first release use ``twisted_kv.errors`` after ``import twisted_kv``."""
     assert run("import twisted_kv; print(twisted_kv.errors.KVError is twisted_kv.KVError)") == "True"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["twisted_kv", "twisted_kv.asyncio", "twisted_kv.blocking", "twisted_kv.testing"])
+def test_help_needs_no_extra(module):
+    extras = "OpenSSL cryptography dask django dramatiq fsspec h2 lupa opentelemetry prometheus_client pydantic redis"
+    program = (
+        f"import pydoc, sys; sys.modules.update(dict.fromkeys({extras.split()})); import {module} as module;"
+        "text = pydoc.plaintext.document(module);"
+        "print([name for name in module.__all__ if f'class {name}(' not in text and name != '__version__'])"
+    )
+    assert run(program) == "[]"
+
+
+@pytest.mark.slow
+def test_a_real_store_does_not_import_the_simulator():
+    program = "import sys; from twisted_kv.testing import RealStore; print('twisted_kv.simulation' in sys.modules)"
+    assert run(program) == "False"
+
+
+@pytest.mark.parametrize("suffix", ["", ".asyncio", ".blocking", ".testing"])
+def test_the_annotations_of_public_methods_can_be_evaluated(suffix):
+    module = import_module(f"twisted_kv{suffix}")
+    for name in {*module.__all__} - {"__version__"}:
+        for method_name, method in inspect.getmembers(getattr(module, name), inspect.isfunction):
+            if method_name == "__init__" or not method_name.startswith("_"):
+                inspect.signature(method)
+                get_type_hints(method)
+
+
+def test_the_hints_of_a_wrapped_method_name_the_classes_of_its_own_api():
+    assert get_type_hints(twisted_kv.blocking.Clerk.lease)["return"] is twisted_kv.blocking.Lease
+    assert get_type_hints(twisted_kv.asyncio.Clerk.lock)["return"] is twisted_kv.asyncio.Lock
+    assert get_type_hints(twisted_kv.blocking.Clerk.scan)["return"] is twisted_kv.Scanned
 
 
 def test_an_unknown_name_is_an_attribute_error():

@@ -7,61 +7,129 @@ This module provides the clients for Twisted programs, whose calls return Deferr
 import warnings
 from importlib import import_module
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any
 
 from twisted_kv._version import __version__, is_compiled
+lazy from twisted_kv.adapters.deferred import Clerk, ControllerClerk
+lazy from twisted_kv.adapters.shared_names import (
+    Append,
+    Audited,
+    BadRequest,
+    Change,
+    Closed,
+    Configuration,
+    Conflict,
+    Credentials,
+    Delete,
+    Enqueue,
+    Entry,
+    Get,
+    GroupExists,
+    GroupFull,
+    Holders,
+    Iam,
+    Increment,
+    Is,
+    JobCounts,
+    KeyTooLong,
+    KVError,
+    LeaseLost,
+    LockHeld,
+    NoSuchGroup,
+    NoSuchShard,
+    NotAuthorized,
+    OutcomeUnknown,
+    Overloaded,
+    Owner,
+    Put,
+    QuotaExceeded,
+    QuotaStatus,
+    Record,
+    Scanned,
+    StartRefused,
+    StoredJob,
+    Transacted,
+    TypedEntry,
+    Unavailable,
+    User,
+    Users,
+    ValueTooLarge,
+    WrongType,
+)
+lazy from twisted_kv.client.calls.leases import Lease
+lazy from twisted_kv.client.calls.optimistic import Tx
+lazy from twisted_kv.client.coordination.job_queue import Job, JobQueue
+lazy from twisted_kv.client.coordination.live_dict import LiveDict
+lazy from twisted_kv.client.coordination.locks import Lock
+lazy from twisted_kv.client.coordination.once import Once
+lazy from twisted_kv.client.coordination.watches import KeyWatch
+lazy from twisted_kv.client.typed_clerk import TypedClerk
 
-if TYPE_CHECKING:
-    from twisted_kv.adapters import shared_names
-    from twisted_kv.adapters.deferred import Clerk, ControllerClerk
-    from twisted_kv.adapters.shared_names import *  # noqa: F403
-    from twisted_kv.client.calls.leases import Lease
-    from twisted_kv.client.calls.optimistic import Tx
-    from twisted_kv.client.coordination.job_queue import Job, JobQueue
-    from twisted_kv.client.coordination.live_dict import LiveDict
-    from twisted_kv.client.coordination.locks import Lock
-    from twisted_kv.client.coordination.once import Once
-    from twisted_kv.client.coordination.watches import KeyWatch
-    from twisted_kv.client.typed_clerk import TypedClerk
-
-    __all__ = ["Clerk", "ControllerClerk", "Job", "JobQueue", "KeyWatch", "Lease", "LiveDict", "Lock", "Once"]
-    __all__ += ["Tx", "TypedClerk", "__version__"]
-    __all__ += shared_names.__all__
+__all__ = [
+    "Append",
+    "Audited",
+    "BadRequest",
+    "Change",
+    "Clerk",
+    "Closed",
+    "Configuration",
+    "Conflict",
+    "ControllerClerk",
+    "Credentials",
+    "Delete",
+    "Enqueue",
+    "Entry",
+    "Get",
+    "GroupExists",
+    "GroupFull",
+    "Holders",
+    "Iam",
+    "Increment",
+    "Is",
+    "Job",
+    "JobCounts",
+    "JobQueue",
+    "KVError",
+    "KeyTooLong",
+    "KeyWatch",
+    "Lease",
+    "LeaseLost",
+    "LiveDict",
+    "Lock",
+    "LockHeld",
+    "NoSuchGroup",
+    "NoSuchShard",
+    "NotAuthorized",
+    "Once",
+    "OutcomeUnknown",
+    "Overloaded",
+    "Owner",
+    "Put",
+    "QuotaExceeded",
+    "QuotaStatus",
+    "Record",
+    "Scanned",
+    "StartRefused",
+    "StoredJob",
+    "Transacted",
+    "Tx",
+    "TypedClerk",
+    "TypedEntry",
+    "Unavailable",
+    "User",
+    "Users",
+    "ValueTooLarge",
+    "WrongType",
+    "__version__",
+]
 
 if is_compiled():
     # mypyc's coroutines use this form. If warnings are errors, this one would replace every cancellation.
     warnings.filterwarnings("ignore", r"the \(type, exc, tb\) signature of throw", DeprecationWarning, "twisted")
 
-_MODULES: Final = {
-    "Clerk": "adapters.deferred",
-    "ControllerClerk": "adapters.deferred",
-    "Job": "client.coordination.job_queue",
-    "JobQueue": "client.coordination.job_queue",
-    "KeyWatch": "client.coordination.watches",
-    "Lease": "client.calls.leases",
-    "LiveDict": "client.coordination.live_dict",
-    "Lock": "client.coordination.locks",
-    "Once": "client.coordination.once",
-    "Tx": "client.calls.optimistic",
-    "TypedClerk": "client.typed_clerk",
-}
-"""The module that defines each public name. Other public names are in ``adapters.shared_names``."""
-
 
 def __getattr__(name: str) -> Any:
-    """Import a public name or submodule on first use, so that commands and servers import only what they need."""
-    if name not in _MODULES and name != "__all__" and find_spec(f"{__name__}.{name}"):
-        return import_module(f"{__name__}.{name}")
-    module = import_module(f"{__name__}.{_MODULES.get(name, 'adapters.shared_names')}")
-    if name == "__all__":
-        found = [*_MODULES, "__version__", *module.__all__]
-    elif name in _MODULES or name in module.__all__:
-        found = getattr(module, name)
-    else:
+    """Import a submodule on first use. Lazy imports would make ``help`` import them all, and some need an extra."""
+    if find_spec(f"{__name__}.{name}") is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    globals()[name] = found
-    return found
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__getattr__("__all__")})
+    return import_module(f"{__name__}.{name}")

@@ -6,18 +6,16 @@ The simulator replaces network, disk and clock by implementing them.
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from math import inf
 from random import Random
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
+
+lazy from twisted.internet.defer import Deferred
 
 from twisted_kv.state_machine.status import MachineStatus
-
-if TYPE_CHECKING:
-    from twisted.internet.defer import Deferred
-
-    from twisted_kv.consensus.types import Entry, HardState, Ready, Restored, Ticket
-    from twisted_kv.state_machine.parted_dict import UnchangedRows
-    from twisted_kv.state_machine.rows import Batch, Changes, Row, RowKey, SpaceKey
-    from twisted_kv.state_machine.runs import Run
-    from twisted_kv.state_machine.slices import Work
+lazy from twisted_kv.consensus.types import Entry, HardState, Ready, Restored, Ticket
+lazy from twisted_kv.state_machine.parted_dict import UnchangedRows
+lazy from twisted_kv.state_machine.rows import Batch, Changes, Row, RowKey, SpaceKey
+lazy from twisted_kv.state_machine.runs import Run
+lazy from twisted_kv.state_machine.slices import Work
 
 __all__ = [
     "CallNotAuthorized",
@@ -63,13 +61,13 @@ class LostAnswer(Exception):
     """The request may have reached the server, but no answer arrived (lost connection, timeout)."""
 
 
-Handler = Callable[[bytes], "Deferred[bytes]"]
+type Handler = Callable[[bytes], Deferred[bytes]]
 """A handler for one kind of request. It takes the encoded request, and returns a Deferred for the encoded reply.
 
 Expected errors are values in the reply. A failed Deferred means a bug, or that the server is stopping.
 """
 
-LeaderCall = Callable[[Sequence[str], str, bytes, float], "Deferred[Any]"]
+type LeaderCall = Callable[[Sequence[str], str, bytes, float], Deferred[Any]]
 """A function that sends a request to a group's leader, given (endpoints, verb, body, timeout in seconds).
 
 It fires with the leader's answer, a value from transport/protocol. It follows redirects and tries other servers until

@@ -1,4 +1,8 @@
-"""pytest fixtures that provide a store. pytest loads this module automatically, so it must avoid slow imports."""
+"""pytest fixtures that provide a store. pytest loads this module automatically, so it must avoid slow imports.
+
+pytest reads every name in a plugin and evaluates the annotations of its fixtures, which would resolve a lazy import.
+This module therefore uses the lazy imports in ``twisted_kv.testing``, and quotes them in annotations.
+"""
 
 import os
 from collections.abc import Generator, Iterator
@@ -6,14 +10,12 @@ from contextlib import ExitStack, suppress
 from fnmatch import fnmatch
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
+from twisted_kv import testing
 from twisted_kv.settings.default_store import own_defaults, starters
-
-if TYPE_CHECKING:
-    from twisted_kv.testing.real_store import RealStore
 
 _FIXTURES: Final = frozenset({"kv_store", "shared_kv_store"})
 _IMPORTS: Final = pytest.StashKey[ExitStack]()
@@ -88,13 +90,11 @@ def _switch_spare(config: pytest.Config, on: bool | None = None) -> None:
 
 
 def _start_spare(config: pytest.Config) -> None:
-    from twisted_kv.testing.real_store import RealStore
-
     if _SPARE not in config.stash:
         config.add_cleanup(config.stash.setdefault(_SPARE, ExitStack()).close)
         config.add_cleanup(config.stash.get(_IMPORTS, ExitStack()).close)  # first, or a client would start it again
     if not own_defaults:
-        config.stash[_SPARE].enter_context(RealStore())
+        config.stash[_SPARE].enter_context(testing.RealStore())
 
 
 def _test_files(config: pytest.Config) -> Iterator[Path]:
@@ -122,18 +122,14 @@ def kv_store_options() -> dict[str, bool]:
 
 
 @pytest.fixture
-def kv_store(kv_store_options: dict[str, bool]) -> Iterator[RealStore]:
+def kv_store(kv_store_options: dict[str, bool]) -> Iterator["testing.RealStore"]:  # noqa: UP037
     """A new, empty twisted-kv store. Connect with ``Clerk(kv_store.endpoint)``, or just ``Clerk()``."""
-    from twisted_kv.testing.real_store import default_store
-
-    with default_store(**kv_store_options) as store:
+    with testing.default_store(**kv_store_options) as store:
         yield store
 
 
 @pytest.fixture(scope="session")
-def shared_kv_store(kv_store_options: dict[str, bool]) -> Iterator[RealStore]:
+def shared_kv_store(kv_store_options: dict[str, bool]) -> Iterator["testing.RealStore"]:  # noqa: UP037
     """Like ``kv_store``, but all tests share one store."""
-    from twisted_kv.testing.real_store import default_store
-
-    with default_store(**kv_store_options) as store:
+    with testing.default_store(**kv_store_options) as store:
         yield store

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from twisted.internet import defer
 from twisted.python.failure import Failure
+lazy from opentelemetry import context
 lazy from opentelemetry.metrics import MeterProvider
 lazy from opentelemetry.trace import Span, TracerProvider
 
@@ -182,8 +183,6 @@ def running_task(queue: str, task: str, id: str, headers: Mapping[str, str]) -> 
 
 @contextmanager
 def _running_task(telemetry: _Telemetry, queue: str, task: str, id: str, headers: Mapping[str, str]) -> Iterator[None]:
-    from opentelemetry import context
-
     token = context.attach(telemetry.propagate.extract(headers))  # also restores the sender's baggage
     attributes = _of_task("process", queue, task) | {"messaging.message.id": id}
     try:

@@ -18,6 +18,7 @@ import twisted_kv
 from tests.support.inspected_cluster import InspectedCluster
 from tests.support.settings import knobs_with
 from twisted_kv import Enqueue, Get, Is, KVError, LockHeld, Put
+from twisted_kv.adapters import shared_names
 from twisted_kv.client.calls.key_scans import KeyIterator
 from twisted_kv.client.calls.leases import RELEASE_SECONDS
 from twisted_kv.common.scheduling.waiting import gather
@@ -503,7 +504,8 @@ def test_a_call_ends_within_its_timeout(trials: dict[str, list[Trial]], name: st
 
 
 def test_every_public_call_has_a_row() -> None:
-    classes = [KeyIterator, *[getattr(twisted_kv, name) for name in twisted_kv._MODULES]]
+    names = {*twisted_kv.__all__} - {*shared_names.__all__, "__version__"}
+    classes = [KeyIterator, *[getattr(twisted_kv, name) for name in names]]
     public = {
         f"{each.__name__}.{name}"
         for each in classes

@@ -135,7 +135,7 @@ def test_the_plugin_imports_nothing_from_the_package() -> None:
 @pytest.mark.parametrize("requested", ["required", "1", "0"])
 def test_a_package_that_must_be_compiled_is_not_installed_without_a_compiler(clone: Path, requested: str) -> None:
     """The installation ends with the reason; if compiling is only requested, it continues as pure Python."""
-    compiled = clone / "twisted_kv" / f"codec{sysconfig.get_config_var('EXT_SUFFIX')}"
+    compiled = clone / "twisted_kv" / "common" / f"codec{sysconfig.get_config_var('EXT_SUFFIX')}"
     compiled.write_bytes(b"by an earlier installation")
     program = (
         "import sys; sys.modules['mypyc'] = None; sys.argv = ['setup.py', 'bdist_wheel'];"

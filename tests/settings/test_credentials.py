@@ -35,7 +35,7 @@ BINDING = b"b" * 32
 def cheap_hashes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make hashes cheap, and let every connection have the same channel binding."""
     monkeypatch.setattr(scram, "COST_MIN", COST)
-    monkeypatch.setattr(tls, "binding_of", lambda transport: BINDING)
+    monkeypatch.setattr(password_login, "binding_of", lambda transport: BINDING)
 
 
 @pytest.fixture
@@ -442,7 +442,7 @@ def test_a_relayed_login_fails() -> None:
 
 
 def test_a_login_without_channel_binding_is_refused_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tls, "binding_of", lambda transport: None)
+    monkeypatch.setattr(password_login, "binding_of", lambda transport: None)
     server = Server()
     refused = log_in(server)
     assert isinstance(refused, NotAuthorized) and "TLS 1.3" in refused.text

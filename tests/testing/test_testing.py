@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from annotationlib import Format
 from collections.abc import Callable
 from inspect import signature
 from pathlib import Path
@@ -115,6 +116,7 @@ def arguments_for(call: Callable[..., Any], key: str) -> dict[str, Any]:
         "str | None": None,
         "int": 1,
         "Any": int,
+        "TypeForm[T]": int,
         "Seconds": 60.0,
         "Seconds | None": 60.0,
         "Value": "2",
@@ -125,7 +127,7 @@ def arguments_for(call: Callable[..., Any], key: str) -> dict[str, Any]:
         "Sequence[str]": [key],
         "TxFunction[T]": put_in_transaction,
     }
-    parameters = list(signature(call).parameters.values())[1:]
+    parameters = list(signature(call, annotation_format=Format.STRING).parameters.values())[1:]
     needed = [
         each for each in parameters if each.default is each.empty or each.annotation == "Sequence[AnyStep | Enqueue]"
     ]

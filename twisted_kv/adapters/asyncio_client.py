@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import Any, Concatenate, ParamSpec, Self, TypeForm, TypeVar, Unpack
 
 from twisted.internet.defer import Deferred
 
@@ -233,11 +233,7 @@ class Clerk(AsyncioClient[twisted_kv.Clerk]):
         self._validator.queue(name, **options)
         return JobQueue(lambda: self._open_client().wrapped.queue(name, **options))
 
-    @overload
-    def typed(self, kind: type[T]) -> TypedClerk[T]: ...
-    @overload
-    def typed(self, kind: Any) -> TypedClerk[Any]: ...
-    def typed(self, kind: Any) -> TypedClerk[Any]:
+    def typed(self, kind: TypeForm[T]) -> TypedClerk[T]:
         """Return a view of this Clerk that stores values of one type as JSON: ``users = clerk.typed(User)``.
 
         Args:

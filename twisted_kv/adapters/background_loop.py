@@ -20,6 +20,7 @@ from functools import cache, partial
 from queue import SimpleQueue
 from typing import Final, Protocol
 from weakref import WeakSet
+lazy from multiprocessing import parent_process, util
 
 from twisted.logger import Logger
 
@@ -119,7 +120,7 @@ class LoopThread:
         is_greenlet: whether gevent had patched ``threading`` when it started.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self) -> None:
         self.is_greenlet = is_patched()
@@ -299,11 +300,8 @@ def _on_exit() -> None:
 @cache
 def _watch_exit_of_worker(pid: int) -> None:
     """Call ``_on_exit`` when a ``multiprocessing`` child ends. Such a child discards inherited ``atexit`` handlers."""
-    if "multiprocessing" in sys.modules:
-        from multiprocessing import parent_process, util
-
-        if parent_process() is not None:
-            util.Finalize(None, _on_exit, exitpriority=0)
+    if "multiprocessing" in sys.modules and parent_process() is not None:
+        util.Finalize(None, _on_exit, exitpriority=0)
 
 
 atexit.register(_on_exit)

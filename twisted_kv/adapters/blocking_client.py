@@ -12,7 +12,7 @@ from functools import partial, wraps
 from operator import methodcaller
 from queue import Empty, SimpleQueue
 from types import TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeForm, TypeVar, Unpack, cast
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, maybeDeferred, succeed
 from twisted.python.failure import Failure
@@ -494,11 +494,7 @@ class Clerk(BlockingClient[twisted_kv.Clerk]):
         self._validator.queue(name, **options)
         return JobQueue(self, methodcaller("queue", name, **options))  # can be pickled
 
-    @overload
-    def typed(self, kind: type[T]) -> TypedClerk[T]: ...
-    @overload
-    def typed(self, kind: Any) -> TypedClerk[Any]: ...
-    def typed(self, kind: Any) -> TypedClerk[Any]:
+    def typed(self, kind: TypeForm[T]) -> TypedClerk[T]:
         """Return a view of this Clerk that stores values of one type as JSON: ``users = clerk.typed(User)``.
 
         Args:

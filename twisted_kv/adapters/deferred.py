@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import LogEvent, formatEvent, globalLogPublisher
+lazy from twisted.internet.asyncioreactor import AsyncioSelectorReactor
 
 from twisted_kv.adapters.client_log import current_loop
 from twisted_kv.adapters.steady_clock import with_steady_timers
@@ -66,8 +67,6 @@ class Clerk(clerk.Clerk):
     - Unavailable or Overloaded: the call did not take effect and never will.
     - NotAuthorized: the user does not have permission, and the call had no effect.
     """
-
-    _log_system = "twisted_kv.deferred.Clerk"
 
     def __init__(
         self,
@@ -238,8 +237,6 @@ def _must_be_started(reactor: Any) -> bool:
     """Return whether the reactor is idle until it is started. The asyncio reactor and a Clock work without that."""
     if getattr(reactor, "running", True) is not False:
         return False
-    from twisted.internet.asyncioreactor import AsyncioSelectorReactor
-
     return not isinstance(reactor, AsyncioSelectorReactor)
 
 

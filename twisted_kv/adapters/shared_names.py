@@ -1,6 +1,7 @@
 """The public names that ``twisted_kv``, ``twisted_kv.asyncio`` and ``twisted_kv.blocking`` have in common."""
 
 from twisted_kv.client.calls.transactions import Append, Delete, Enqueue, Get, Increment, Is, Put, Transacted
+from twisted_kv.client.controller_clerk import Owner
 from twisted_kv.client.coordination.locks import Holders
 from twisted_kv.client.coordination.stored_jobs import StoredJob
 from twisted_kv.client.coordination.watched_changes import Change
@@ -29,11 +30,17 @@ from twisted_kv.errors import (
     WrongType,
 )
 from twisted_kv.settings.credentials import Credentials
+from twisted_kv.state_machine.audit import Record
+from twisted_kv.state_machine.commands import Scanned
 from twisted_kv.state_machine.configuration import Configuration
+from twisted_kv.state_machine.controller_commands import Audited
 from twisted_kv.state_machine.keys.job_names import JobCounts
+from twisted_kv.state_machine.users import User, Users
+from twisted_kv.transport.protocol import Iam
 
 __all__ = [
     "Append",
+    "Audited",
     "BadRequest",
     "Change",
     "Closed",
@@ -47,6 +54,7 @@ __all__ = [
     "GroupExists",
     "GroupFull",
     "Holders",
+    "Iam",
     "Increment",
     "Is",
     "JobCounts",
@@ -59,14 +67,19 @@ __all__ = [
     "NotAuthorized",
     "OutcomeUnknown",
     "Overloaded",
+    "Owner",
     "Put",
     "QuotaExceeded",
     "QuotaStatus",
+    "Record",
+    "Scanned",
     "StartRefused",
     "StoredJob",
     "Transacted",
     "TypedEntry",
     "Unavailable",
+    "User",
+    "Users",
     "ValueTooLarge",
     "WrongType",
 ]

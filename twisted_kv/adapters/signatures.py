@@ -6,7 +6,7 @@ see what this module copies. The docstrings describe Deferreds, so their words a
 
 import inspect
 import os
-from annotationlib import Format, get_annotations
+from annotationlib import Format, ForwardRef, get_annotations
 from collections.abc import Callable
 from typing import Any, Final, TypedDict, TypeVar
 
@@ -51,6 +51,8 @@ def copy_signature(call: F, method: Callable[..., Any], result: str = "{}") -> F
     call.__doc__ = method.__doc__ or ""
     for before, after in (*RETURNS, *(BLOCKS if "blocking" in call.__module__ else ())):
         call.__doc__ = call.__doc__.replace(before, after)
-    call.__annotations__ = {**get_annotations(method, format=Format.STRING), "return": returns}
+    texts = {**get_annotations(method, format=Format.STRING), "return": returns}
+    # ``get_type_hints`` looks a name up in the module of ``call`` first, and then in the Deferred client's module.
+    call.__annotations__ = {name: ForwardRef(text, module=method.__module__) for name, text in texts.items()}
     call.__signature__ = signature.replace(return_annotation=returns)  # type: ignore[attr-defined]
     return call

@@ -11,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
+lazy from pydoc_data.topics import topics
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 from twisted.internet.task import deferLater
@@ -89,8 +90,6 @@ async def demo(
 
 def python_texts() -> dict[str, str]:
     """Return several hundred paragraphs of the reference that ``help()`` shows, by topic and number."""
-    from pydoc_data.topics import topics
-
     return {
         f"python/{topic}/{number}": paragraph
         for topic, text in sorted(topics.items())

@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 from struct import Struct
+lazy import ctypes
 
 REQUESTS_FD = 3
 GROUP_FD = 4
@@ -222,8 +223,6 @@ def _execute(terminal: _Terminal, ignored: list[int], path: bytes, command: list
 def _adopt_orphans() -> None:
     """Become the parent of orphaned processes, since in a container there may be nothing else to reap them."""
     if sys.platform == "linux":
-        import ctypes
-
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
 
 

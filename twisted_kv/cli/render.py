@@ -9,6 +9,11 @@ from datetime import timedelta
 from math import ceil
 from typing import Any, Final
 
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, TextColumn
+lazy from rich.progress import Progress as Bar
+lazy from rich.table import Table
+
 from twisted_kv.common.entry import Entry
 from twisted_kv.common.status_fields import to_plain
 from twisted_kv.consensus.types import Role
@@ -174,9 +179,6 @@ def format_cell(value: Any) -> str:
 def write_table(header: list[str], rows: list[list[str]]) -> None:
     """Write a table: drawn by rich on a terminal, otherwise as columns of text."""
     if sys.stdout.isatty():
-        from rich.console import Console
-        from rich.table import Table
-
         table = Table(*header)
         for row in rows:
             table.add_row(*row)
@@ -211,10 +213,6 @@ def progress_bar(title: str, total: int | None) -> Iterator[Callable[..., None]]
     if not sys.stderr.isatty():
         yield lambda done, share=0.0: None
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, TextColumn
-    from rich.progress import Progress as Bar
-
     columns = (TextColumn("{task.description}"), BarColumn(), TextColumn("{task.fields[text]}"))
     # Each update redraws the bar, so no refresh thread is needed.
     with Bar(*columns, console=Console(stderr=True), auto_refresh=False) as bar:

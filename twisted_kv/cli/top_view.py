@@ -6,6 +6,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
+lazy from rich.console import Console, Group
+lazy from rich.live import Live
+lazy from rich.table import Column, Table
+lazy from rich.text import Text
+
 from twisted_kv.cli.render import columns, write_line
 from twisted_kv.operations.cluster_status.activity import RATES
 from twisted_kv.operations.cluster_status.number_ranges import counted
@@ -26,9 +31,6 @@ def open_view() -> Iterator[Show]:
     if not sys.stdout.isatty():
         yield write_frame
         return
-    from rich.console import Console
-    from rich.live import Live
-
     console = Console()
     shown: list[Any] = []
 
@@ -53,10 +55,6 @@ def write_frame(frame: Mapping[str, Any], below: Sequence[str], at: str) -> None
 
 def draw_frame(frame: Mapping[str, Any], below: Sequence[str], at: str) -> Any:
     """Return a frame for rich: groups are bold, and a narrow terminal cuts off the endpoints first."""
-    from rich.console import Group
-    from rich.table import Column, Table
-    from rich.text import Text
-
     *narrow, last = HEADER
     table = Table(*(Column(name, no_wrap=True) for name in narrow), last, box=None, padding=(0, 1, 0, 0))
     for row in table_rows(frame):

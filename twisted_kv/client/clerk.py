@@ -5,7 +5,7 @@ Multi-key calls are batched into a few requests per group (calls/bulk). With ``a
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import Any, ClassVar, Final, TypeVar, overload
+from typing import Any, Final, TypeForm, TypeVar
 
 from twisted.internet.defer import Deferred, ensureDeferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
@@ -55,7 +55,7 @@ from twisted_kv.state_machine.transactions import (
 
 T = TypeVar("T")
 
-_ABSENT: Final[Any] = object()
+_ABSENT: Final[Any] = sentinel("_ABSENT")
 _BUFFERS: Final = (bytearray, memoryview)
 
 
@@ -82,8 +82,6 @@ class Clerk(KeyCalls):
     - NotAuthorized: the user does not have permission; nothing happened.
     """
 
-    _log_system: ClassVar[str] = "twisted_kv.client.clerk.Clerk"
-
     _overrides_keep_arguments = False
     """Whether a subclass's methods accept only the keys and values that this class accepts."""
 
@@ -97,7 +95,7 @@ class Clerk(KeyCalls):
         own_cluster: Callable[[], str] = lambda: "",
         settings: ClientSettings = CLIENT_SETTINGS,
     ) -> None:
-        arguments = controllers, clock, random, network, caller, own_cluster, lambda: self.timeout, self._log_system
+        arguments = controllers, clock, random, network, caller, own_cluster, lambda: self.timeout
         super().__init__(self._make_router(*arguments, settings))
         self._watch_requests = WatchRequests(self._router, clock)
         self._is_connected, self._is_closing = True, False
@@ -272,11 +270,7 @@ class Clerk(KeyCalls):
 
         return ensureDeferred(self._transaction(put_again, timeout, key))
 
-    @overload
-    def typed(self, kind: type[T]) -> TypedClerk[T]: ...
-    @overload
-    def typed(self, kind: Any) -> TypedClerk[Any]: ...
-    def typed(self, kind: Any) -> TypedClerk[Any]:
+    def typed(self, kind: TypeForm[T]) -> TypedClerk[T]:
         """Return a view of this Clerk that stores values of one type as JSON: ``users = clerk.typed(User)``.
 
         Args:

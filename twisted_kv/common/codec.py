@@ -5,7 +5,7 @@ checked before the MessagePack is decoded.
 """
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, TypeForm
 
 import msgspec
 from zlib_ng.zlib_ng import crc32
@@ -34,7 +34,7 @@ class Codec[T]:
     """
 
     def __init__(
-        self, shape: Any, bytes_max: int = 1 << 26, validate: Callable[[memoryview], None] | None = None
+        self, shape: TypeForm[T], bytes_max: int = 1 << 26, validate: Callable[[memoryview], None] | None = None
     ) -> None:
         self._decode = msgspec.msgpack.Decoder(shape).decode
         self._bytes_max = bytes_max

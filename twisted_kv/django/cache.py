@@ -26,7 +26,7 @@ ATOMIC_KEYS_MAX: Final = 100
 """``set_many`` writes up to this many keys in one transaction, which costs less than a write for each shard."""
 DOES_NOT_FIT: Final = (ValueTooLarge, GroupFull)
 _LOCATION: Final = re.compile(r"[\w.-]*")
-_MISSING: Final = object()
+_MISSING: Final = sentinel("_MISSING")
 
 
 def _as_async(name: str) -> Any:

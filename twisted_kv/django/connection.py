@@ -18,6 +18,7 @@ from twisted_kv.blocking import BadRequest, Clerk, Credentials
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.operations.admin.app_permissions import app_prefixes
 from twisted_kv.settings.default_store import find_test_stores, is_django_testing, listed_test_stores, starters
+lazy from twisted_kv.testing.real_store import start_until_exit
 
 log: Final = logging.getLogger("twisted_kv.django")
 
@@ -105,8 +106,6 @@ def _follow_tests() -> None:
         while _withdrawals:
             _withdrawals.pop()()
     elif not listed_test_stores():
-        from twisted_kv.testing.real_store import start_until_exit
-
         _withdrawals.append(start_until_exit())
 
 

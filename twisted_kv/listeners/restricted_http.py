@@ -58,7 +58,7 @@ Page = Callable[[Request], "HttpAnswer | Deferred[HttpAnswer]"]
 class PageResource(Resource):
     """A resource without children."""
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, page: Page) -> None:
         super().__init__()

@@ -95,7 +95,7 @@ class Member:
         StartRefused: the directory does not match the options.
     """
 
-    log: ClassVar[Logger] = Logger()
+    log: ClassVar[Logger] = Logger(__name__)
 
     def __init__(
         self,

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from twisted.internet.defer import Deferred, ensureDeferred
 
@@ -23,10 +23,10 @@ from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.settings.server_settings import Settings
 from twisted_kv.storage.disk_executor import disk_for_long_work
-
-if TYPE_CHECKING:
-    from twisted_kv.server.web_setup import WebSetup
-    from twisted_kv.web.monitor import ServerMonitor
+lazy from twisted_kv.server.etcd_setup import EtcdSetup
+lazy from twisted_kv.server.redis_setup import RedisSetup
+lazy from twisted_kv.server.web_setup import WebSetup
+lazy from twisted_kv.web.monitor import ServerMonitor
 
 
 def make_service(options: ServiceOptions, make_server: Callable[[Settings, Any, Failed], IRunnable]) -> ServerService:
@@ -80,17 +80,11 @@ class CommonSetup:
         self._access_checks = Periodic(reactor, revocations.CHECK_SECONDS, self.access.revocations.check)
         self.web: WebSetup | None = None
         if settings.web is not None or monitor is not None:
-            from twisted_kv.server import web_setup
-
-            self.web = web_setup.WebSetup(settings.web, reactor, network, self.access, monitor)
+            self.web = WebSetup(settings.web, reactor, network, self.access, monitor)
         self.front_ends: list[IFrontEnd] = []
         if settings.etcd is not None:
-            from twisted_kv.server.etcd_setup import EtcdSetup
-
             self.front_ends.append(EtcdSetup(settings, reactor, security, self.access))
         if settings.redis is not None:
-            from twisted_kv.server.redis_setup import RedisSetup
-
             redis = RedisSetup(settings, reactor, network, self.access)
             self.front_ends.append(redis)
             if self.web is not None:

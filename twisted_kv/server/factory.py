@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from twisted.logger import Logger
@@ -55,9 +55,8 @@ from twisted_kv.storage.disk_quota import BtrfsQuota
 from twisted_kv.transport.dispatcher import Authenticate
 from twisted_kv.transport.listener import ConnectionLimits
 from twisted_kv.transport.network import PBNetwork
-
-if TYPE_CHECKING:
-    from twisted_kv.transport.tls import TlsContext
+lazy from twisted_kv.listeners.access.broker import Authenticator
+lazy from twisted_kv.transport.tls import HOST_PREFIX, TlsContext
 
 Failed = Callable[[Failure], None]
 
@@ -103,9 +102,6 @@ def make_authenticator(
     access.users = users
     if settings.credentials is None:
         return None
-    from twisted_kv.listeners.access.broker import Authenticator
-    from twisted_kv.transport.tls import HOST_PREFIX
-
     security: Any = network.security
     own = security.identity()
     wanted = {
@@ -266,7 +262,7 @@ class UserTable:
 _FIRST_CONFIGURATION: Final = QueryConfiguration(0)
 _FOREVER_SECONDS: Final = 1e9
 
-_options_logger = Logger("twisted_kv.server.ineffective_options")
+_options_logger = Logger(__name__)
 
 
 def warn_about_ineffective_options(settings: Settings, machine: ControllerMachine, waits: LongPolls) -> None:

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from twisted.python.failure import Failure
 
@@ -29,9 +29,7 @@ from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.transport.local_calls import LocalCalls
-
-if TYPE_CHECKING:
-    from twisted_kv.web.monitor import ServerMonitor
+lazy from twisted_kv.web.monitor import ServerMonitor
 
 
 class Options(ControllersOption, PeerOptions):

@@ -8,7 +8,7 @@ import os
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.threads import deferToThreadPool
@@ -38,9 +38,7 @@ from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.state_machine.hosts import ServerRow
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.network import PBNetwork
-
-if TYPE_CHECKING:  # it needs the extra tls
-    from twisted_kv.operations.hosts.certificates import HostCertificates
+lazy from twisted_kv.operations.hosts.certificates import HostCertificates, TemporaryCertificate
 
 PASSED_ON = (
     "log-bytes-max",
@@ -82,7 +80,7 @@ def makeService(options: Options) -> ServerService:
 class HostServer:
     """A running host. It counts as started even while it is still waiting to found or join a cluster."""
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, settings: Settings, reactor: Any, failed: Failed) -> None:
         self._settings = settings
@@ -186,8 +184,6 @@ class HostServer:
             return
         security = None
         if self._start.will_use_tls():
-            from twisted_kv.operations.hosts.certificates import TemporaryCertificate
-
             security = TemporaryCertificate()
         web = make_web_server(self._settings.web, self._reactor, security)
         try:

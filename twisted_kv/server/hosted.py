@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
 
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import LogEvent, LogLevel, globalLogBeginner
@@ -44,9 +44,7 @@ from twisted_kv.server.server import ListeningServer
 from twisted_kv.server.twistd_service import ServerService, ignore_stray_signals
 from twisted_kv.settings.server_settings import Kind, settings_from
 from twisted_kv.web.monitor import ServerMonitor
-
-if TYPE_CHECKING:
-    from twisted_kv.web.exposition import Exposition
+lazy from twisted_kv.web.exposition import Exposition
 
 
 class _MetricsPipe:
@@ -68,8 +66,6 @@ class _MetricsPipe:
 
     @cached_property
     def _exposition(self) -> Exposition:
-        from twisted_kv.web.exposition import Exposition  # only a host with --web has the extra
-
         return Exposition(self._monitor.samples, self._run, self._name)
 
     def _write(self, text: bytes) -> None:

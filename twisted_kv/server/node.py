@@ -11,7 +11,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from types import MappingProxyType
 from typing import Any, ClassVar, Final
 
 import msgspec
@@ -196,7 +195,7 @@ class Announcement:
         failed: called with an error that a retry does not repair.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, admin: ControllerClerk, endpoint: str, clock: Any, failed: Callable[[Failure], None]) -> None:
         self._admin = admin
@@ -236,7 +235,7 @@ def replica_settings(settings: Settings, kind: Kind, endpoint: str) -> Settings:
         settings,
         kind=kind,
         data=settings.data / kind,
-        peers=MappingProxyType({settings.node: endpoint}),
+        peers=frozendict({settings.node: endpoint}),
         controllers=(endpoint,) if kind == "group" else (),
         gid=GID if kind == "group" else 0,
     )

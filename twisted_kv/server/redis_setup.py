@@ -36,7 +36,7 @@ class RedisSetup:
         listener: the listener's state, including its clients and counters.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, settings: Settings, reactor: Any, network: PBNetwork, access: AccessControl) -> None:
         assert settings.redis is not None

@@ -79,7 +79,7 @@ class ServerService(Service):
         observer: replaces the log of twistd.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(
         self,

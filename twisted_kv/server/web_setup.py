@@ -5,7 +5,7 @@ The web server and prometheus-client are imported only if the option is given.
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
@@ -32,9 +32,9 @@ from twisted_kv.web.monitor import ServerMonitor
 from twisted_kv.web.queue_counts import QueueCounts
 from twisted_kv.web.server_changes import ServerChanges
 from twisted_kv.web.server_view import HostView, IRedisListener, MemberView, ServerView
-
-if TYPE_CHECKING:
-    from twisted_kv.web.server import WebServer
+lazy from twisted_kv.web.console_auth import ConsoleAuth
+lazy from twisted_kv.web.console_keys import key_functions
+lazy from twisted_kv.web.server import WebServer
 
 OVERVIEW_SECONDS = 2.0
 HOST_CHANGE_SECONDS = 10.0
@@ -154,9 +154,6 @@ class WebSetup:
         """
         if self._web_server is None:
             return
-        from twisted_kv.web.console_auth import ConsoleAuth
-        from twisted_kv.web.console_keys import key_functions
-
         changes = ServerChanges(clients.controllers, self._reactor, self._network, call_leader)
         administrators = FunctionCache(
             clients.controller_clerk, lambda clerk: {**_controller_functions(clerk), **changes.functions(clerk)}

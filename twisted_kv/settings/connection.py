@@ -17,6 +17,7 @@ from twisted_kv.settings.credentials import Credentials
 from twisted_kv.settings.default_store import find_test_stores
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.transport.endpoints import Endpoints, split_list
+lazy from twisted_kv.settings.host_access import read_access
 
 VARIABLES: Final = frozendict(
     controllers=CONTROLLERS_VARIABLE,
@@ -120,8 +121,6 @@ class ConnectionSettings:
         if self.data is not None and self.credentials_file is not None:
             raise self._conflict(*_BUNDLES)
         if self.data is not None:
-            from twisted_kv.settings.host_access import read_access
-
             return Store(*read_access(self.data))
         return (
             Store((), None) if self.credentials_file is None else Store(*read_credentials_file(self.credentials_file))

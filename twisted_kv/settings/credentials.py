@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from twisted.logger import Logger
 
@@ -22,10 +22,8 @@ from twisted_kv.transport.endpoints import TLS_MISSING
 from twisted_kv.transport.password_login import LOGIN as LOGIN
 from twisted_kv.transport.password_login import PROVE as PROVE
 from twisted_kv.transport.password_login import Password, PasswordLogin
-
-if TYPE_CHECKING:
-    from twisted_kv.transport.handshake import Login
-    from twisted_kv.transport.tls import Files, TlsContext
+lazy from twisted_kv.transport.handshake import Login
+lazy from twisted_kv.transport.tls import Files, TlsContext
 
 CHECK_SECONDS: Final = 1.0
 REMINDER_SECONDS: Final = 600.0
@@ -140,7 +138,7 @@ class _FileReader:
         last_error: why the newest files cannot be used; empty if they are in use.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
@@ -178,8 +176,6 @@ class _FileReader:
         self.last_error = reason
 
     def _read_if_changed(self) -> None:
-        from twisted_kv.transport.tls import Files, TlsContext
-
         authority, certificate = self._credentials.authority, self._credentials.certificate
         key = self._credentials.key or certificate
         stamps = tuple(_stamp(path) for path in (authority, certificate, key) if path is not None)

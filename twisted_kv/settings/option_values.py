@@ -8,7 +8,6 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, Final
 
 from twisted.internet.endpoints import quoteStringArgument
@@ -200,7 +199,7 @@ def read_peers(raw: Any) -> Mapping[int, str]:
         if endpoint in peers.values():
             raise ValueError(f"{endpoint} is listed twice")
         peers[node] = read_client_endpoint(endpoint)
-    return MappingProxyType(dict(sorted(peers.items())))
+    return frozendict(sorted(peers.items()))
 
 
 def read_controllers(raw: Any) -> tuple[str, ...]:

@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, Final, Literal
 
 from twisted_kv.common.constants import (
@@ -60,7 +59,7 @@ COMPARE_SECONDS_DEFAULT: Final = 3600
 ROUND_TRIP_MS_DEFAULT: Final = 100
 ETCD_SPACE: Final = "default"
 NODE_LISTEN: Final = "tcp:7000:interface=127.0.0.1"
-_REQUIRED: Final[Any] = object()
+_REQUIRED: Final[Any] = sentinel("_REQUIRED")
 
 
 class BadSettings(ValueError):
@@ -112,7 +111,7 @@ class Settings:
     data: Path
     listen: str
     node: int = 1
-    peers: Mapping[int, str] = field(default_factory=lambda: MappingProxyType({}))
+    peers: Mapping[int, str] = frozendict()
     controllers: tuple[str, ...] = ()
     gid: int = 0
     consensus: str = "raft"

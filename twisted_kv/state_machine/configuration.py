@@ -8,7 +8,6 @@ groups left in the meantime.
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from types import MappingProxyType
 from typing import Any, Final
 
 import msgspec
@@ -88,7 +87,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, dict=True):
     @cached_property
     def groups(self) -> Mapping[int, tuple[str, ...]]:
         """A read-only mapping of gid to endpoints, in ascending order of gid."""
-        return MappingProxyType({member.gid: member.endpoints for member in self.members})
+        return frozendict({member.gid: member.endpoints for member in self.members})
 
     @cached_property
     def _members_by_gid(self) -> Mapping[int, GroupEntry]:

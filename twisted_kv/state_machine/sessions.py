@@ -19,7 +19,7 @@ import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
@@ -31,9 +31,6 @@ from twisted_kv.state_machine.operations import VERBS
 from twisted_kv.state_machine.rows import EncodedRows, Rows, Value
 from twisted_kv.state_machine.session_rows import COUNTERS, HEADS, RESULTS, Head, Result
 from twisted_kv.state_machine.settings import MACHINE_SETTINGS
-
-if TYPE_CHECKING:
-    from twisted_kv.state_machine.commands import Operation
 
 COUNTER_ROW: Final = "counter"
 NONCE_BYTES: Final = 16

@@ -13,7 +13,6 @@ The table is kept apart from the configurations, because every client can read t
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
-from types import MappingProxyType
 from typing import Final
 
 import msgspec
@@ -124,12 +123,12 @@ class Users(msgspec.Struct, frozen=True, array_like=True, tag="us", dict=True):
     @cached_property
     def by_name(self) -> Mapping[str, User]:
         """Name → user."""
-        return MappingProxyType({user.name: user for user in self.users})
+        return frozendict({user.name: user for user in self.users})
 
     @cached_property
     def rate_by_caller(self) -> Mapping[str, int]:
         """The rate limits, by caller."""
-        return MappingProxyType({USER_PREFIX + name: rate for name, rate in self.rates})
+        return frozendict({USER_PREFIX + name: rate for name, rate in self.rates})
 
     def rate_of(self, name: str) -> int:
         """Return a user's rate limit, or 0 if there is none."""

@@ -58,7 +58,7 @@ BALLAST_BYTES: Final = 4 * MIB
 # To open the files, SQLite creates a 32 KiB index of the write-ahead log for each.
 _OPENING_BYTES: Final = 256 * KIB
 
-_events = Logger()
+_events = Logger(__name__)
 
 
 class ReplicaDirectory:

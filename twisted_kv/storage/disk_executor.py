@@ -39,7 +39,7 @@ _PROBING_SECONDS_MAX: Final = 0.5
 sync_data: Final = getattr(os, "fdatasync", os.fsync)
 """An fsync that skips the metadata that is not needed to read the data. macOS has only fsync."""
 
-_events = Logger()
+_events = Logger(__name__)
 
 
 def processor_wait_seconds() -> float:

@@ -24,15 +24,13 @@ import sqlite3
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+
+lazy from sqlite_utils import Database, Migrations
 
 from twisted_kv.errors import StartRefused
 from twisted_kv.storage.errors import is_disk_full
 from twisted_kv.storage.sql_views import DATA_VIEWS, LOG_VIEWS, statement
-
-if TYPE_CHECKING:
-    from sqlite_utils import Database, Migrations
 
 
 class Kind(NamedTuple):
@@ -51,7 +49,7 @@ class Kind(NamedTuple):
     file: str
     application_id: int
     steps: tuple[str, ...]
-    views: Mapping[str, str] = MappingProxyType({})
+    views: Mapping[str, str] = frozendict()
     first: int = 1
     page_bytes: int = 4096
     shrinks_in_slices: bool = False
@@ -195,9 +193,6 @@ def _replace_views(connection: sqlite3.Connection, kind: Kind) -> None:
 
 
 def _migrate(connection: sqlite3.Connection, kind: Kind) -> None:
-    # Imported here because it is slow, and needed only for new files and migrations.
-    from sqlite_utils import Database, Migrations
-
     migrations = Migrations("twisted_kv")
     for number, script in enumerate(kind.steps, kind.first):
         _add_step(migrations, number, script)

@@ -18,10 +18,10 @@ Differences from Twisted's broker:
 
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from twisted.internet.defer import Deferred, fail
-from twisted.internet.interfaces import IHandshakeListener
+from twisted.internet.interfaces import IHandshakeListener, IReactorTime
 from twisted.internet.protocol import connectionDone
 from twisted.protocols.policies import ProtocolWrapper
 from twisted.python.failure import Failure
@@ -37,14 +37,9 @@ from twisted_kv.transport import fast_codec
 from twisted_kv.transport.banana import Budget, Decoder, Expression, ProtocolViolation, encode
 from twisted_kv.transport.chunks import PING
 from twisted_kv.transport.jelly import Jelly, PlainOnly, PlainValue, from_jelly, to_jelly
-from twisted_kv.transport.rate_limited_log import escape
+from twisted_kv.transport.rate_limited_log import RateLimitedLogger, escape
 from twisted_kv.transport.tcp_options import set_tcp_options
 from twisted_kv.transport.wire_errors import error_to_send, from_wire, internal_error, to_wire
-
-if TYPE_CHECKING:
-    from twisted.internet.interfaces import IReactorTime
-
-    from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
 ROOT: Final = b"root"
 _PING: Final = PING.encode()

@@ -22,16 +22,14 @@ A client that has received nothing for a while checks its connection with ``wire
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, fail
+from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.common.constants import MIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
 from twisted_kv.common.memory.request_memory import request_memory
 from twisted_kv.errors import BadRequest, KVError, OutcomeUnknown, Overloaded
-
-if TYPE_CHECKING:
-    from twisted.internet.interfaces import IReactorTime
 
 PART: Final = "wire_part"  # upload, index, count, bytes → None
 SLOT: Final = "wire_turn"  # upload, size → None

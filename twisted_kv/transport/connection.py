@@ -23,9 +23,10 @@ lost fails with ``LostAnswer``.
 from collections.abc import Callable, Iterator
 from math import inf
 from random import Random
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
+from twisted.internet.interfaces import IStreamClientEndpoint
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.spread import pb
@@ -47,12 +48,8 @@ from twisted_kv.transport.broker import LimitedBroker
 from twisted_kv.transport.chunks import FORGET, PING, TRANSFER_IDLE_SECONDS, WHOLE
 from twisted_kv.transport.handshake import ConnectionTarget, Handshake, Login, Timeouts
 from twisted_kv.transport.protocol import FIND_LEADER, SHARD_LOCK
+from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 from twisted_kv.transport.transfers import Window, fetch_parts, upload_parts
-
-if TYPE_CHECKING:
-    from twisted.internet.interfaces import IStreamClientEndpoint
-
-    from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
 TIMEOUTS: Final = Timeouts()
 FURTHER_ATTEMPTS_MAX: Final = 3
@@ -80,7 +77,7 @@ class Connection:
 
     # Use this through the class. Twisted buffers recent events, and an event from an instance would keep its client
     # alive.
-    log: ClassVar[Logger] = Logger()
+    log: ClassVar[Logger] = Logger(__name__)
 
     def __init__(
         self,

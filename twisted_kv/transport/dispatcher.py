@@ -9,9 +9,10 @@ Each connection has its own root object, which holds the connection's unfinished
 
 import inspect
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
 from twisted.spread import pb
 
 from twisted_kv.common.constants import WIRE_PART_BYTES
@@ -24,10 +25,7 @@ from twisted_kv.transport.jelly import Jelly, PlainValue, from_jelly, to_jelly
 from twisted_kv.transport.protocol import PEER_STEP, SHARD_LOCK
 from twisted_kv.transport.rate_limited_log import escape, short_name
 
-if TYPE_CHECKING:
-    from twisted.internet.interfaces import IReactorTime
-
-PlainFunction = Callable[..., "Deferred[PlainValue]"]
+PlainFunction = Callable[..., Deferred[PlainValue]]
 
 _NO_KEYWORDS: list[bytes] = [b"dictionary"]
 

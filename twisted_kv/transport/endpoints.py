@@ -6,20 +6,16 @@ import re
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.endpoints import clientFromString, quoteStringArgument, serverFromString
-from twisted.internet.interfaces import IReactorPluggableNameResolver
+from twisted.internet.interfaces import IReactorPluggableNameResolver, IStreamClientEndpoint, IStreamServerEndpoint
 from zope.interface import implementer
 
 from twisted_kv.errors import StartRefused
-from twisted_kv.transport.resolver import NameEndpoint, ResolvingReactor
-
-if TYPE_CHECKING:
-    from twisted.internet.interfaces import IStreamClientEndpoint, IStreamServerEndpoint
-
-    from twisted_kv.transport.resolver import Resolver
+from twisted_kv.transport.resolver import NameEndpoint, Resolver, ResolvingReactor
+lazy from twisted_kv.transport.tls_host_names import HostCheckingEndpoint
 
 
 class ITlsClient(Protocol):
@@ -160,8 +156,6 @@ def client_endpoint(
         if "\\" not in name and not isIPAddress(name):
             endpoint = NameEndpoint(resolver, name, partial(_with_address, reactor, text, name))
     if certified := {"tls": words.get("host"), "ssl": named.get("hostname")}.get(kind):
-        from twisted_kv.transport.tls_host_names import HostCheckingEndpoint
-
         return HostCheckingEndpoint(endpoint, certified.replace("\\:", ":"))
     return endpoint
 

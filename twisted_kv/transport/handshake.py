@@ -4,10 +4,11 @@ Each step has its own time limit, so a slow handshake continues for as long as i
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
 from twisted.internet.error import ConnectingCancelledError, ConnectionRefusedError
+from twisted.internet.interfaces import IAddress, IStreamClientEndpoint
 from twisted.python.failure import Failure
 from twisted.spread import pb
 
@@ -15,11 +16,7 @@ from twisted_kv.common.constants import CONNECTION_REFUSED, PING_AFTER_SECONDS, 
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.transport.broker import LIMITS, LimitedBroker
 from twisted_kv.transport.jelly import PlainOnly
-
-if TYPE_CHECKING:
-    from twisted.internet.interfaces import IAddress, IStreamClientEndpoint
-
-    from twisted_kv.transport.rate_limited_log import RateLimitedLogger
+from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
 
 class Timeouts(NamedTuple):
@@ -52,7 +49,7 @@ time could otherwise give up before it has even tried."""
 NO_HANDSHAKE: Final = "the server sent no handshake"
 NO_LOGIN: Final = "the server did not answer the login"
 
-Login = Callable[[Callable[..., "Deferred[Any]"], Any], "Deferred[Any]"]
+type Login = Callable[[Callable[..., Deferred[Any]], Any], Deferred[Any]]
 """Logs in, given a function that calls the server, and the transport. The Deferred fails if the login is rejected."""
 
 

@@ -17,9 +17,10 @@ import socket
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.interfaces import IAddress, IListeningPort, IReactorTime
 from twisted.logger import Logger
 from twisted.protocols.policies import WrappingFactory
 from twisted.spread import pb
@@ -31,9 +32,6 @@ from twisted_kv.transport.broker import LIMITS, LimitedBroker, Limits, Unread
 from twisted_kv.transport.dispatcher import ConnectionRoot, Dispatcher
 from twisted_kv.transport.jelly import PlainOnly
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger
-
-if TYPE_CHECKING:
-    from twisted.internet.interfaces import IAddress, IListeningPort, IReactorTime
 
 CHECK_SECONDS: Final = 1.0
 CHECK_AGAIN_SECONDS: Final = 0.05
@@ -274,7 +272,7 @@ class ServerFactory(pb.PBServerFactory):
 class ListeningPort:
     """A listening port."""
 
-    log: ClassVar[Logger] = Logger()
+    log: ClassVar[Logger] = Logger(__name__)
 
     def __init__(self, port: IListeningPort, factory: ServerFactory) -> None:
         self._port = port

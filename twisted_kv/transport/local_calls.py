@@ -26,7 +26,7 @@ class LocalCalls:
         handlers: this server's handlers, by verb.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(
         self,

@@ -21,6 +21,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted_kv.common.scheduling.backoff import REJECTED_PASSWORD
 from twisted_kv.errors import KVError, NotAuthorized, Unavailable
 from twisted_kv.transport import scram
+lazy from twisted_kv.transport.tls import binding_of
 
 LOGIN: Final = "login"  # user, nonce, channel binding flag (default: UNBOUND) → nonce, salt, cost
 PROVE: Final = "login_prove"  # client proof → server proof
@@ -147,8 +148,6 @@ class PasswordLogin:
         return challenge.salt + tag
 
     def _binding(self, transport: Any) -> tuple[str, bytes]:
-        from twisted_kv.transport.tls import binding_of
-
         if not self._bound:
             return scram.UNBOUND, b""
         binding = binding_of(transport)

@@ -1,13 +1,11 @@
 """Logs errors caused by clients at a limited rate, so that they cannot fill the disk, and escapes their text."""
 
 import re
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger, LogLevel
-
-if TYPE_CHECKING:
-    from twisted.internet.interfaces import IReactorTime
-    from twisted.python.failure import Failure
+from twisted.python.failure import Failure
 
 SHOWN_MAX: Final = 60
 
@@ -28,7 +26,7 @@ class RateLimitedLogger:
     0
     """
 
-    log: ClassVar[Logger] = Logger()
+    log: ClassVar[Logger] = Logger(__name__)
 
     def __init__(self, clock: IReactorTime, burst: int = 10, per_second: float = 0.5) -> None:
         self._clock = clock

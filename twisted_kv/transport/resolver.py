@@ -75,7 +75,7 @@ class Resolver:
         reactor: an IReactorTime and IReactorFromThreads.
     """
 
-    log: ClassVar[Logger] = Logger()
+    log: ClassVar[Logger] = Logger(__name__)
 
     def __init__(self, reactor: Any) -> None:
         self.users = 1

@@ -8,9 +8,10 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from twisted_kv.common.constants import KIB, WIRE_BODY_BYTES_MAX, WIRE_PART_BYTES
@@ -18,9 +19,6 @@ from twisted_kv.errors import KVError, Overloaded
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.transport import chunks
 from twisted_kv.transport.chunks import CANCEL, FETCH, FORGET, PART, PING, SLOT, URGENT
-
-if TYPE_CHECKING:
-    from twisted.internet.interfaces import IReactorTime
 
 WINDOW_BYTES_MIN: Final = 32 * KIB
 WINDOW_BYTES_FIRST: Final = 128 * KIB
@@ -30,7 +28,7 @@ DELAY_SECONDS: Final = 0.05
 MEASURED_SECONDS: Final = 5.0
 """A measurement is valid for this long, because the link may change."""
 
-Call = Callable[..., "Deferred[Any]"]
+type Call = Callable[..., Deferred[Any]]
 """The root object's callRemote."""
 
 

@@ -24,7 +24,7 @@ from twisted_kv.web.timeline import Timeline
 
 SAMPLE_SECONDS: Final = 1.0
 TICK_SECONDS: Final = 2.0
-_log: Final = Logger("twisted_kv.web.cluster_watch.Watch")
+_log: Final = Logger(__name__)
 
 
 class IBrowser(Protocol):

@@ -51,7 +51,7 @@ class ConsoleApi:
         activity: returns the hot keys, busy users and slow calls, unfiltered.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(
         self,

@@ -49,7 +49,7 @@ class WebServer:
         security: the certificate for HTTPS, or None for plain HTTP.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, endpoint: str, reactor: Any, security: IServerTls | None = None) -> None:
         self._endpoint = endpoint

@@ -22,7 +22,7 @@ from twisted_kv.state_machine.members import MembersReport, ServerChange
 
 TIMEOUT_SECONDS: Final = 5.0
 
-_log: Final = Logger("twisted_kv.server.server_changes.ServerChanges")
+_log: Final = Logger(__name__)
 
 
 class ServerChanges:

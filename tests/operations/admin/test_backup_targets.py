@@ -1,6 +1,7 @@
 """Backups in a directory and in object storage."""
 
 import os
+import runpy
 import signal
 import sys
 import threading
@@ -168,7 +169,9 @@ def test_errors_of_the_storage_contain_no_secret(s3: FakeS3, monkeypatch: pytest
 
 
 def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The module is run again, because an earlier test may have resolved its lazy import."""
     monkeypatch.setitem(sys.modules, "fsspec", None)
     monkeypatch.setattr(os, "environ", {})
+    fresh = runpy.run_path(backup_targets.__file__)
     with pytest.raises(CommandRefused, match=r"pip install 'twisted-kv\[s3\]'"):
-        parse_target("s3://bucket/kv").listing()
+        fresh["parse_target"]("s3://bucket/kv").listing()

@@ -62,6 +62,7 @@ from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.state_machine.users import NAME_PATTERN
 from twisted_kv.storage.home_paths import expand_home
 from twisted_kv.storage.path_checks import is_file
+lazy from twisted_kv.operations.hosts.certificates import fingerprint_of
 
 SECRET_BYTES: Final = 15
 INIT_SECONDS: Final = 60.0
@@ -276,8 +277,6 @@ async def _make_token(admin: HostAdmin, options: ConnectionOptions, seconds: flo
     make_output_private()
     fingerprint = b""
     if (security := load_security(options.credentials)) is not None:
-        from twisted_kv.operations.hosts.certificates import fingerprint_of
-
         fingerprint = fingerprint_of(security.authorities().encode())
     return (await admin.make_token(secrets.token_urlsafe(SECRET_BYTES), seconds, fingerprint)).text
 

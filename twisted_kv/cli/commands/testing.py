@@ -19,6 +19,9 @@ from twisted_kv.cli.options import ConnectionOptions, IntegerRange, NumberRange,
 from twisted_kv.common.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.local_cluster import MIXED
+lazy from twisted_kv.cli import simulate
+lazy from twisted_kv.simulation.cores.model_checker import run as explorer_run
+lazy from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS
 
 TESTS = cli.add_section("Tests")
 
@@ -102,9 +105,6 @@ def simulate_command(**options: Any) -> int:
     twisted-kv simulate --minutes 4 --new-seeds --plan all
     twisted-kv simulate --campaign runs.jsonl --seeds 10000 --plan all
     """
-    # Imported here: no other command needs the simulator.
-    from twisted_kv.cli import simulate
-
     return simulate.simulate(simulate.SimulateOptions(**options))
 
 
@@ -136,9 +136,6 @@ def explore_command(
     twisted-kv explore --minutes 2
     twisted-kv explore --budget elections=2,crashes=1 --minutes 5
     """
-    from twisted_kv.simulation.cores.model_checker import run as explorer_run
-    from twisted_kv.simulation.cores.model_checker.core_adapters import CORE_ADAPTERS
-
     if is_compiled():
         raise CommandRefused("explore needs twisted-kv in pure Python: install it without TWISTED_KV_COMPILED")
     if core not in CORE_ADAPTERS:

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, ClassVar, Final, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -58,6 +58,8 @@ _BY_NUMBER: Final = attrgetter("number")
 
 assert BYTES_IN_FLIGHT_MAX + ENTRY_BYTES_MAX <= OUTBOX_BYTES_MAX, "one more batch of any size must fit into the outbox"
 assert BATCHES_IN_FLIGHT_MAX * BATCH_BYTES < BYTES_IN_FLIGHT_MAX, "only oversized batches may reach the byte limit"
+
+_log: Final = Logger(__name__)
 
 
 class IRouter(Protocol):
@@ -124,8 +126,6 @@ class Batcher(ABC):
     Attributes:
         request_time: the duration of this queue's last request.
     """
-
-    _log_system: ClassVar[str]
 
     def __init__(self, router: IRouter, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
         self._router = router
@@ -268,9 +268,7 @@ class Batcher(ABC):
             request.on_retry(answer)
 
     def _log_bug(self, failure: Failure) -> None:
-        Logger(self._log_system).failure(
-            "Bug: an answer of group {gid} could not be handled", failure, event="answer_broke", gid=self._gid
-        )
+        _log.failure("Bug: an answer of group {gid} could not be handled", failure, event="answer_broke", gid=self._gid)
 
     def _take_batch(self) -> list[Call]:
         """Remove the calls of the next batch from the queue and return them.

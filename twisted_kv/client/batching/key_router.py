@@ -66,6 +66,8 @@ _NEVER_REACHED: Final = (
 )
 _LIMIT_UNKNOWN: Final = f" in any cluster, and {VALUE_BYTES_DEFAULT} by default"
 
+_log: Final = Logger(__name__)
+
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class KeyRouter:
@@ -74,7 +76,6 @@ class KeyRouter:
     Args:
         controllers, clock, random, network, caller, own_cluster: as for the Clerk.
         default_timeout: returns the timeout, in seconds, for calls that do not specify one.
-        log_system: names the Clerk in the log.
 
     Attributes:
         cluster: the ID of the controllers' cluster, or "" until it is known.
@@ -91,7 +92,6 @@ class KeyRouter:
         caller: str,
         own_cluster: Callable[[], str],
         default_timeout: Callable[[], float],
-        log_system: str,
         settings: ClientSettings,
     ) -> None:
         self.settings = settings
@@ -100,7 +100,6 @@ class KeyRouter:
         self._own_cluster = own_cluster
         self.follows_any_cluster = False
         self.default_timeout = default_timeout
-        self._log_system = log_system
         self.clock = clock
         self.random = random
         self.network = network
@@ -400,7 +399,7 @@ class KeyRouter:
         The nonce must change, or the servers would return the number of the old session.
         """
         if self._sessions.get(session.shard) is session:
-            Logger(self._log_system).info(
+            _log.info(
                 "The servers no longer know the session of shard {shard}",
                 event="session_forgotten",
                 shard=session.shard,
@@ -470,9 +469,7 @@ class KeyRouter:
 
     def _on_refresh_failed(self, failure: Failure) -> None:
         self._refreshing = False
-        Logger(self._log_system).failure(
-            "Bug: the search for a configuration failed", failure, event="configuration_search_failed"
-        )
+        _log.failure("Bug: the search for a configuration failed", failure, event="configuration_search_failed")
 
     async def _refresh_while_waiting(self) -> None:
         """Query the controllers while calls wait, and retry those calls after each answer."""
@@ -541,7 +538,7 @@ class KeyRouter:
         if not self._describe_other_cluster() or not (self.follows_any_cluster or other == self._controllers.successor):
             return False
         text = "The controllers now belong to cluster {now}, not to {before}: continuing with the other cluster"
-        Logger(self._log_system).warn(text, event="cluster_changed", now=other, before=self.cluster)
+        _log.warn(text, event="cluster_changed", now=other, before=self.cluster)
         self._forget_cluster()
         return True
 
@@ -583,7 +580,7 @@ class KeyRouter:
 
     def _adopt(self, configuration: Configuration) -> None:
         """Switch to a configuration, and route the calls queued for groups that it no longer contains."""
-        Logger(self._log_system).info("Configuration {num}", event="configuration_known", num=configuration.num)
+        _log.info("Configuration {num}", event="configuration_known", num=configuration.num)
         self._configuration = configuration
         self.value_bytes_max = configuration.value_bytes_max
         listed = {(member.gid, member.endpoints) for member in configuration.members + configuration.former}

@@ -11,12 +11,12 @@ several calls in flight.
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MAX
+from twisted_kv.client.batching.load_shedding import RETRY_SECONDS_MAX, QueueEstimator
 from twisted_kv.client.routing.failed_attempts import closed_error, outcome_unknown
 from twisted_kv.common.constants import EXPIRING_NONCE, LOCK_POLL_SECONDS, SESSION_RESULTS_MAX
 from twisted_kv.common.scheduling.budget import CallBudget
@@ -30,9 +30,6 @@ from twisted_kv.state_machine.outcomes import ErrorOutcome
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS, TRANSACTIONS
-
-if TYPE_CHECKING:
-    from twisted_kv.client.batching.load_shedding import QueueEstimator
 
 READ: Final = "r"
 ENTRY: Final = "e"

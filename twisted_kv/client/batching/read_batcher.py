@@ -1,7 +1,7 @@
 """Sends the reads of one group in batches, without sessions."""
 
 from collections.abc import Sequence
-from typing import Any, ClassVar
+from typing import Any
 
 from twisted_kv.client.batching.batcher import KEY_LOCKED, Batcher, Request, count_answers
 from twisted_kv.client.batching.pending_calls import ENTRY, READ, Call
@@ -11,8 +11,6 @@ from twisted_kv.transport.protocol import KV_READ
 
 class ReadBatcher(Batcher):
     """Queue of reads, which need no session and can be repeated."""
-
-    _log_system: ClassVar[str] = "twisted_kv.client.read_batcher.ReadBatcher"
 
     def _next_request(self) -> Request | None:
         calls = self._take_batch()

@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Sequence
 from math import inf
-from typing import Any, ClassVar, Final, cast
+from typing import Any, Final, cast
 
 from twisted.internet.interfaces import IReactorTime
 
@@ -67,8 +67,6 @@ class WriteBatcher(Batcher):
     A client that writes to several shards will probably write to others. So each request to open sessions also opens as
     many in advance as have been opened so far. This takes few round trips and at most doubles the session count.
     """
-
-    _log_system: ClassVar[str] = "twisted_kv.client.write_batcher.WriteBatcher"
 
     def __init__(self, router: IRouter, gid: int, leader: LeaderClient, clock: IReactorTime) -> None:
         super().__init__(router, gid, leader, clock)

@@ -15,6 +15,9 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAliasType, Un
 
 import msgspec
 from msgspec._utils import get_class_annotations  # type: ignore[attr-defined]
+lazy from pydantic import PydanticSchemaGenerationError, TypeAdapter, ValidationError
+lazy from pydantic.fields import FieldInfo
+lazy from pydantic_core import to_json
 
 from twisted_kv.client.calls.value_parts import TYPES_MAX, Dump, field_names, find_rejected, is_record
 from twisted_kv.state_machine.rows import Value
@@ -114,8 +117,6 @@ _dump_plain: Final = msgspec.json.Encoder(enc_hook=lambda value: _reject(type(va
 
 @lru_cache(TYPES_MAX)
 def _adapter_of(kind: Any) -> Any:
-    from pydantic import PydanticSchemaGenerationError, TypeAdapter
-
     try:
         return TypeAdapter(kind)
     except PydanticSchemaGenerationError:
@@ -144,8 +145,6 @@ def _has_ambiguous_alias(model: Any) -> bool:
 
 
 def _dump_any_by_pydantic(value: Any) -> bytes:
-    from pydantic_core import to_json
-
     return to_json(value)
 
 
@@ -199,9 +198,6 @@ def _dataclass_check(cls: Any) -> Callable[[Any], None]:
 
     The other fields were stored after their validation, so they keep their values.
     """
-    from pydantic import ValidationError
-    from pydantic.fields import FieldInfo
-
     adapter, declared = _adapter_of(cls), cls.__pydantic_fields__
     validate = partial(adapter.validator.validate_python, strict=False, by_alias=False, by_name=True)
     names = [name for name in field_names(cls) if declared[name].init is not False]

@@ -61,7 +61,7 @@ from twisted_kv.state_machine.keys.job_partitions import LAYOUT_KEY, NEWER_WORKE
 from twisted_kv.state_machine.keys.jobs import FinishedJob, FinishJob, NoJob, TakeJob, TakenJob
 from twisted_kv.state_machine.operations import PUT, validate_write
 
-log: Final = Logger("twisted_kv.client.job_queue")
+log: Final = Logger(__name__)
 DELAY_SECONDS_MAX: Final = 60.0
 """The maximum retry delay. A job is delayed by a second after its first error, and the delay then doubles."""
 IDLE_LOCK_TTL_MAX: Final = 10.0

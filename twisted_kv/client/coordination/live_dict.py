@@ -14,7 +14,7 @@ from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.common.scheduling.tasks import Occurrence, Timer
 from twisted_kv.errors import BadRequest, Closed, NotAuthorized
 
-log: Final = Logger("twisted_kv.client.live_dict")
+log: Final = Logger(__name__)
 CHECK_SECONDS: Final = 1.0
 """A dictionary is outdated if its watch is interrupted at two checks in a row, so that a shard move does not count."""
 

@@ -33,7 +33,7 @@ from twisted_kv.transport.protocol import (
     cluster_of,
 )
 
-log: Final = Logger("twisted_kv.client.cluster_vote")
+log: Final = Logger(__name__)
 ROUND_SECONDS: Final = 1.0
 """The timeout of the first round. It doubles while the servers are slow; their handshakes continue meanwhile."""
 ROUND_SECONDS_MAX: Final = 8.0

@@ -10,12 +10,10 @@ unread replies, and a client that has not read for a second is disconnected. Scr
 and a large range fails with code 8.
 """
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from twisted_kv.common.constants import MIB
-
-if TYPE_CHECKING:  # clients import this module, too
-    from twisted_kv.common.memory.process_memory import ProcessMemory
+lazy from twisted_kv.common.memory.process_memory import ProcessMemory
 
 ALWAYS_BYTES: Final = 8 * MIB
 """Each kind of buffer may always hold this much, so that deletions, backups and snapshots continue."""

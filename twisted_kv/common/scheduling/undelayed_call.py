@@ -11,7 +11,7 @@ from typing import Any, Final
 from twisted.internet.error import AlreadyCalled, AlreadyCancelled
 from twisted.logger import Logger
 
-_log: Final = Logger()
+_log: Final = Logger(__name__)
 
 
 class UndelayedCall:

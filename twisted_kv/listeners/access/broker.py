@@ -67,7 +67,7 @@ RECONNECT_SPREAD_SECONDS: Final = 60.0
 NONCE_BYTES_MAX: Final = 64
 LOGIN_FAILED: Final = "the user name or the password is wrong"
 
-_log: Final = Logger("twisted_kv.server.authentication.ConnectionPermissions")
+_log: Final = Logger(__name__)
 _random: Final = SystemRandom()
 
 

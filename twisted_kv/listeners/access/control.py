@@ -9,7 +9,7 @@ import os
 import time
 from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
@@ -37,9 +37,7 @@ from twisted_kv.state_machine.users import (
 from twisted_kv.transport import scram
 from twisted_kv.transport.rate_limit import TokenBuckets, client_network
 from twisted_kv.transport.rate_limited_log import RateLimitedLogger, short_name
-
-if TYPE_CHECKING:  # the module needs the tls extra
-    from twisted_kv.transport.tls import Identity, TlsContext
+lazy from twisted_kv.transport.tls import Identity, TlsContext
 
 SECRET_CHARACTERS_MAX: Final = 1024
 PASSWORD_TAG_BYTES: Final = 8

@@ -89,7 +89,7 @@ HASHED_KEYS: Final = 100
 NO_LOGIN: Final = Login(ANONYMOUS)
 """The login of a call that needs no authentication."""
 
-_log: Final = Logger()
+_log: Final = Logger(__name__)
 
 
 class Asked(NamedTuple):

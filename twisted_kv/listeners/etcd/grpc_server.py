@@ -230,7 +230,7 @@ class GrpcConnection(protocol.Protocol):
 class GrpcCall:
     """A call, from its headers to its status."""
 
-    log = Logger()
+    log = Logger(__name__)
     _method: Method
 
     def __init__(self, connection: GrpcConnection, stream: int) -> None:

@@ -29,7 +29,7 @@ class HistoryKeeper:
         key: a key in the shard that never changes.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, router: Callable[[], KeyRouter], clock: IReactorTime, key: str) -> None:
         self._router = router

@@ -223,7 +223,7 @@ class Calls(Resource):
     """The resource that serves all paths."""
 
     isLeaf = True
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, listener: IListener, clock: IReactorTime) -> None:
         super().__init__()

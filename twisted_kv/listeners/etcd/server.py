@@ -47,7 +47,7 @@ class EtcdServer:
         call_counts: the number of finished calls, by API ("json" or "grpc") and gRPC status code.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(
         self,

@@ -12,7 +12,7 @@ from twisted_kv.errors import GroupFull, KVError, NotAuthorized
 Reply = Any
 
 OK: Final = "OK"
-NO_ARRAY: Final = object()
+NO_ARRAY: Final = sentinel("NO_ARRAY")
 """The null array reply. RESP2 distinguishes it from a null string, which is None here."""
 REPLY_BYTES_MAX = 128 * MIB
 

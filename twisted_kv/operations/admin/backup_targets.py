@@ -18,6 +18,7 @@ from threading import Thread
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError
+lazy from fsspec import url_to_fs
 
 from twisted_kv.common.constants import MIB
 from twisted_kv.errors import CommandRefused
@@ -250,8 +251,6 @@ class ObjectTarget(Target):
         return CommandRefused(f"{self.location} does not contain the files that were uploaded: the backup failed")
 
     def _connect(self, **options: int) -> tuple[Any, str]:
-        from fsspec import url_to_fs
-
         return url_to_fs(self.location, **options)  # type: ignore[no-any-return]
 
     @contextmanager

@@ -55,7 +55,7 @@ class Arranger:
         failed: called after an error in this code.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(
         self,

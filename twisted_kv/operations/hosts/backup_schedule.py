@@ -39,7 +39,7 @@ class BackupOutcome(NamedTuple):
     error: str = ""
 
 
-TakeBackup = Callable[[BackupSettings, str], "Deferred[BackupOutcome]"]
+type TakeBackup = Callable[[BackupSettings, str], Deferred[BackupOutcome]]
 """Backs up the cluster with this ID, or only tests the target if ``keep`` is 0. It can be cancelled."""
 
 
@@ -50,7 +50,7 @@ class BackupSchedule:
         wall: returns the seconds since 1970.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, take: TakeBackup, wall: Callable[[], float]) -> None:
         self._take = take

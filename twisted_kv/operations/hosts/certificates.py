@@ -104,7 +104,7 @@ class HostCertificates:
         names: the names that the host's own certificate covers, in addition to its address.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, path: Path, now: Callable[[], datetime.datetime] = utc_now, names: tuple[str, ...] = ()) -> None:
         self._names = names

@@ -84,7 +84,7 @@ class HostDirectory:
         tls: the subdirectory with the keys and certificates.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, path: Path) -> None:
         self.path = path

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace as replace_settings
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, maybeDeferred
@@ -36,9 +36,7 @@ from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.storage.path_checks import exists
 from twisted_kv.storage.text_files import read_text
 from twisted_kv.transport.endpoints import TLS_MISSING, check_endpoint, loopback_only, server_endpoint
-
-if TYPE_CHECKING:  # it needs the extra tls
-    from twisted_kv.operations.hosts.certificates import HostCertificates
+lazy from twisted_kv.operations.hosts.certificates import HostCertificates, fetch_authority
 
 POLL_SECONDS: Final = 0.2
 RETRY_SECONDS: Final = 1.0
@@ -47,7 +45,7 @@ LOOKUP_SECONDS: Final = 30.0
 LISTENERS: Final = ("web", "etcd", "redis")
 LOOPBACK: Final = "127.0.0.1"
 
-_log: Final = Logger("twisted_kv.server.host_start.HostStart")
+_log: Final = Logger(__name__)
 
 
 class HostStart:
@@ -179,8 +177,6 @@ class HostStart:
     def _open_certificates(self) -> HostCertificates:
         if not _has_tls():
             raise StartRefused(f"this cluster uses TLS. {TLS_MISSING}")
-        from twisted_kv.operations.hosts.certificates import HostCertificates
-
         return HostCertificates(self._directory.tls, names=self._settings.certificate_names)
 
     def will_use_tls(self) -> bool:
@@ -267,8 +263,6 @@ class HostStart:
         return record
 
     async def _fetch_authority(self, token: JoinToken) -> bytes:
-        from twisted_kv.operations.hosts.certificates import fetch_authority
-
         has_warned = False
         while True:
             refusals = []

@@ -191,7 +191,7 @@ class _ServerProcess(ProcessProtocol):
         on_differed: called when it has exited because its data differed from its group's.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, server: ServerRow, reactor: Any, on_differed: Callable[[ServerRow], None]) -> None:
         self.server = server

@@ -50,7 +50,7 @@ WARNING_SECONDS: Final = 10.0
 """A host logs a warning when it has not reached the controllers for this long, and again after ten times as long."""
 PROGRAM: Final = HostProgram(__version__, FEATURE_LEVEL)
 
-GuestCall = Callable[[str, str, bytes, float], "Deferred[bytes]"]
+type GuestCall = Callable[[str, str, bytes, float], Deferred[bytes]]
 """A function like ``INetwork.call`` that connects without a client certificate."""
 
 
@@ -132,7 +132,7 @@ class Supervisor:
         problem: why the last report has failed; "" if it has not.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(
         self,

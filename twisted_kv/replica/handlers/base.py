@@ -45,9 +45,9 @@ NOT_READY_SECONDS: Final = 0.1
 
 assert 4 * OUTCOMES_CHARACTERS_MAX <= VALUE_BYTES_CEILING < WIRE_BODY_BYTES_MAX
 
-AnswerFunction = Callable[[bytes], "Deferred[Any]"]
+AnswerFunction = Callable[[bytes], Deferred[Any]]
 """A handler that returns an unencoded answer. The only exception that it may raise is Malformed."""
-RequestFunction = Callable[[Any], "Deferred[Any]"]
+RequestFunction = Callable[[Any], Deferred[Any]]
 """Like AnswerFunction, but takes a decoded request."""
 Observer = Callable[[Any, bytes, float], None]
 """Called with a request's answer or Failure, its body, and its arrival time."""

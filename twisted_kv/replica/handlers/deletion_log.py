@@ -49,7 +49,7 @@ REMEMBERED_MAX: Final = 2000
 BURST_LINES: Final = 30
 LINE_SECONDS: Final = 10.0
 
-_log: Final = Logger("twisted_kv.replica.deletion_log.DeletionLog")
+_log: Final = Logger(__name__)
 
 _SumName = tuple[str, bool, str | int]
 """Identifies a sum by its caller, whether it is for ranges, and its prefix, first key level or lease."""

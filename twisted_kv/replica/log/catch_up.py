@@ -18,7 +18,7 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.retention import GIVEN_UP_FROM, Lag, LogRetention, TransferId
 from twisted_kv.replica.member_parts import MemberParts
 
-_log: Final = Logger("twisted_kv.replica.catch_up.CatchUp")
+_log: Final = Logger(__name__)
 
 # A member's lag, in multiples of its budget. Throttling starts at SLOWED_FROM, and aims to keep the lag below
 # KEPT_TIMES. The lowest rate, or one large command, can exceed that.

@@ -36,7 +36,7 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.state_machine.rows import BATCH_BYTES, BATCH_ROWS, Batch, ChangedRows, Changes
 
-_log: Final = Logger("twisted_kv.replica.checkpoints.Checkpoints")
+_log: Final = Logger(__name__)
 ENTRY_OVERHEAD_BYTES = 32
 TRIMMED_AT_ONCE = 500
 LOG_KEPT_TIMES_MAX = 4

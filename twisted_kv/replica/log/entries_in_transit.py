@@ -23,7 +23,7 @@ ANSWER_SECONDS: Final = 0.5
 """How long duplicates are still dropped after a message has arrived, while the core waits for the response."""
 _ENTRY_TYPES: Final = frozenset({Append, Accept, ChosenAnswer})
 
-Send = Callable[[Sequence[Any]], "Deferred[None] | None"]
+type Send = Callable[[Sequence[Any]], Deferred[None] | None]
 """Sends messages to the peer; returns what ``INetwork.send`` does."""
 
 

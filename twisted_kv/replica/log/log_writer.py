@@ -14,7 +14,7 @@ from twisted_kv.consensus.types import DiskFull, Ready, SaveResumed, SaveStalled
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.replica.member_parts import MemberParts
 
-_log: Final = Logger("twisted_kv.replica.log_writer.LogWriter")
+_log: Final = Logger(__name__)
 STALL_SECONDS = ELECTION_TICKS * TICK_SECONDS
 SAVE_RETRY_SECONDS = 0.5
 LARGE_BYTES: Final = 1 * MIB

@@ -21,7 +21,7 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.feature_level import LEVEL_MIN
 from twisted_kv.transport.protocol import PEER_STEP, STEP, PeerStep
 
-_log: Final = Logger()
+_log: Final = Logger(__name__)
 _HEARTBEAT_TYPES: Final = frozenset({raft.Heartbeat, raft.HeartbeatAck, paxos.Heartbeat, paxos.HeartbeatAck})
 
 

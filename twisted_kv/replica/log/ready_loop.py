@@ -52,7 +52,7 @@ from twisted_kv.state_machine.feature_level import LEVEL_MIN
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.slices import STEP_WORK, Work, returning
 
-_log: Final = Logger("twisted_kv.replica.ready_loop.Replica")
+_log: Final = Logger(__name__)
 TRANSFER_SECONDS_MAX = 2.0
 LAST_ENTRY_SECONDS = 0.4
 

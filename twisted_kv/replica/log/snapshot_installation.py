@@ -29,7 +29,7 @@ from twisted_kv.replica.log.snapshots import is_of_later_term
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.transport.protocol import PEER_ROWS, ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
 
-_log: Final = Logger("twisted_kv.replica.snapshot_installation.SnapshotInstaller")
+_log: Final = Logger(__name__)
 ROWS_TIMEOUT_SECONDS = 5.0
 """How long a request for a chunk may go without progress."""
 CHUNK_SECONDS: Final = 1.0

@@ -31,7 +31,7 @@ from twisted_kv.state_machine.rows import Row, RowKey
 from twisted_kv.state_machine.runs import Run
 from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
 
-_log: Final = Logger("twisted_kv.replica.snapshots.Snapshots")
+_log: Final = Logger(__name__)
 SNAPSHOT_SECONDS_MAX = 120.0
 """A snapshot that is not read for this long is closed, and the follower requests a new one."""
 SNAPSHOTS_MAX = 4

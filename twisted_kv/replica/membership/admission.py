@@ -30,7 +30,7 @@ from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, 
 from twisted_kv.state_machine.members import PAIR, Members, Membership, formed_members
 from twisted_kv.transport.protocol import CTL_QUERY, Hello
 
-_log: Final = Logger("twisted_kv.replica.admission.Admission")
+_log: Final = Logger(__name__)
 ASK_SECONDS: Final = 0.1
 MEMBER_ASK_SECONDS: Final = 1.0
 """The longer polling interval for a peer that already belongs to a group."""

@@ -11,7 +11,7 @@ would hide the fact that entries are missing.
 """
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -21,18 +21,15 @@ from twisted_kv.common.constants import TICK_SECONDS
 from twisted_kv.consensus.types import Position, Restored
 from twisted_kv.errors import KVError, StartRefused
 from twisted_kv.interfaces import LostAnswer, NotSent
-from twisted_kv.replica.member_parts import AskControllers
+from twisted_kv.replica.member_parts import AskControllers, MemberParts
 from twisted_kv.replica.membership.fencing import ABANDONED
+from twisted_kv.replica.membership.handshakes import Handshakes
+from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, INDEX_REQUESTS, PEER_INDEX, Hello, IndexRequest
 
-if TYPE_CHECKING:
-    from twisted_kv.replica.member_parts import MemberParts
-    from twisted_kv.replica.membership.handshakes import Handshakes
-    from twisted_kv.replica.membership.member_record import MemberRecord
-
-log: Final = Logger("twisted_kv.replica.committed_report")
+log: Final = Logger(__name__)
 READ_SECONDS: Final = 2.0
 """Long enough for an election of the controllers: all machines may have started together."""
 

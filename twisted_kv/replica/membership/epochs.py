@@ -26,7 +26,7 @@ from twisted_kv.replica.membership.epoch_end import EpochEnd, end_alone
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.members import Members, Membership
 
-_log: Final = Logger("twisted_kv.replica.epochs.Epochs")
+_log: Final = Logger(__name__)
 ALL_ENTRIES: Final = 1 << 62
 
 

@@ -20,7 +20,7 @@ from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
 
-_log: Final = Logger("twisted_kv.replica.greetings.Greetings")
+_log: Final = Logger(__name__)
 CALL_SECONDS: Final = 1.0
 OTHER_VERSION: Final = "runs a version of twisted-kv that cannot be in a group with this one: upgrade it"
 

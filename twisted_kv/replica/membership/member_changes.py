@@ -226,7 +226,7 @@ class MemberChanges:
         return MemberProgress(parts.node, self._replica.status(), record.members, record.start.index, parts.commits)
 
 
-_addresses_logger: Final = Logger("twisted_kv.replica.addresses.Addresses")
+_addresses_logger: Final = Logger(__name__)
 ADDRESS_CHECK_SECONDS: Final = 5.0
 
 

@@ -24,7 +24,7 @@ from twisted_kv.replica.membership.fencing import StopReason, refusal_of
 from twisted_kv.state_machine.members import REMOVED_FACT, Members, Membership, read_membership
 from twisted_kv.transport.protocol import Phase
 
-_log: Final = Logger("twisted_kv.replica.member_record.MemberRecord")
+_log: Final = Logger(__name__)
 LEFT: Final = "left"
 """The fact that stores the last epoch that this server left in order to continue alone (replica/membership/pair)."""
 CLUSTER: Final = "cluster"

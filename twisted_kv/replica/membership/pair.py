@@ -32,7 +32,7 @@ from twisted_kv.state_machine.controller_commands import END_EPOCHS, EndEpoch
 from twisted_kv.state_machine.members import PAIR, parse_membership
 from twisted_kv.transport.protocol import CTL_END_EPOCH
 
-_log: Final = Logger("twisted_kv.replica.pair.Pair")
+_log: Final = Logger(__name__)
 ASK_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 0.5
 TIMEOUTS_WITHOUT_LEADER: Final = 3

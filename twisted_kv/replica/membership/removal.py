@@ -19,7 +19,7 @@ from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.members import REMOVED_FACT, Relation
 from twisted_kv.transport.protocol import Hello
 
-_log: Final = Logger("twisted_kv.replica.removal.Removal")
+_log: Final = Logger(__name__)
 ASK_SECONDS: Final = 0.5
 KNOWN: Final = "known"
 """Value of REMOVED_FACT when the others know of the removal."""

@@ -21,7 +21,7 @@ from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.members import Members
 
-_log: Final = Logger("twisted_kv.replica.claim_check.ClaimCheck")
+_log: Final = Logger(__name__)
 
 
 class ClaimCheck:

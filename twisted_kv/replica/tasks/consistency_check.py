@@ -42,7 +42,7 @@ from twisted_kv.transport.protocol import (
     MajorityHashes,
 )
 
-_log: Final = Logger("twisted_kv.replica.consistency_check.ConsistencyCheck")
+_log: Final = Logger(__name__)
 NEVER: Final = -1
 FIRST_SECONDS: Final = 60.0
 """A new leader compares within about this time, because it may have been restarted with the data it was stopped for."""

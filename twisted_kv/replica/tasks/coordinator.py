@@ -67,7 +67,7 @@ from twisted_kv.state_machine.transactions import (
     hints_of,
 )
 
-_log: Final = Logger("twisted_kv.replica.coordinator.Coordinator")
+_log: Final = Logger(__name__)
 SUBSCRIBERS_MAX: Final = 4
 """The number of result requests kept per transaction. A client has one, but delayed older ones can arrive after it."""
 

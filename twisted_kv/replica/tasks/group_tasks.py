@@ -52,7 +52,7 @@ from twisted_kv.state_machine.leader_tasks import AskDrop, DropTaken, FollowUser
 from twisted_kv.state_machine.move_commands import Freeze
 from twisted_kv.transport.protocol import CTL_CLAIM, CTL_NEXT, CTL_QUERY
 
-_log: Final = Logger("twisted_kv.replica.group_tasks.GroupTasks")
+_log: Final = Logger(__name__)
 UNHELD_POLLS_MAX: Final = 3
 """The number of polls that may end immediately before the task pauses.
 

@@ -24,7 +24,7 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, RaiseLevel
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LEVEL_MIN
 
-_log: Final = Logger("twisted_kv.replica.level_raiser.LevelRaiser")
+_log: Final = Logger(__name__)
 CHECK_SECONDS: Final = 0.2
 
 

@@ -33,7 +33,7 @@ from twisted_kv.state_machine.keys.quota_meters import KEY_BYTES, total_size
 from twisted_kv.state_machine.shards.memory_need import memory_need
 from twisted_kv.state_machine.shards.migration import Pulling
 
-_log: Final = Logger("twisted_kv.replica.memory_watch.MemoryWatch")
+_log: Final = Logger(__name__)
 CHECK_SECONDS: Final = 0.5
 CHECKS_PER_CAPACITY: Final = 1024
 """A member also checks each time it has applied commands that total its capacity divided by this."""

@@ -25,7 +25,7 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.quota_meters import KEY_BYTES, GroupMeter, ShardMeter, total_size
 from twisted_kv.state_machine.quotas import Exhausted, Quota, SetQuotaUsage
 
-_log: Final = Logger("twisted_kv.replica.quota_watch.QuotaWatch")
+_log: Final = Logger(__name__)
 TICK_SECONDS: Final = 0.5
 STEPS_PER_LIMIT: Final = 64
 """A leader also exchanges reports when its usage has changed by a *step*: the limit divided by this and the groups."""

@@ -22,7 +22,7 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.state_machine.leader_tasks import AskDrop, HandOver, Pull
 
-_log: Final = Logger("twisted_kv.replica.reconciler.Reconciler")
+_log: Final = Logger(__name__)
 ROUND_SECONDS = 0.1
 PAUSE_SECONDS = 0.1
 TASKS_AT_ONCE = 9

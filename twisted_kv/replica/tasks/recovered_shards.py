@@ -28,7 +28,7 @@ from twisted_kv.state_machine.move_commands import PULLS, Drop, Freeze, PullAnsw
 from twisted_kv.state_machine.rows import Cursor
 from twisted_kv.transport.protocol import SHARD_PULL
 
-_log: Final = Logger("twisted_kv.replica.recovered_shards.RecoveredShards")
+_log: Final = Logger(__name__)
 LOST_SHARD_SECONDS = 60.0
 """The time allowed for correcting an old owner's address, before a recovered group gives up on a shard that is gone."""
 TAKEN_SECONDS = 3.0

@@ -36,7 +36,7 @@ from twisted_kv.state_machine.move_commands import PULLS, Drop, Dropped, Install
 from twisted_kv.state_machine.rows import BEGINNING, Cursor
 from twisted_kv.transport.protocol import SHARD_DROP, SHARD_PULL
 
-_log: Final = Logger("twisted_kv.replica.group_tasks.GroupTasks")
+_log: Final = Logger(__name__)
 WAITING_SECONDS = 3.0
 """How often a waiting shard's old owner gets a request while other groups' shards are being copied.
 

@@ -24,7 +24,7 @@ from twisted_kv.storage.nested_stores import NODE_PARTS, holds_replica, refuse_n
 
 CHECK_SECONDS: Final = 1.0
 
-_events = Logger("twisted_kv.server.directories")
+_events = Logger(__name__)
 
 
 @dataclass(frozen=True)

@@ -29,7 +29,7 @@ _waiting: Final[set[LogStream]] = set()
 class LogStream:
     """A text file for log observers. Each write must consist of whole lines, and may come from any thread."""
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, file: TextIO, reactor: Any) -> None:
         self._file = file

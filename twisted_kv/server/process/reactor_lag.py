@@ -21,7 +21,7 @@ RECENT_SECONDS: Final = 60.0
 WARN_SECONDS: Final = 0.25
 """A lag of this length is logged: a longer one may cause an election."""
 
-_log: Final = Logger("twisted_kv.server.reactor_lag.ReactorLag")
+_log: Final = Logger(__name__)
 
 
 class ReactorLag:

@@ -22,7 +22,7 @@ WATCHDOG_MESSAGES: Final = 4
 Describe = Callable[[], str]
 """Returns the state of the server in a few words, without keys and values."""
 
-_log: Final = Logger("twisted_kv.server.sd_notify.NotifySocket")
+_log: Final = Logger(__name__)
 
 
 class SupervisorNotifier:

@@ -15,7 +15,7 @@ from twisted_kv.transport.rate_limited_log import RateLimitedLogger
 
 SHARDS_SHOWN_MAX: Final = 8
 
-log = Logger("twisted_kv.server.state_machine_events")
+log = Logger(__name__)
 
 
 StateEvent = ConfigurationApplied | PhaseChanged | AccessDenied | ConfigurationCreated

@@ -4,13 +4,11 @@ Each step is a fault that ``Nemesis.calm`` can undo.
 """
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from twisted_kv.simulation.nemesis.fault_base import TargetCluster
 from twisted_kv.simulation.world.disk import SimulatedDisk
 from twisted_kv.simulation.world.world import World
-
-if TYPE_CHECKING:
-    from twisted_kv.simulation.nemesis.fault_base import TargetCluster
 
 ISOLATED_SECONDS: Final = 0.7
 """How long a follower is isolated, so that it falls behind a short log."""

@@ -8,15 +8,13 @@ Replicas apply an entry at different times. A comparison therefore names a futur
 hashes when it applies the first command after that entry (docs/internals/consensus.md, "Consistency checks").
 """
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.key_value_hash import MASK, hash_item
 from twisted_kv.state_machine.parted_dict import part_of
+from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.slices import KEY_WORK
-
-if TYPE_CHECKING:
-    from twisted_kv.state_machine.keys.key_table import KeyTable
-    from twisted_kv.state_machine.rows import Value
 
 REQUESTS_MAX: Final = 16
 IDLE_TICKS_MAX: Final = 1200

@@ -13,7 +13,7 @@ command uses them. ``LocalShard.contents`` asserts both conditions.
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -38,9 +38,6 @@ from twisted_kv.state_machine.shards.migration import (
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.shards.shard_export import ShardExport
 from twisted_kv.state_machine.slices import Work
-
-if TYPE_CHECKING:
-    from twisted_kv.state_machine.rows import Value
 
 COPY_SPACE: Final = "copy"
 PAGE_KEYS_PER_READ: Final = 10

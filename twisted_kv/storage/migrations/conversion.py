@@ -62,7 +62,7 @@ _ENTRIES: Codec[Entry] = Codec(Entry)
 _SIZES: Final = 1.5
 """The free space that a conversion can need, as a multiple of the old files' size. Base64 adds a third to bytes."""
 
-_events = Logger()
+_events = Logger(__name__)
 
 
 def _is_old(path: str, kind: Kind) -> bool:

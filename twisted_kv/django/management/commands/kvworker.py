@@ -6,19 +6,19 @@ from argparse import ArgumentParser
 from collections.abc import Iterator
 from contextlib import contextmanager
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import django
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 from django.utils.module_loading import autodiscover_modules
+lazy from django.tasks import DEFAULT_TASK_QUEUE_NAME, task_backends
 
 from twisted_kv.blocking import KVError
 from twisted_kv.django.connection import log
-
-if TYPE_CHECKING:
-    from twisted_kv.django.worker import TaskWorker
+lazy from twisted_kv.django.task_backend import TaskBackend
+lazy from twisted_kv.django.worker import TaskWorker
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
@@ -65,11 +65,6 @@ def _make_worker(alias: str, queues: list[str]) -> tuple[TaskWorker, list[str]]:
     """Return a worker and the names of its queues."""
     if django.VERSION < (6, 0):
         raise CommandError(f"Tasks need Django 6.0 or later, not {django.get_version()}.")
-    from django.tasks import DEFAULT_TASK_QUEUE_NAME, task_backends
-
-    from twisted_kv.django.task_backend import TaskBackend
-    from twisted_kv.django.worker import TaskWorker
-
     backend = task_backends[alias]
     if not isinstance(backend, TaskBackend):
         raise CommandError(f"The BACKEND in TASKS[{alias!r}] is not 'twisted_kv.django.TaskBackend'.")

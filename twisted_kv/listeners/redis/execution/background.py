@@ -25,7 +25,7 @@ class ListenerTasks:
         make_clerk: returns a new Clerk with the permissions of the server.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(
         self,

@@ -59,7 +59,7 @@ class GroupClock:
         is_in_doubt: whether deadlines must be passed through ``corrected``.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, steady: Callable[[], int], wall: Callable[[], int]) -> None:
         self._steady = steady

@@ -41,7 +41,7 @@ class ReturnedPops:
         unfinished: the pops that are being undone, and the batches that may yet pop for clients that have left.
     """
 
-    log = Logger()
+    log = Logger(__name__)
 
     def __init__(self, background: ListenerTasks) -> None:
         self._background = background

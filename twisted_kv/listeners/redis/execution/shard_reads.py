@@ -29,7 +29,7 @@ AT_ONCE_KEYS_MAX: Final = 100
 
 ATTEMPT_SECONDS: Final = 2.0
 """After this time, a read continues as ordinary calls of the Clerk, which have their own timeout."""
-_FAILED: Final = object()
+_FAILED: Final = sentinel("_FAILED")
 
 
 class _Read:
