@@ -78,28 +78,26 @@ def read_toml(path: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ValueError(_explain(error, text)) from None
+        raise ValueError(_explain(error)) from None
     except RecursionError:
         raise ValueError("nested too deeply") from None
 
 
-def _explain(error: tomllib.TOMLDecodeError, text: str) -> str:
+def _explain(error: tomllib.TOMLDecodeError) -> str:
     """Return the parser's message with the line, and the probable cause."""
-    place = _PLACE.search(str(error))
-    if place is None:
+    if error.pos >= len(error.doc):  # the last line need not be the cause
         return str(error)
-    line = text.split("\n")[int(place[1]) - 1]
+    line = error.doc.split("\n")[error.lineno - 1]
     lookalike = _LOOKALIKES.search(line)
     hint = ""
     if lookalike is not None:
         character = lookalike[0]
         hint = f"; it has a {unicodedata.name(character).lower()} (U+{ord(character):04X}), which TOML does not know"
-    elif "Invalid value" in str(error) and line[int(place[2]) - 1 :][:1] not in ("", '"', "'"):
+    elif "Invalid value" in str(error) and line[error.colno - 1 :][:1] not in ("", '"', "'"):
         hint = "; text is written in quotes"
     return f"{error}: {line.strip()[:_SHOWN_MAX]}{hint}"
 
 
-_PLACE: Final = re.compile(r"\(at line (\d+), column (\d+)\)")
 _LOOKALIKES: Final = re.compile("[\u00a0\u2007\u202f\u200b\u2018-\u201f]")
 """Spaces and quotes that word processors and web pages substitute for plain ones."""
 _SHOWN_MAX: Final = 80
