@@ -17,7 +17,7 @@ import pytest
 from redis import Redis
 from twisted.internet.defer import ensureDeferred
 
-from tests.support.old_versions import ARCHIVES, LATEST
+from tests.support.old_versions import ARCHIVES, LATEST, LEVEL_4
 from tests.support.programs import ROOT
 from tests.support.real_hosts import RealHosts
 from tests.support.real_processes import LIMIT_SECONDS, run_kv, wait_until
@@ -112,16 +112,19 @@ class Servers(ExitStack):
 
 
 def cases():
-    """Yield each archive twice: its uncommitted entries survive in the source group or in the other two groups."""
+    """Yield each archive twice: its uncommitted entries survive in the source group or in the other two groups.
+
+    The first case also checks the backup and the kv-node, and the second the host.
+    """
     for number, name in enumerate(ARCHIVES):
         first, second = [{SOURCE}, {CONTROLLERS, DESTINATION}][:: -1 if number % 2 else 1]
-        yield pytest.param(name, first, id=f"{name}-a", marks=() if name in IN_EVERY_RUN else pytest.mark.long)
-        yield pytest.param(name, second, id=f"{name}-b", marks=pytest.mark.long)
+        yield pytest.param(name, first, True, id=f"{name}-a", marks=() if name in IN_EVERY_RUN else pytest.mark.long)
+        yield pytest.param(name, second, False, id=f"{name}-b", marks=pytest.mark.long)
 
 
 @pytest.mark.process
-@pytest.mark.parametrize(("name", "keeping"), [*cases()])
-def test_the_stored_data_of_a_release_opens_whole(name, keeping, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("name", "keeping", "is_first"), [*cases()])
+def test_the_stored_data_of_a_release_opens_whole(name, keeping, is_first, tmp_path, monkeypatch):
     """Two members of each group start first. In the groups ``keeping``, one of them has the uncommitted entries."""
     archive = ARCHIVES[name]
     with tarfile.open(FOLDER / f"{name}.tar.xz") as tar:
@@ -131,10 +134,10 @@ def test_the_stored_data_of_a_release_opens_whole(name, keeping, tmp_path, monke
     old_leaders = check_files(archive, contents)
     with Servers() as servers:
         check_cluster(servers, archive, contents, old_leaders, keeping)
-    if keeping == {SOURCE} or name in IN_EVERY_RUN:
+    if is_first:
         check_backup(archive, contents)
         check_node(archive)
-    if keeping != {SOURCE} and name not in IN_EVERY_RUN:
+    else:
         check_host(archive)
 
 
@@ -188,7 +191,7 @@ def check_cluster(servers, archive, contents, old_leaders, keeping):
         members = {place: server._parts.members[0] for place, server in started.items()}
         wait_until(lambda: servers.run(lambda: is_at_rest(members)), "the move and the transactions have finished")
         assert clerk.configuration().shards[contents["moving"]] == DESTINATION
-        send_again(servers, members, acknowledged_write)
+        send_again(servers, acknowledged_write)
         check_keys(clerk, contents, keeping)
         with Redis(unix_socket_path=redis_socket(1), decode_responses=True) as redis:
             check_features(clerk, redis, archive)
@@ -215,12 +218,14 @@ def logged_command(gid, text):
     return next(command for command in commands if text.encode() in command)
 
 
-def send_again(servers, members, command):
-    """Repeat a write to the moved shard, as a Clerk does that got no response. Its session must prevent any effect."""
+def send_again(servers, command):
+    """Repeat a write to the moved shard, as a Clerk does that got no response. It gets its stored result."""
 
     def is_answered(endpoint):
         [reply] = servers.run(lambda: ensureDeferred(call(endpoint, [(KV_WRITE, (command,), {})], servers.reactor)))
-        return msgspec.msgpack.decode(reply[HEADER_BYTES:])[0] == "oc"
+        tag, *fields = msgspec.msgpack.decode(reply[HEADER_BYTES:])
+        assert tag != "oc" or [outcome[0] for outcome in fields[1]] == ["ok"], fields
+        return tag == "oc"
 
     wait_until(lambda: any(map(is_answered, endpoints(DESTINATION))), "a leader has responded")
 
@@ -264,7 +269,7 @@ def check_backup(archive, contents):
     with RealStore(redis=True, default=False) as store, Clerk(store.endpoint, timeout=LIMIT_SECONDS) as clerk:
         run_kv("-c", store.endpoint, "--timeout", LIMIT_SECONDS, "restore", "backup", status=0)
         found = {key: value for shard in scan_all(clerk) for key, value in shard.items()}
-        if archive.release.data_format == 2:  # these backups do not mark such keys
+        if archive.release.commit == LEVEL_4:  # its backups do not mark such keys
             assert found == expected
         else:
             assert found == {key: value for key, value in expected.items() if not re.search("/leased|/worker/", key)}
