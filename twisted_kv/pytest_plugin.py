@@ -60,7 +60,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Run the spare store during all fixtures of a test that uses a store, also those that are set up earlier."""
+    """Run the spare store during all fixtures of a test that uses a store, even if they are set up earlier."""
     item.config.stash[_NEEDS_SPARE] = not _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
     _switch_spare(item.config)
 

@@ -124,12 +124,12 @@ def test_a_cancelled_vote_cancels_its_requests() -> None:
     assert all(request.called for request in network.silent)
 
 
-def test_the_first_release_answers_with_a_configuration() -> None:
-    class Old(Network):
+def test_a_configuration_counts_as_a_vote_for_its_cluster() -> None:
+    class Answering(Network):
         def call(self, endpoint: str, verb: str, body: bytes, timeout: float, *limit: float) -> Deferred[bytes]:
             return succeed(ANSWERS.encode(ConfigurationAnswer(self.clusters[endpoint], empty_configuration(), "")))
 
-    network: Any = Old({"a": "ours", "b": "ours"})
+    network: Any = Answering({"a": "ours", "b": "ours"})
     results: list[Any] = []
     ensureDeferred(find_cluster(network, Clock(), ["a", "b"], 10)).addBoth(results.append)
     assert results == ["ours"]

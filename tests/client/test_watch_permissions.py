@@ -9,7 +9,6 @@ import pytest
 
 from tests.client.test_rights import plain_clerk
 from twisted_kv import NotAuthorized
-from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.users import Users
 from twisted_kv.testing import SimulatedCluster
 
@@ -153,19 +152,6 @@ def test_keys_that_were_read_under_a_passing_permission_are_read_again(store: St
 
     monkeypatch.setattr(store.user.router, "read_page", read_once_without_permission)
     assert store.live_dict().copy() == KEYS
-
-
-@pytest.mark.pure
-def test_a_live_dict_loads_from_an_older_leader_and_a_newer_follower(monkeypatch: pytest.MonkeyPatch) -> None:
-    watch = ClientRequests.watch
-
-    def older_watch(*arguments: Any) -> Any:
-        page = yield from watch(*arguments)
-        return type(page)(page.changes, page.positions, page.lost, page.missing, page.revisions)
-
-    monkeypatch.setattr(ClientRequests, "watch", older_watch)
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=4) as cluster:
-        assert Store(cluster).live_dict().copy() == KEYS
 
 
 @pytest.mark.parametrize("seed", range(4))

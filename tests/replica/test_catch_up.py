@@ -118,15 +118,14 @@ def test_a_receiver_that_stands_still_slows_writes_only_for_a_moment():
     assert leader.write_for(0.1, MIB) == 10 * MIB and leader.needed_after() == SNAPSHOT
 
 
-@pytest.mark.parametrize("node", [2, 0], ids=["named", "older"])
-def test_a_receiver_that_begins_again_slows_writes_only_when_it_gets_further(node):
+def test_a_receiver_that_begins_again_slows_writes_only_when_it_gets_further():
     """Its disk may be full."""
     leader = Leader()
     leader.retention.give_up()
-    leader.send(0.5, node=node)
-    leader.send(0.5, snapshot=2, node=node)
+    leader.send(0.5)
+    leader.send(0.5, snapshot=2)
     assert leader.write_for(0.3, MIB) == 30 * MIB
-    leader.send(0.6, snapshot=2, node=node)
+    leader.send(0.6, snapshot=2)
     assert leader.write_for(0.1, MIB) < 10 * MIB
 
 

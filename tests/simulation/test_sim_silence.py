@@ -23,7 +23,7 @@ INTERVAL = TTL_DEFAULT_SECONDS / RENEWALS
 
 
 class WithoutKnown:
-    """Decodes a probe as version 0.4 does."""
+    """Makes a server ignore the leader that a client knows, as it does when it holds too many probes."""
 
     def decode(self, body):
         return FindLeader(FIND_LEADERS.decode(body).seconds)
@@ -138,7 +138,7 @@ def test_a_watch_is_relayed_soon_after_its_ping_is_overdue(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("round_trip", [0.6, 2.0])
-def test_a_slow_follower_of_version_0_4_is_not_polled(tmp_path, monkeypatch, round_trip):
+def test_a_slow_follower_that_holds_no_probe_is_not_polled(tmp_path, monkeypatch, round_trip):
     """Its late answer must not be mistaken for the end of a long-poll probe."""
     monkeypatch.setattr(leader_finder, "FIND_LEADERS", WithoutKnown())
     setup = Setup(tmp_path, wire=True)
@@ -152,9 +152,9 @@ def test_a_slow_follower_of_version_0_4_is_not_polled(tmp_path, monkeypatch, rou
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("servers", ["current", "0.4"])
+@pytest.mark.parametrize("servers", ["holding", "full"])
 def test_an_idle_watch_sends_little_more_than_its_pings(tmp_path, monkeypatch, servers):
-    if servers == "0.4":
+    if servers == "full":
         monkeypatch.setattr(leader_finder, "FIND_LEADERS", WithoutKnown())
     setup = Setup(tmp_path, wire=True)
     start_watch(setup, 0)[0].next().addErrback(lambda _: None)

@@ -1,7 +1,4 @@
-"""The format in which a message is stored in its job, including a record of earlier delivery attempts.
-
-The record is a part of the job's value, since workers of version 0.3 would not delete an additional key.
-"""
+"""The format in which a message is stored in its job, including a record of earlier delivery attempts."""
 
 import dataclasses
 import time
@@ -23,9 +20,7 @@ ETA_OPTION: Final = "job_eta"
 """The option that holds a copy of the ``eta`` set by the broker, to distinguish it from one set by the program."""
 CHECKPOINT_OPTION: Final = "job_checkpoint"
 COMMITTED_SUFFIX: Final = " (committed)"
-"""This suffix is appended to the actor's name once ``finish_in`` has committed. A worker of version 0.3 does not know
-such an actor, so it marks the job as failed and does not run the task again.
-"""
+"""This suffix is appended to the actor's name once ``finish_in`` has committed, so that the task does not run again."""
 
 
 class Checkpoint(NamedTuple):
@@ -33,8 +28,8 @@ class Checkpoint(NamedTuple):
 
     Attributes:
         attempt: the attempt's number.
-        retries: the value of the message's ``retries`` option. Workers of version 0.3 increase the option but keep the
-            record.
+        retries: the value of the message's ``retries`` option. In a job that a worker of version 0.3 retried, the
+            option can be higher.
         is_last: whether the attempt began as the message's last delivery. Otherwise it ended with a retry.
     """
 

@@ -20,7 +20,7 @@ class RecentCommits:
 
     Attributes:
         applied: the index that this member has applied, as of the last ``add``.
-        applied_by: the index that each other member last reported as applied; None for older versions.
+        applied_by: the index that each other member last reported as applied, or None if it reported none.
     """
 
     def __init__(self) -> None:

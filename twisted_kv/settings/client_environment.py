@@ -28,7 +28,7 @@ class CredentialsFile(msgspec.Struct, frozen=True):
 
     Attributes:
         authority: the CA certificate as PEM, or "" if the cluster has no TLS.
-        hashed_secret: the result of ``scram.store_hash``. Versions up to 0.3.0 neither write nor read it.
+        hashed_secret: the result of ``scram.store_hash``. Files written up to version 0.3.0 lack it.
     """
 
     controllers: tuple[str, ...]

@@ -9,7 +9,7 @@ of the configuration that assigned the shard to the group.
 
 The ``cluster`` field is the ID of the cluster that the sender intends to reach, because an address may belong to
 another cluster by mistake. The server that receives the request checks this field; it has no meaning in the log. It is
-empty if the sender does not know the ID, or is too old to send it.
+empty if the sender does not know the ID.
 """
 
 from collections.abc import Mapping
@@ -279,11 +279,10 @@ class Read(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     If ``entries`` is true, each key's Entry (state_machine/keys/records) is returned instead of its value.
 
     If ``permissions`` is true, no keys are read, and the result is Done(the served shards) followed by Done(the
-    prefixes that the caller may write). An older server ignores this field, and returns an empty result.
+    prefixes that the caller may write).
 
     ``versions`` is empty, or has the version that the client knows of each key, or 0 (``KeyTable.version_of``). A key
-    that still has this version gives UNCHANGED, and another absent key gives Done(its version). An older server ignores
-    this field.
+    that still has this version gives UNCHANGED, and another absent key gives Done(its version).
     """
 
     keys: Annotated[tuple[str, ...], msgspec.Meta(max_length=OPERATIONS_PER_REQUEST_MAX)]
@@ -423,13 +422,12 @@ class ReadRange(msgspec.Struct, frozen=True, array_like=True, tag="rr"):
             wait for. "sizes" returns the encoded RangeSizes and the approximate number of keys in later pages. It
             reports the ``keys_max`` largest keys, and the prefixes one level below the first ``length_max`` characters.
             "occupied" returns the shards that have keys in the range as values, and reports a shard as missing if that
-            is unknown. Older servers reject the last three with BadRequest.
+            is unknown.
         caller: the user who reads; keys that this user may not read are left out.
         others: ranges to read at the same moment.
-        by_follower: whether a follower may answer, too (replica/handlers/follower_reads). Older followers reject it
-            like any other read.
+        by_follower: whether a follower may answer, too (replica/handlers/follower_reads).
         length_max: with "items" and without ``others``, the length to which values may be truncated; 0: no limit.
-        restore: a report for the leader's server log, sent in a query without shards. Older servers ignore it.
+        restore: a report for the leader's server log, sent in a query without shards.
     """
 
     shards: Annotated[tuple[int, ...], msgspec.Meta(max_length=SHARDS_MAX)]
@@ -484,7 +482,7 @@ class ReadSteps(msgspec.Struct, frozen=True, array_like=True, tag="rt"):
         transaction: encoded, as in an Operation.
         is_cross_shard: whether it has keys of several shards. The result is WrongGroup unless the group serves all.
         versions: if not None, the result of a cross-shard transaction is Done((versions, encoded result)), or UNCHANGED
-            if the versions are equal to these. There is one for each shard. An older server ignores this field.
+            if the versions are equal to these. There is one for each shard.
     """
 
     key: str
@@ -557,7 +555,7 @@ class ReadChanges(msgspec.Struct, frozen=True, array_like=True, tag="wa"):
         start, end: a KeyRange.
         caller: changes of keys that this user may not read are left out.
         ranges: if not empty, only keys in these ranges are watched. They ascend and do not overlap
-            (key_ranges.merge_ranges). A server that does not know this field returns other changes too.
+            (key_ranges.merge_ranges).
         seconds: the longest time to wait for changes. 0, or more than the server allows, means the server's limit.
         expectation: the read permissions that the client expects to have (readable_ranges). If the caller's actual
             permissions differ, the server responds without waiting.
@@ -594,7 +592,7 @@ class ChangesPage(msgspec.Struct, frozen=True, array_like=True, tag="cp"):
         missing: shards that this group does not serve.
         revisions: the current revision of each shard in ``positions``, in the same order.
         readable: the prefixes that the caller may read; the page has all their changes after the requested positions.
-            None if there is no caller, or the server does not know the field.
+            None if there is no caller.
     """
 
     changes: tuple[ShardChange, ...]

@@ -461,7 +461,7 @@ class MembersReport(Members, frozen=True):
     Attributes:
         leader: the node that responded; 0 if the report contains no progress.
         chosen_seconds: how long ago an administrator chose that leader; None if it was not chosen.
-        level: the feature level of the group; 0 from an older version.
+        level: the feature level of the group.
     """
 
     leader: int = 0

@@ -30,7 +30,7 @@ class WrongGroup(msgspec.Struct, frozen=True, array_like=True, tag="wg"):
         num: the number of the configuration that this group has applied. It is 0 if the group has applied none, or if
             its gid belongs to another group in that configuration.
         gid: the group that is believed to serve the shard, or 0 if the client must ask the controllers.
-        is_locked: whether a key is locked. Older clients ignore this field, and simply resend the request.
+        is_locked: whether a key is locked.
         shard: in the outcome of a step of two-phase commit, the shard that is not served.
         is_throttled: whether a write must wait for its user's rate limit. ``is_locked`` is then also set, so that older
             clients resend the write in a long poll, too.

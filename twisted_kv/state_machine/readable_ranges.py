@@ -15,7 +15,7 @@ from twisted_kv.state_machine.commands import KeyRange
 from twisted_kv.state_machine.key_ranges import end_of_prefix, merge_ranges, range_of
 
 ANY: Final = 0
-"""Any permissions are accepted. Clients up to version 0.3.0 always send this."""
+"""Any permissions are accepted."""
 WHOLE_RANGE: Final = 1
 """All watched keys are readable."""
 NO_KEYS: Final = 2

@@ -1,6 +1,6 @@
 """Detects file system quotas, which limit a directory although its disk has space.
 
-``statvfs`` already reflects project quotas and those of ZFS datasets. It does not reflect a Btrfs quota group, which is
+``statvfs`` already reflects project quotas and ZFS dataset quotas. It does not reflect a Btrfs quota group, which is
 read from sysfs here, or a user's quota, which is noticed only when a write fails.
 """
 

@@ -40,8 +40,8 @@ class RealStore:
 
     Args:
         redis, etcd: whether to open a port for Redis or etcd clients.
-        default: whether all clients of this process and its children use this store while it runs, except those that
-            name another RealStore or have ``test_store=False``. By default, only the first of several stores is used.
+        default: whether all clients of this process and its children use this store while it runs, unless a client
+            names another RealStore or has ``test_store=False``. By default, only the first of several stores is used.
 
     Attributes:
         endpoint: the endpoint to pass to a Clerk or ControllerClerk.

@@ -142,7 +142,7 @@ class PasswordLogin:
     def _version(self, password: Password, challenge: scram.Challenge) -> bytes:
         """Return the challenge's salt and tag. If either changes, the server may expect a different password.
 
-        The tag is omitted for a password that is known to be replaced. Servers before version 0.5 send no tag.
+        The tag is omitted for a password that is known to be replaced.
         """
         tag = b"" if self._is_replaced(password, challenge) else challenge.nonce[scram.NONCE_BYTES :]
         return challenge.salt + tag

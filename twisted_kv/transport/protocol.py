@@ -89,7 +89,7 @@ from twisted_kv.common.constants import (
     WATCH_POLL_SECONDS,
     WIRE_BODY_BYTES_MAX,
 )
-from twisted_kv.common.memory.group_room import KEY_BYTES, GroupRoom
+from twisted_kv.common.memory.group_room import GroupRoom
 from twisted_kv.state_machine.commands import (
     ChangesPage,
     Done,
@@ -442,7 +442,7 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
         action: "add" adds a server as a learner. "replace" does the same, but the learner replaces the server that has
             the same node number. "check" checks whether a learner has caught up, and "promote" makes it a voter.
             "remove" removes a server, "lead" makes a server the leader, and "set" sets the number of replicas. "show"
-            changes nothing, and neither does "lost", which older versions send.
+            changes nothing.
         endpoint: the endpoint of the server to add.
         identity: the identity of the group that is registered as the gid's owner. A server with a different identity
             does not answer as the leader, even if it has the same gid.
@@ -452,7 +452,7 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True):
     """
 
     gid: int
-    action: Literal["add", "replace", "check", "promote", "remove", "lead", "set", "lost", "show"]
+    action: Literal["add", "replace", "check", "promote", "remove", "lead", "set", "show"]
     node: int = 0
     endpoint: str = ""
     cluster: str = ""
@@ -470,7 +470,7 @@ class RowsRequest(msgspec.Struct, frozen=True, array_like=True):
         after: for a backup, the row key after which to continue.
         identity: the group's identity, as in Iam.
         first_run: for a member, the number of the first run (a block of rows, see storage/run_table) to send.
-        node: the requesting member's node number, or 0 from older versions.
+        node: the requesting member's node number, or 0 for a backup.
     """
 
     gid: int
@@ -547,7 +547,7 @@ class MajorityHashes(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         sender: the leader, which has compared them.
         agreed: the voters with exactly these hashes, in ascending order.
-        identity: the group's identity, as in Iam, or "" from the first release.
+        identity: the group's identity, as in Iam.
     """
 
     gid: int
@@ -670,7 +670,7 @@ class GroupLoad(msgspec.Struct, frozen=True, array_like=True, tag="gl"):
         configuration: the number of the configuration that the group has applied.
         is_moving: whether shards are still arriving or leaving.
         shards: a tuple of (shard, keys, bytes, operations since the server got the shard) for each shard.
-        needs: the estimated memory use of each of these shards. It is empty from an older server.
+        needs: the estimated memory use of each of these shards.
         capacity_bytes: the group's capacity in the same terms, or 0 if unknown.
         quotas: the figures of each quota.
     """
@@ -686,8 +686,8 @@ class GroupLoad(msgspec.Struct, frozen=True, array_like=True, tag="gl"):
     @property
     def room(self) -> GroupRoom:
         """The capacity of the group, and the memory that its shards need."""
-        needs = self.needs or [size + keys * KEY_BYTES for _, keys, size, _ in self.shards]
-        return GroupRoom(self.capacity_bytes, {each[0]: need for each, need in zip(self.shards, needs, strict=True)})
+        needs = {each[0]: need for each, need in zip(self.shards, self.needs, strict=True)}
+        return GroupRoom(self.capacity_bytes, needs)
 
 
 class EventsRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -711,7 +711,7 @@ class Iam(msgspec.Struct, frozen=True, array_like=True):
         gid: its group's ID, or 0 for a controller.
         node: its number in the group, from 1.
         identity: its group's globally unique identity, or "" until the group has formed.
-        cluster: its cluster's ID, or "" if it does not know it yet or runs the first release.
+        cluster: its cluster's ID, or "" if it does not know it yet.
         former_identities, former_epochs: the group's identities and epochs before it was recovered
             (state_machine/members).
         configuration: the number of the configuration that its group has applied, or 0 if there is none or it is a

@@ -42,7 +42,7 @@ SCHEME: Final = "twisted-kv"
 SERVERS: Final = frozenset({"controller", "group", "node"})
 """The identity kinds that belong to servers."""
 HOST_PREFIX: Final = "host-"
-"""A kv-host has the kind "node", which older clients accept as a server, and a name that begins with this."""
+"""A kv-host has the kind "node", which clients accept as a server, and a name that begins with this."""
 HOST_ATTRIBUTE: Final = x509.NameOID.ORGANIZATIONAL_UNIT_NAME
 """The subject attribute that holds the kv-host's name in the certificates of a kv-host and its servers."""
 REVOKED: Final = "the certificate is revoked, because its host was removed from the cluster ({})"

@@ -140,7 +140,7 @@ def test_a_backup_includes_the_time_that_the_leader_had_not_logged(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["dump", "merge", "overwrite"])
 def test_an_expired_collection_is_left_out_with_its_pages(server, target, tmp_path, way):  # noqa: F811
-    """Its pages could have the same names as those of a newer collection."""
+    """Its pages could have the same names as a newer collection's pages."""
     fill_redis(client := server.connect(), "list", "k")
     client.ask("EXPIRE k 100")
     archive, clerk = backed_up(server, tmp_path / "b"), target.cluster.clerk()

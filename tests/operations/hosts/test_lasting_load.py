@@ -19,7 +19,8 @@ def exchanges(rates_at, seconds=120):
         for shard, rate in rates_at(now).items():
             counts[shard] += rate
         shards = tuple([(shard, 0, 0, count) for shard, count in enumerate(counts)])
-        load.add(now, {gid: GroupLoad(1, owners.num, False, shards) for gid in (1, 2)}, owners, BALANCE_SECONDS)
+        report = GroupLoad(1, owners.num, False, shards, (0,) * len(shards))
+        load.add(now, {1: report, 2: report}, owners, BALANCE_SECONDS)
         loads = load.loads(now, owners, BALANCE_SECONDS)
         if loads and (found := find_imbalance(owners.shards, loads, set())) and found.shards:
             gids, (one, other) = [*owners.shards], found.shards

@@ -59,7 +59,7 @@ async def bundle_command(options: ConnectionOptions, clients: CommandClients, fi
         history = None
     hosts = None
     if history is not None:
-        with suppress(KVError):  # older controllers do not know the request
+        with suppress(KVError):  # the bundle is useful without the hosts
             overview = await HostAdmin(
                 clients.admin, clients.network, clients.reactor, options.timeout_seconds
             ).overview()

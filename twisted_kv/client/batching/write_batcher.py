@@ -72,8 +72,8 @@ class WriteBatcher(Batcher):
         super().__init__(router, gid, leader, clock)
         self._sessions_to_open: list[Session] = []
         self._opened_count = 0
-        # The writes that wait here for the user's rate limit. For those that wait at the leader, the start of each
-        # one's long poll, and their total size.
+        # The writes that wait here for the user's rate limit. For the writes that wait at the leader, the start of
+        # each one's long poll, and their total size.
         self._deferred: deque[Call] = deque()
         self._polled: dict[Call, float] = {}
         self._throttled_bytes = 0
@@ -115,7 +115,7 @@ class WriteBatcher(Batcher):
     def _allow_for_upload(self, call: Call) -> None:
         """Make a large throttled write give up early, because its outcome is unknown while a poll is resending it.
 
-        A poll takes longer if its upload has to wait for those of other clients.
+        A poll takes longer if its upload has to wait for other clients' uploads.
         """
         if call.size > UPLOAD_BYTES_MIN:
             poll_seconds = self._clock.seconds() - self._polled.get(call, inf)

@@ -59,7 +59,7 @@ class Part:
 
     @property
     def is_list(self) -> bool:
-        """Whether it is an array whose positions have no fixed meaning, unlike those of a record."""
+        """Whether it is an array whose positions have no fixed meaning, unlike a record's fields."""
         return type(self.data) is list and not is_record(type(_unwrapped(self.value)))
 
     def walk(self) -> Iterator[Part]:
@@ -210,7 +210,7 @@ class Merge:
                 raise AmbiguousChange(part)
 
     def _pair_moved(self, old: Part) -> None:
-        """Pair the records that have left their list or field with those that are new elsewhere."""
+        """Pair the records that have left their list or field with records that are new elsewhere."""
         gone = [part for part in old.walk() if part.has_unknown and part not in self._taken and not part.is_list]
         if not gone:
             return

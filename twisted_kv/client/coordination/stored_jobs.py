@@ -86,7 +86,7 @@ class StoredJob(msgspec.Struct, frozen=True):
 class FailedJob(msgspec.Struct, frozen=True, omit_defaults=True):
     """The details of a failed job, stored as JSON under the key ``failed/ID/JOB``.
 
-    Older clients write and read only the first two fields.
+    A job that failed under an earlier release may have only the first two fields.
     """
 
     attempts: int

@@ -26,7 +26,10 @@ class Readable(NamedTuple):
 
 
 UNREPORTED: Final = Readable(ANY, ANY)
-"""Versions up to 0.3.0 neither report nor store permissions. The next reported permissions count as unchanged."""
+"""No permissions are known: there is no user, or the position was saved by version 0.3.0 or earlier.
+
+The next reported permissions count as unchanged.
+"""
 
 
 class WatchPermissions:

@@ -10,8 +10,6 @@ from typing import Final, NamedTuple
 
 from twisted_kv.common.constants import MIB
 
-KEY_BYTES: Final = 250
-"""The memory overhead per key beyond its name and value, used if a server sends no estimate."""
 OVERFLOW_ADVICE: Final = "first delete keys, add a group, or give its servers more disk space or memory (--memory-max)"
 
 

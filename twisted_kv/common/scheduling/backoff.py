@@ -24,7 +24,7 @@ UNREADY_SERVER: Final = Backoff(0.1, 1.0, step=8)
 FAILED_GROUP: Final = Backoff(1.5, 3.0)
 """The delay between configuration queries, and between probes to down servers, while a group has no leader."""
 LEADER_CHANGE: Final = Backoff(0.5, 30.0)
-"""The delay before asking a follower to report a leader change. It grows while followers are down or too old."""
+"""The delay before asking a follower to report a leader change. It grows while followers cannot hold a probe."""
 UNSERVED_SHARD: Final = Backoff(0.1, 0.6, step=12)
 """The delay before retrying a call that no group could execute, usually because its shard is moving."""
 ABORTED_TRANSACTION: Final = Backoff(0.15, 0.15)

@@ -99,7 +99,7 @@ class Heartbeat(_Message, frozen=True, array_like=True, tag="h"):
     Attributes:
         round: the newest read round.
         min_needed_slot: the lowest slot that any member still needs.
-        last_saved: the highest slot that the receiver has acknowledged in this ballot, or 0 from older versions.
+        last_saved: the highest slot that the receiver has acknowledged in this ballot.
     """
 
     chosen: WireInt

@@ -90,8 +90,8 @@ class Heartbeat(_Message, frozen=True, array_like=True, tag="h"):
         commit: the commit index, but not beyond the last entry known to match.
         round: the newest read round.
         matched, matched_term: the last entry that the receiver has acknowledged in this term. The term is 0 if the
-            leader has compacted that entry. Both are 0 from older versions.
-        leader_commit: the leader's commit index, or 0 from older versions.
+            leader has compacted that entry.
+        leader_commit: the leader's commit index.
     """
 
     commit: WireInt

@@ -15,7 +15,7 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.client.coordination.shard_changes import next_changes
 from twisted_kv.common.codec import Codec
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, KIB
-from twisted_kv.errors import BadRequest, Closed, GroupFull, NotAuthorized, Unavailable, by_name
+from twisted_kv.errors import Closed, GroupFull, NotAuthorized, Unavailable, by_name
 from twisted_kv.listeners.etcd.history_keeper import HistoryKeeper
 from twisted_kv.listeners.etcd.leader_probe import NO_LEADER_SECONDS, PROBE_SECONDS, LeaderProbe
 from twisted_kv.listeners.etcd.operations import EtcdOperation
@@ -150,7 +150,7 @@ class EtcdStore:
         ]
         limits = [max(covering)[1]] if covering else []
         if not self.leader.is_lost:
-            with suppress(Unavailable, BadRequest):  # an older leader does not report it
+            with suppress(Unavailable):
                 usage = await self._clerk_of(INTERNAL).router.read_usage(prefix, NO_LEADER_SECONDS)
                 limits.append(usage.capacity_bytes)
         return min(filter(None, limits), default=0)

@@ -89,11 +89,11 @@ class HostState(NamedTuple):
         is_lost: whether it has been unresponsive long enough for its servers to be replaced.
         memory_bytes, disk_bytes: the free memory and disk space.
         listening: its servers that accept connections.
-        timings: its measurements, or None if it is unresponsive or runs an older version.
+        timings: its measurements, or None if it is unresponsive or has not reported them.
         maintenance_seconds: the remaining time of its announced maintenance.
         has_failed_to_lead: whether a leadership transfer to it failed recently.
         program: its version and feature level, or None if it has not reported them to this controller.
-        usage: its resources, or None if it is unresponsive or runs an older version.
+        usage: its resources, or None if it is unresponsive or has not reported them.
     """
 
     row: HostRow

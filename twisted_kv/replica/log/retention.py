@@ -35,7 +35,7 @@ class SentChunk:
     """A record of one chunk that was sent, from the snapshot with the number ``snapshot`` and the log index ``index``.
 
     Attributes:
-        node: the receiver. Older versions send 0, which can stand for any member that needs the snapshot.
+        node: the receiver.
         share: the fraction of the snapshot that has been sent; 1 at its end.
     """
 
@@ -82,7 +82,7 @@ class _CatchingUp:
             snapshot, this is the latest time at which the installation should end.
         ends_at: when the log is released, unless the member requests another chunk or advances in the log.
         expected_at: when the member will probably have installed the snapshot.
-        receivers: the members whose progress in the log counts; empty until the last chunk is sent.
+        is_sent: whether the last chunk was sent. From then on, the member's progress in the log counts.
     """
 
     snapshot: int
@@ -93,7 +93,7 @@ class _CatchingUp:
     ends_at: float = 0.0
     expected_at: float = 0.0
     sent_bytes: int = 0
-    receivers: Sequence[int] = ()
+    is_sent: bool = False
 
 
 class LogRetention:
@@ -142,7 +142,7 @@ class LogRetention:
         if chunk.share == 1:
             now += transfer.sent_bytes / INSTALLED_BYTES_PER_SECOND
             transfer.ends_at = now + STALLED_SECONDS
-            transfer.receivers = [chunk.node] if chunk.node else _lacking(self._peers(), transfer.index)
+            transfer.is_sent = True
         if chunk.share > transfer.best_share:
             transfer.best_share, transfer.advanced_at = chunk.share, now
 
@@ -164,7 +164,7 @@ class LogRetention:
         """Return the lag of each member for which the log is kept, as of the last ``update``."""
         now, peers, lags = self._clock.seconds(), self._peers(), []
         for node, transfer in self._transfers.items():
-            responds = bool(transfer.receivers or _lacking(peers, transfer.index))
+            responds = transfer.is_sent or any(peer.active and peer.matched < transfer.index for peer in peers)
             lags.append(
                 Lag(
                     TransferId(node, transfer.snapshot, transfer.began_at),
@@ -184,7 +184,7 @@ class LogRetention:
             behind = {abs(peer.node) for peer in peers if peer.matched < latest}
             self._behind_since = {node: since for node, since in self._behind_since.items() if node in behind}
         for node, transfer in [*self._transfers.items()]:
-            matched = min([peer.matched for peer in peers if abs(peer.node) in transfer.receivers], default=-1)
+            matched = min([peer.matched for peer in peers if transfer.is_sent and abs(peer.node) == node], default=-1)
             if matched > transfer.index:
                 transfer.index, transfer.advanced_at, transfer.ends_at = matched, now, now + STALLED_SECONDS
             is_too_far = self._bytes_after(transfer.index) > GIVEN_UP_FROM * self._budget(node, now)
@@ -201,8 +201,3 @@ class LogRetention:
 
     def _checkpoint_before(self, index: int) -> int:
         return max(0, bisect_right(self._checkpoints, (index, inf)) - 1)
-
-
-def _lacking(peers: Sequence[PeerStatus], index: int) -> list[int]:
-    """Return the members that respond but have not reached this index."""
-    return [abs(peer.node) for peer in peers if peer.active and peer.matched < index]

@@ -108,7 +108,7 @@ class MemberRequests(Handlers):
         try:
             if request.action == "lead":
                 self._transfer(replica, members, request)
-            if request.action in ("show", "lead", "lost"):
+            if request.action in ("show", "lead"):
                 return await self._report(replica, members)
             if request.action in ("add", "replace"):
                 following = await self._with_learner(members, request)

@@ -332,7 +332,7 @@ class GroupTasks(Tasks):
     async def freeze_abandoned(self, task: HandOver) -> None:
         """Freeze the shards that block the next configuration, if their new owner has stopped asking for them.
 
-        These are moves that cannot be cancelled, usually because one of the groups was too old for that.
+        These are moves that cannot be cancelled.
         """
         gid, now = task.destination.gid, self._clock.seconds
         self._asked_at[gid] = now()

@@ -1,7 +1,7 @@
 """Evicts the sessions of clients that exited without closing them.
 
 The leader evicts a session that has been idle for long enough by the group's clock (state_machine/group/group_state).
-That rule does not apply to older client versions, which would keep writing in an evicted session. If sessions take up
+That rule does not apply to the stored sessions of earlier releases, which lack EXPIRING_NONCE. If sessions take up
 much of the free memory, the leader also evicts the least recently used sessions of any client.
 
 A client that is still running opens a new session. Only a write whose response it has not yet received fails, with

@@ -2,8 +2,7 @@
 
 While a list changes only at its ends, the keys of its members are consecutive numbers, and the list's counter stores
 the first of these numbers. A push or a pop is then a change by key, which the tree keeps as a patch. After any other
-change the list has no counter, and the keys are ignored until the list is small again. Older listeners, which ignore
-all keys, drop the counter too.
+change the list has no counter, and the keys are ignored until the list is small again.
 """
 
 from collections.abc import Sequence

@@ -87,7 +87,7 @@ class UnsentPops:
         return QueuedCommand(partial(self._run, job.run), job.arguments, job.keys)
 
     def give_back(self) -> None:
-        """Undo the pops, including those that are committed later, because the client gets no more replies."""
+        """Undo all pops, even if they are committed later, because the client gets no more replies."""
         self._has_left = True
         self.undo_if_left()
 
