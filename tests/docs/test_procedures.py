@@ -16,7 +16,6 @@ from tests.docs.page_runner import DOCS, run_blocks, shell_blocks, with_free_por
 from tests.support.manual_pages import page_text
 
 PAGES = {name: page_text(name) for name in ("upgrade", "procedures", "backup", "losses", "repair")}
-[PAGES["NEWS"]] = re.findall(r"^#(## From 0\.1 to 0\.2\n.*?)^## ", (DOCS.parent / "NEWS.md").read_text(), re.S | re.M)
 WALK = (DOCS / "controllers-and-groups" / "by-hand.md").read_text()
 
 THIRD_GROUP = """
@@ -30,7 +29,7 @@ twisted-kv put user:2 Grace
 head -c 300 /dev/urandom | twisted-kv put picture -
 """
 PREPARATIONS = {
-    "From 0.1 to 0.2": f"""{KEYS}
+    "Add or remove a group": f"""{KEYS}
 for node in 1 2 3; do start group-101-$node; done
 twisted-kv --timeout 60 join 101=tls:127.0.0.1:7201,tls:127.0.0.1:7202,tls:127.0.0.1:7203
 until twisted-kv hash; do sleep 1; done
@@ -82,7 +81,6 @@ def sections(name: str) -> dict[str, list[str]]:
 PROCEDURES = {title: blocks for page in PAGES for title, blocks in sections(page).items()}
 START_NEW = PROCEDURES["Replace a server"][0]
 ON_ONE_CLUSTER = (
-    "From 0.1 to 0.2",
     "Add or remove a group",
     "Move a server with its data",
     "Renew certificates",
