@@ -234,8 +234,20 @@ def described(event: dict[str, Any]) -> str:
 
 @pytest.fixture
 def knobs(request: pytest.FixtureRequest) -> Any:
-    """The default settings, changed by the marks ``knobs`` of the module and then of the test."""
+    """The default settings of a simulated cluster, changed by the marks ``knobs``."""
     from tests.support.settings import knobs_with
 
-    marks = reversed([*request.node.iter_markers("knobs")])
-    return knobs_with(**{name: value for mark in marks for name, value in mark.kwargs.items()})
+    return knobs_with(**_marked_changes(request, "knobs"))
+
+
+@pytest.fixture
+def redis_settings(request: pytest.FixtureRequest) -> Any:
+    """The default settings of a Redis listener, changed by the marks ``redis_settings``."""
+    from twisted_kv.listeners.redis.settings import RedisSettings
+
+    return RedisSettings(**_marked_changes(request, "redis_settings"))
+
+
+def _marked_changes(request: pytest.FixtureRequest, name: str) -> dict[str, Any]:
+    """Return the arguments of a test's marks with this name. They take precedence over those of its module."""
+    return {key: value for mark in reversed([*request.node.iter_markers(name)]) for key, value in mark.kwargs.items()}

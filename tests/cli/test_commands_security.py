@@ -19,11 +19,6 @@ from twisted_kv.transport import scram
 
 
 @pytest.fixture(autouse=True)
-def cheap_logins(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scram, "COST", 2)
-
-
-@pytest.fixture(autouse=True)
 def current_servers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "wait_for_servers", lambda *_: succeed(True))
 

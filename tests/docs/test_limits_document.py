@@ -89,7 +89,7 @@ IN_SENTENCES = [
     ("limits", "a connection {} s after", "transport.tcp_options.VANISHED_SECONDS", 1),
     ("limits", "or after {} s on `--etcd`", "listeners.etcd.http_server.IDLE_SECONDS", 1),
     ("etcd", "larger than {} MiB", "operations.admin.import_formats.LINE_BYTES_MAX", constants.MIB),
-    ("security", "the last {} changes", "state_machine.audit.RECORDS_MAX", 1),
+    ("security", "the last {} changes", "state_machine.settings.MACHINE_SETTINGS.replicated.audit_records", 1),
     ("console", "after {} minutes of inactivity", "web.console_auth.SESSION_SECONDS", 60),
 ]
 """Page, words around a figure, its constant, and the unit of the figure."""

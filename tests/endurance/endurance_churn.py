@@ -13,7 +13,7 @@ from itertools import islice
 from twisted_kv.blocking import Clerk, ControllerClerk
 from twisted_kv.listeners.redis.cursors import CURSORS_MAX
 from twisted_kv.listeners.redis.execution.caches import KEY_BYTES_MAX, PAGE_BYTES_MAX
-from twisted_kv.state_machine.audit import RECORDS_MAX
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.transport import scram
 
 EXPIRING_PREFIX = "expiring:"
@@ -75,7 +75,7 @@ class Churn:
         """Fill the controllers' audit log twice. Their files are largest when they merge a full log's records."""
 
         def add_and_remove(number: int) -> None:
-            for _ in range(RECORDS_MAX // FILLING_THREADS):
+            for _ in range(MACHINE_SETTINGS.replicated.audit_records // FILLING_THREADS):
                 self._add_user(f"filler{number}")
                 self._admin.remove_user(f"filler{number}")
 

@@ -27,14 +27,13 @@ from twisted_kv.transport import password_login, scram, tls
 from twisted_kv.transport.scram import Challenge
 
 SALT = b"s" * 16
-COST = 2
+COST = scram.COST
 BINDING = b"b" * 32
 
 
 @pytest.fixture(autouse=True)
-def cheap_hashes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make hashes cheap, and let every connection have the same channel binding."""
-    monkeypatch.setattr(scram, "COST_MIN", COST)
+def same_binding(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let every connection have the same channel binding."""
     monkeypatch.setattr(password_login, "binding_of", lambda transport: BINDING)
 
 
@@ -418,10 +417,9 @@ def test_a_stale_or_damaged_hash_falls_back_to_the_password() -> None:
     assert isinstance(log_in(Server(), login=stored_login(right, "edited")), NotAuthorized)
 
 
-def test_a_stored_hash_does_not_lower_the_minimum_cost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scram, "COST_MIN", 2 * COST)
-    server = Server()
-    assert "too low" in log_in(server, login=stored_login(scram.store_hash("open sesame", SALT, COST))).text
+def test_a_stored_hash_does_not_lower_the_minimum_cost() -> None:
+    server = Server(COST // 2)
+    assert "too low" in log_in(server, login=stored_login(scram.store_hash("open sesame", SALT, COST // 2))).text
     assert [call[0] for call in server.calls] == [LOGIN]
 
 

@@ -471,7 +471,7 @@ def lock_keys_for_a_group_that_is_down(monkeypatch):
 
 def never_ask_a_source(monkeypatch):
     """A Clerk keeps trying the dead owner of a shard, which the operator removes late."""
-    monkeypatch.setattr(lost_destination, "REMOVAL_DELAYS", (30.0,))
+    monkeypatch.setattr(single_run, "LostDestination", partial(lost_destination.LostDestination, delays=(30.0,)))
     monkeypatch.setattr(KeyRouter, "_ask_sources", lambda self, shards: None)
     return run(monkeypatch, "calm", groups={100: 1, 101: 1, 102: 1}, lost_phase="ordered")
 

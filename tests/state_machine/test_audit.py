@@ -4,7 +4,6 @@ import pytest
 
 from tests.state_machine.test_config_controller import Cluster, join
 from tests.state_machine.test_users import BOB
-from twisted_kv.state_machine import audit
 from twisted_kv.state_machine.audit import encode_record, find_broken_record, parse_record
 from twisted_kv.state_machine.controller_commands import (
     AdminCommand,
@@ -25,8 +24,8 @@ def recorded(cluster: Cluster, first: int = 1, count: int = 1000) -> list[str]:
     return list(answer.records)
 
 
-def busy() -> Cluster:
-    cluster = Cluster()
+def busy(**limits: int) -> Cluster:
+    cluster = Cluster(**limits)
     for change in (join(1), Move(0, 9), SetUser(BOB), RemoveUser("bob"), Leave((1,)), Readdress(7, ("tcp:a:1",))):
         cluster.administer(change, "admin:alice", at=1000.5)
     return cluster
@@ -103,9 +102,8 @@ def test_records_can_be_read_in_parts() -> None:
     assert cluster.machine.query(QueryAudit(-1, 1)).newest == 6
 
 
-def test_the_oldest_records_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(audit, "RECORDS_MAX", 3)
-    cluster = busy()
+def test_the_oldest_records_are_deleted() -> None:
+    cluster = busy(audit_records=3)
     texts = recorded(cluster)
     assert [parse_record(text).number for text in texts] == [4, 5, 6]
     assert find_broken_record(texts) is None

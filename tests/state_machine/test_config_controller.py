@@ -46,6 +46,7 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import InitCluster
 from twisted_kv.state_machine.members import GroupMember, formed_members
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, batches_of
+from twisted_kv.state_machine.settings import ReplicatedLimits
 from twisted_kv.state_machine.status import MachineStatus
 from twisted_kv.state_machine.users import User
 
@@ -58,9 +59,10 @@ class Cluster:
     A second machine applies the same commands and is restarted from its rows after each; both must stay equal.
     """
 
-    def __init__(self, shards: int = 10) -> None:
-        self.machine = ControllerMachine()
-        self.shadow = ControllerMachine()
+    def __init__(self, shards: int = 10, **limits: int) -> None:
+        self.limits = ReplicatedLimits(**limits)
+        self.machine = ControllerMachine(limits=self.limits)
+        self.shadow = ControllerMachine(limits=self.limits)
         self.store: dict[tuple[int, int, str, str], Any] = {}
         self.index = 0
         self.apply(CreateCluster("c" * 32, shards, 1000))
@@ -80,7 +82,7 @@ class Cluster:
         assert changes.dropped == []
         for key, value in changes.rows.items():
             self.store.pop(key, None) if value is None else self.store.update({key: value})
-        self.shadow = ControllerMachine()
+        self.shadow = ControllerMachine(limits=self.limits)
         self.shadow.clear()
         rows = [Row(*key, value) for key, value in sorted(self.store.items())]
         assert all(row.shard == MACHINE_SHARD for row in rows)

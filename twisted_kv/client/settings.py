@@ -17,6 +17,7 @@ class ClientSettings:
         bulk_keys: the most keys of a bulk call in one operation.
         many_steps: a transaction with more steps probably needs a permit from the leader.
         few_keys: a group that has at most this many keys with a prefix deletes them in all its shards together.
+        collection_pages: the number of pages of a Redis collection that a dump reads at a time.
         session_idle_seconds: a session that has been idle for this long is not reused. The servers will soon evict it,
             and a write whose answer is lost would then have an unknown outcome.
     """
@@ -27,6 +28,7 @@ class ClientSettings:
     bulk_keys: int = 500
     many_steps: int = MACHINE_SETTINGS.piece_keys
     few_keys: int = 1000
+    collection_pages: int = 128
     session_idle_seconds: float = 20 * 60.0
 
     def __post_init__(self) -> None:

@@ -1,7 +1,7 @@
 """The audit log: one record for each change that an administrator requested, chained by hashes.
 
 A record is one line of JSON and contains the SHA-256 of the previous line. So ``find_broken_record`` finds a record
-that was changed, removed or moved, if later ones are still there. Only the last RECORDS_MAX records are kept; the
+that was changed, removed or moved, if later ones are still there. Only the newest records are kept; the
 oldest of them refers to a deleted one. Records contain no secrets.
 """
 
@@ -29,7 +29,6 @@ from twisted_kv.state_machine.controller_commands import (
 from twisted_kv.state_machine.quotas import RemoveQuota, SetQuota
 from twisted_kv.state_machine.quoting import quote
 
-RECORDS_MAX: Final = 10_000
 CHANGE_CHARACTERS_MAX: Final = 2000
 NO_PREVIOUS: Final = ""
 

@@ -1,4 +1,4 @@
-"""The internal limits of a group's state machine. Servers use the defaults; tests and the simulator pass others."""
+"""The internal limits of the state machines. Servers use the defaults; tests and the simulator pass others."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -30,6 +30,7 @@ class ReplicatedLimits:
         result_bytes: the size limit of the keys and values that a transaction returns.
         open_max: the limit on open transactions per coordinator shard. Others wait in their Clerks.
         open_bytes_max: a large transaction cannot begin while the group's open transactions total this many bytes.
+        audit_records: the number of records that the controllers keep of the audit log.
     """
 
     sessions_max: int = SESSIONS_PER_SHARD_MAX
@@ -42,6 +43,7 @@ class ReplicatedLimits:
     result_bytes: int = VALUE_BYTES_CEILING
     open_max: int = 1024
     open_bytes_max: int = 64 * MIB
+    audit_records: int = 10_000
 
     def __post_init__(self) -> None:
         assert self.history_bytes <= self.history_row_bytes <= VALUE_BYTES_CEILING >= self.result_bytes

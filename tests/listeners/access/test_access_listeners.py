@@ -13,7 +13,7 @@ from twisted.logger import formatEvent, globalLogPublisher
 
 from tests.listeners.access.listener_clients import CLIENTS, Answer, Client, Server
 from tests.support.certificates import Certificates
-from twisted_kv.listeners.access import broker, control
+from twisted_kv.listeners.access import broker
 from twisted_kv.listeners.access.control import AccessControl
 from twisted_kv.listeners.access.login_throttle import LOGINS_AT_ONCE, LOGINS_PER_SECOND
 from twisted_kv.server import common_setup
@@ -80,7 +80,6 @@ async def trial(
 ) -> AsyncIterator[Trial]:
     monkeypatch.setattr(common_setup, "AccessControl", lambda _, *others: AccessControl(SkippingClock(), *others))
     monkeypatch.setattr(AccessControl, "run_in_thread", lambda _, work: succeed(work()))
-    monkeypatch.setattr(control, "UNKNOWN_USER_COST", CHEAP)
     made = Trial(Server(tmp_path / "data", certificates.of("node/1"), USERS, RATE), certificates, kind)
     await made.server.start()
     yield made

@@ -28,7 +28,7 @@ from twisted_kv.state_machine.controller_commands import RotateSecret
 from twisted_kv.state_machine.users import PreviousSecret, User, Users
 from twisted_kv.transport import scram
 
-OLD, NEW = (scram.make_verifier(secret, bytes(16), 2) for secret in ("old", "new"))
+OLD, NEW = (scram.make_verifier(secret, bytes(16)) for secret in ("old", "new"))
 HOST = "host-a"
 
 
@@ -69,7 +69,6 @@ LOSSES = {
 @pytest_twisted.async_yield_fixture()
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(script_api, "WATCH_SECONDS", 10 * SECONDS)
-    monkeypatch.setattr(scram, "COST_MIN", 2)
     made = Node(tmp_path)
     await made.start()
     yield made

@@ -49,7 +49,6 @@ class Operated(Node):
 
 @pytest_twisted.async_yield_fixture()
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any) -> AsyncIterator[Operated]:
-    monkeypatch.setattr(scram, "COST_MIN", 2)
     made = Operated(tmp_path)
     made.monkeypatch, made.capture = monkeypatch, capfd
     await made.start()

@@ -7,8 +7,9 @@ from tests.listeners.etcd.grpc_client import GrpcClient
 
 
 @pytest.fixture
-def server(knobs) -> Iterator[EtcdTestServer]:
-    made = EtcdTestServer(knobs=knobs)
+def server(request, knobs) -> Iterator[EtcdTestServer]:
+    """An indirect parameter is a dict of options for the listener."""
+    made = EtcdTestServer(knobs=knobs, **getattr(request, "param", {}))
     yield made
     made.close()
 

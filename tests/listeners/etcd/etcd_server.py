@@ -216,14 +216,14 @@ class Connection:
 class EtcdTestServer:
     """The server, with an empty space."""
 
-    def __init__(self, *users: User, is_closed: bool = False, knobs: Knobs = DEFAULT_KNOBS) -> None:
+    def __init__(self, *users: User, is_closed: bool = False, knobs: Knobs = DEFAULT_KNOBS, **options: int) -> None:
         self.clock = Clock()
         self.group = OneGroup(self.clock, knobs)
         self.users = Users(1, users)
         self.group.change(AdoptUsers(CLUSTER, self.users))
         self.clerks: dict[str, Clerk] = {}
         access = fake_access(self.clock, lambda: self.users, is_closed)
-        self.http = EtcdServer("tcp:0", self.clock, None, "default", access)
+        self.http = EtcdServer("tcp:0", self.clock, None, "default", access, **options)
         self.http._port = self
         self.http._factory.doStart()
         self.admin = Admin(self)

@@ -13,7 +13,6 @@ from twisted.logger import capturedLogs, formatEvent
 
 from tests.listeners.etcd.etcd_server import Connection, EtcdTestServer
 from tests.listeners.etcd.grpc_client import GrpcClient, framed
-from twisted_kv.listeners.etcd import grpc_server
 from twisted_kv.listeners.etcd.grpc_server import MESSAGE_BYTES_MAX
 from twisted_kv.listeners.etcd.http_server import IDLE_SECONDS, UNAUTHENTICATED_BODY_BYTES_MAX
 from twisted_kv.listeners.etcd.server import EtcdServer
@@ -160,8 +159,8 @@ def test_nothing_is_read_or_sent_while_the_socket_is_full(server: EtcdTestServer
     assert len(watch.take()) == 1 and transport.producerState == "producing"
 
 
-def test_the_size_of_all_calls_is_limited(server: EtcdTestServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_server, "BODIES_BYTES_MAX", 500_000)
+@pytest.mark.parametrize("server", [{"held_bytes_max": 500_000}], indirect=True)
+def test_the_size_of_all_calls_is_limited(server: EtcdTestServer) -> None:
     first, second = GrpcClient(server), GrpcClient(server)
     assert first.begin("Put").send_bytes(framed(LARGE)[:-1]).status is None
     assert second.ask("Put", key=b"a", value=LARGE) == TOO_MANY

@@ -15,7 +15,6 @@ from zope.interface import implementer
 from tests.listeners.etcd.etcd_server import Connection, EtcdTestServer
 from tests.support.fake_access import fake_access
 from twisted_kv.errors import StartRefused
-from twisted_kv.listeners.etcd import http_server
 from twisted_kv.listeners.etcd.http_server import BODY_BYTES_MAX, UNAUTHENTICATED_BODY_BYTES_MAX
 from twisted_kv.listeners.etcd.server import EtcdServer
 
@@ -90,8 +89,8 @@ def test_the_size_of_a_body_is_limited(is_closed: bool) -> None:
     server.close()
 
 
-def test_the_size_of_all_bodies_is_limited(server: EtcdTestServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_server, "BODIES_BYTES_MAX", 150_000)
+@pytest.mark.parametrize("server", [{"held_bytes_max": 150_000}], indirect=True)
+def test_the_size_of_all_bodies_is_limited(server: EtcdTestServer) -> None:
     head = b"POST /v3/kv/range HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n186a0\r\n"  # 100,000
     first, second = Connection(server), Connection(server)
     for each in (first, second):

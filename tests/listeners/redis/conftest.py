@@ -5,20 +5,12 @@ import pytest
 from tests.listeners.redis.simulated_redis import SHARDS, Connection, RunningRedis, SimulatedRedis
 from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.listeners.redis.settings import RedisSettings
-from twisted_kv.state_machine.redis_values import tree
 
 
 @pytest.fixture
 def cluster(knobs) -> Iterator[InspectedCluster]:
     with InspectedCluster(members=1, controllers=1, shards=SHARDS, knobs=knobs) as made:
         yield made
-
-
-@pytest.fixture
-def redis_settings(request: pytest.FixtureRequest) -> RedisSettings:
-    """The default settings, changed by the marks of this name of the module and then of the test."""
-    marks = reversed([*request.node.iter_markers("redis_settings")])
-    return RedisSettings(**{name: value for mark in marks for name, value in mark.kwargs.items()})
 
 
 @pytest.fixture
@@ -41,9 +33,3 @@ def listeners(cluster: InspectedCluster, redis_settings: RedisSettings) -> Itera
     yield [*made]
     for listener in made:
         listener.close()
-
-
-@pytest.fixture
-def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A few members make a tree of several levels."""
-    monkeypatch.setattr(tree, "ENTRIES_MAX", 4)

@@ -17,11 +17,14 @@ from twisted_kv.listeners.redis.execution.shared import SharedParts
 from twisted_kv.listeners.redis.settings import REDIS_SETTINGS, RedisSettings
 from twisted_kv.listeners.redis.state import RedisListener
 from twisted_kv.listeners.redis.store import RedisStore
+from twisted_kv.state_machine.redis_values.tree import TreeLimits
 from twisted_kv.state_machine.users import User, Users
 from twisted_kv.testing import SimulatedCluster
 
 SHARDS = 4
 NOW = 1_800_000_000_000
+SMALL_TREES = TreeLimits(entries_max=4)
+"""A few members make a tree of several levels."""
 FEW_KEYS_MAX = 1100
 """A lower limit for the keys of a command."""
 """The wall clock of a new listener, in ms. It moves only if a test moves it."""

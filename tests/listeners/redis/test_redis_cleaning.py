@@ -6,14 +6,15 @@ from typing import Any
 import pytest
 from twisted.logger import Logger
 
-from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
+from tests.listeners.redis.simulated_redis import SMALL_TREES, Connection, SimulatedRedis
 from twisted_kv.listeners.redis.execution import sweeper
+from twisted_kv.listeners.redis.settings import RedisSettings
 from twisted_kv.operations.admin.import_export import dump, load
 from twisted_kv.replica.handlers import deletion_log
 from twisted_kv.state_machine.redis_values.paged_values import PagedValue
 from twisted_kv.state_machine.redis_values.stored_keys import PAGE_MARK
 
-pytestmark = [pytest.mark.usefixtures("small_nodes"), pytest.mark.pure]
+pytestmark = [pytest.mark.redis_settings(tree=SMALL_TREES), pytest.mark.pure]
 MEMBERS = [b"%03d" % number for number in range(400)]
 SCORED = [word for member in MEMBERS for word in (int(member), member[::-1])]
 """The order of the members is not that of their scores."""
@@ -36,7 +37,7 @@ SMALL_TRANSACTIONS = pytest.mark.redis_settings(
 
 def fill(server: SimulatedRedis, *commands: Any) -> None:
     """Execute commands in database 1, through a listener with the usual limits."""
-    other = SimulatedRedis(server.cluster, "filler")
+    other = SimulatedRedis(server.cluster, "filler", settings=RedisSettings(tree=SMALL_TREES))
     other.now = server.now
     other.connect(1).ask_all(*commands)
     other.close()

@@ -5,12 +5,13 @@ from typing import Any
 import pytest
 from twisted.internet.defer import ensureDeferred, gatherResults
 
-from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
+from tests.listeners.redis.simulated_redis import SMALL_TREES, Connection, SimulatedRedis
 from twisted_kv.listeners.redis.commands import containers
 from twisted_kv.listeners.redis.execution import jobs, sweeper
 from twisted_kv.state_machine.redis_values.stored_keys import PAGE_MARK
+from twisted_kv.state_machine.redis_values.tree import TREE_LIMITS
 
-pytestmark = pytest.mark.usefixtures("small_nodes")
+pytestmark = pytest.mark.redis_settings(tree=SMALL_TREES)
 MEMBERS = [b"%03d" % number for number in range(40)]
 MANY = [b"%d" % number for number in range(jobs.WORK_MAX + 10)]
 TYPES = {
@@ -175,11 +176,14 @@ def test_rights_cover_the_pages(server: SimulatedRedis, client: Connection) -> N
         assert user.ask(refused).startswith("-NOPERM"), refused
 
 
-def test_limits(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
-    client.ask(["SADD", "k", *MEMBERS])
-    monkeypatch.setattr(containers, "MEMBERS_MAX", 39)
-    refusal = "-ERR a command can handle 39 members, and this one has 40; use several"
-    for request in ("SMEMBERS k", ["RPUSH", "l", *MEMBERS], ["SREM", "k", *MEMBERS], "SRANDMEMBER k -40"):
+@pytest.mark.slow
+@pytest.mark.redis_settings(tree=TREE_LIMITS)
+def test_limits(client: Connection) -> None:
+    members = [*range(containers.MEMBERS_MAX + 1)]
+    client.ask_all(["SADD", "k", *members[1:]])
+    client.ask("SADD k 0")
+    refusal = "-ERR a command can handle 100000 members, and this one has 100001; use several"
+    for request in ("SMEMBERS k", ["RPUSH", "l", *members], ["SREM", "k", *members], "SRANDMEMBER k -100001"):
         assert client.ask(request) == refusal
     assert client.ask(["SADD", "k" * 2000, 1]) == "-ERR the key of a set has at most 2000 bytes, with its prefix"
     assert client.ask(["HSET", "h", "f", bytes(3_000_000)]).startswith("-ERR the value has 30000")

@@ -2,12 +2,12 @@
 
 import pytest
 
-from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
+from tests.listeners.redis.simulated_redis import SMALL_TREES, Connection, SimulatedRedis
 from twisted_kv.listeners.redis.commands.streams import Stream
 from twisted_kv.listeners.redis.execution import commits
 from twisted_kv.state_machine.redis_values.paged_values import owner_of_page
 
-pytestmark = pytest.mark.usefixtures("small_nodes")
+pytestmark = pytest.mark.redis_settings(tree=SMALL_TREES)
 
 
 def fill(client: Connection, count: int = 30) -> None:

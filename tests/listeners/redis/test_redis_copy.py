@@ -8,10 +8,9 @@ import redis
 
 from tests.listeners.redis.simulated_redis import SimulatedRedis
 from twisted_kv.errors import CommandRefused
-from twisted_kv.listeners.redis.execution import commits
-from twisted_kv.operations.admin import redis_copy
-from twisted_kv.operations.admin.redis_copy import RedisCopied, RedisCopy
-from twisted_kv.state_machine.redis_values import tree
+from twisted_kv.listeners.redis.settings import RedisSettings
+from twisted_kv.operations.admin.redis_copy import STEP_SIZE, RedisCopied, RedisCopy, StepSize
+from twisted_kv.state_machine.redis_values.tree import TreeLimits
 
 TARGET, FIRST, SECOND = 1, 2, 3
 """Each of these ports is the database with that number."""
@@ -49,14 +48,14 @@ def as_redis_py(reply: Any) -> Any:
 
 @pytest.fixture
 def copy(server: SimulatedRedis, monkeypatch: pytest.MonkeyPatch) -> Any:
-    def run(overwrites: bool = False, **replies: Any) -> RedisCopied:
+    def run(overwrites: bool = False, step: StepSize = STEP_SIZE, **replies: Any) -> RedisCopied:
         def from_url(url: str, **_: Any) -> Client:
             if url == "redis://target":
                 return Client(server, TARGET, {})
             return Client(server, FIRST, {"INFO": b"db0:keys=1,expires=0", **replies})
 
         monkeypatch.setattr(redis, "from_url", from_url)
-        return RedisCopy("redis://source", "redis://target").run(lambda _: None, overwrites)
+        return RedisCopy("redis://source", "redis://target", step=step).run(lambda _: None, overwrites)
 
     return run
 
@@ -125,36 +124,39 @@ def test_a_field_that_expires_does_not_become_permanent(server: SimulatedRedis, 
     assert server.connect(TARGET).ask("EXISTS tokens") == 0
 
 
+def writing(bytes_max: int) -> RedisSettings:
+    """As with the real limits, patches are a small part of a write."""
+    return RedisSettings(tree=TreeLimits(patch_bytes_max=200), written_bytes_max=bytes_max)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("add", "read"),
+    ("add", "read", "redis_settings"),
     [
-        ("RPUSH k {}", "LRANGE k 0 -1"),
-        ("HSET k {0} {0}", "HGETALL k"),
-        ("SADD k {}", "SMEMBERS k"),
-        ("ZADD k 1 {}", "ZRANGE k 0 -1"),
+        ("RPUSH k {}", "LRANGE k 0 -1", writing(14_000)),
+        ("HSET k {0} {0}", "HGETALL k", writing(14_000)),
+        ("SADD k {}", "SMEMBERS k", writing(14_000)),
+        ("ZADD k 1 {}", "ZRANGE k 0 -1", writing(22_000)),
     ],
 )
 def test_a_collection_that_exceeds_one_transaction_is_copied(
-    server: SimulatedRedis, copy: Any, monkeypatch: pytest.MonkeyPatch, add: str, read: str
+    server: SimulatedRedis, copy: Any, add: str, read: str
 ) -> None:
     """The first step fits into a transaction. Later ones do not, since they rewrite their neighbours."""
-    source, target = server.connect(FIRST), server.connect(TARGET)
+    filler = SimulatedRedis(server.cluster, "filler")
+    source, target = filler.connect(FIRST), server.connect(TARGET)
     source.ask_all(*[add.format(f"{number:02}" + "x" * 1000) for number in range(60)], "PEXPIRE k 9000")
-    monkeypatch.setattr(redis_copy, "BYTES_PER_STEP", 10_000)
-    monkeypatch.setattr(tree, "PATCH_BYTES_MAX", 200)  # as with the real limits, patches are a small part of a write
-    monkeypatch.setattr(commits, "VALUE_BYTES_CEILING", 22_000 if "Z" in add else 14_000)
-    assert copy() == RedisCopied(1)
+    assert copy(step=StepSize(bytes=10_000)) == RedisCopied(1)
     assert target.ask(read) == source.ask(read) and target.ask("PTTL k") > 0
+    filler.close()
 
 
-def test_consumer_groups_are_copied(server: SimulatedRedis, copy: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_copy, "MEMBERS_PER_STEP", 2)
+def test_consumer_groups_are_copied(server: SimulatedRedis, copy: Any) -> None:
     source = server.connect(FIRST)
     source.ask_all(*[f"XADD s {number} f v" for number in range(1, 9)], "XGROUP CREATE s g 0", "XGROUP CREATE s h $")
     source.ask_all("XREADGROUP GROUP g a COUNT 5 STREAMS s >", "XCLAIM s g b 0 2 IDLE 700", "XDEL s 7")
     source.ask("XGROUP CREATECONSUMER s h idle")
-    assert copy() == RedisCopied(1)
+    assert copy(step=StepSize(members=2)) == RedisCopied(1)
     assert server.connect(TARGET).ask("XINFO STREAM s FULL") == source.ask("XINFO STREAM s FULL")
 
 

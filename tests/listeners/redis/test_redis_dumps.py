@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
+from tests.listeners.redis.simulated_redis import SMALL_TREES, Connection, SimulatedRedis
 from twisted_kv.listeners.redis.execution import sweeper
 from twisted_kv.operations.admin import redis_collections
 from twisted_kv.operations.admin.backup import Backup
@@ -18,7 +18,7 @@ from twisted_kv.operations.admin.restore import RestoreCounts, RestoreMode, rest
 from twisted_kv.state_machine.redis_values.paged_values import owner_of_page
 from twisted_kv.testing import SimulatedCluster
 
-pytestmark = pytest.mark.usefixtures("small_nodes")
+pytestmark = pytest.mark.redis_settings(tree=SMALL_TREES)
 SIZE = 80
 TYPES = {
     "hash": ("HSET {key} {new} 1", "HDEL {key} {old}", "HKEYS {key}"),
@@ -32,9 +32,9 @@ DAMAGED = "the collection 'redis:k' is damaged: some of its pages are missing"
 
 
 @pytest.fixture
-def target() -> Iterator[SimulatedRedis]:
+def target(redis_settings: Any) -> Iterator[SimulatedRedis]:
     with SimulatedCluster(members=1, controllers=1, shards=2) as cluster:
-        made = SimulatedRedis(cluster)
+        made = SimulatedRedis(cluster, settings=redis_settings)
         yield made
         made.close()
 
@@ -84,13 +84,13 @@ def restored(server: SimulatedRedis, archive: Archive, mode: RestoreMode, **repo
     return cluster.run(restore(clerk, configuration, archive, mode, 10, lambda *_: None, nothing, **report))
 
 
+@pytest.mark.knobs(collection_pages=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "key"), [*[(kind, "k") for kind in TYPES], ("list", "stray}brace")])
 def test_a_dump_during_writes_has_each_collection_as_of_one_moment(
-    server: SimulatedRedis, target: SimulatedRedis, monkeypatch: pytest.MonkeyPatch, kind: str, key: str
+    server: SimulatedRedis, target: SimulatedRedis, kind: str, key: str
 ) -> None:
     """The reads are so slow that each one finds pages missing."""
-    monkeypatch.setattr(redis_collections, "PAGES_PER_READ", 1)
     client, newest, is_dumping = server.connect(), 1000 + SIZE - 1, True
     fill(client, kind, key)
 

@@ -2,9 +2,10 @@
 
 import pytest
 
+from tests.listeners.redis.simulated_redis import SMALL_TREES
 from tests.support.limited_cluster import CAPACITY, limited_cluster
 
-pytestmark = pytest.mark.usefixtures("small_nodes")
+pytestmark = pytest.mark.redis_settings(tree=SMALL_TREES)
 
 
 @pytest.fixture

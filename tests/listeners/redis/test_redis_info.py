@@ -5,11 +5,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.listeners.redis.simulated_redis import SHARDS, Connection, SimulatedRedis
+from tests.listeners.redis.simulated_redis import SHARDS, SMALL_TREES, Connection, SimulatedRedis
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.testing import SimulatedCluster
 
-pytestmark = pytest.mark.usefixtures("small_nodes")
+pytestmark = pytest.mark.redis_settings(tree=SMALL_TREES)
 
 
 @pytest.fixture

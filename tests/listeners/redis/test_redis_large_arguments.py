@@ -106,11 +106,12 @@ def test_sets_are_combined_with_no_more_lookups_than_they_have_members(
     assert len(client.ask(request_)) == size and len(lookups) <= 120
 
 
-def test_zinter_counts_the_members_of_a_repeated_key(client: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
-    client.ask("ZADD k 1 a 2 b")
-    monkeypatch.setattr(containers, "MEMBERS_MAX", 4)
-    assert client.ask("ZINTER 3 k k k WITHSCORES") == [b"a", b"3", b"b", b"6"]
-    assert str(client.ask("ZINTER 4 k k k k")).startswith("-ERR a command can handle 4 members")
+@pytest.mark.slow
+def test_zinter_counts_the_members_of_a_repeated_key(client: Connection) -> None:
+    count = containers.MEMBERS_MAX // 100
+    client.ask(["ZADD", "k", *[word for number in range(count) for word in (1, number)]])
+    assert client.ask(["ZINTER", 101, *["k"] * 101, "WITHSCORES"])[1::2] == [b"101"] * count
+    assert str(client.ask(["ZINTER", 102, *["k"] * 102])).startswith("-ERR a command can handle 100000 members")
 
 
 def test_a_long_word_that_is_no_number_is_refused_in_linear_time() -> None:

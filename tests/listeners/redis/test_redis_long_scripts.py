@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from twisted.internet.defer import ensureDeferred
 
-from tests.listeners.redis.simulated_redis import FEW_KEYS_MAX, Connection, SimulatedRedis
+from tests.listeners.redis.simulated_redis import FEW_KEYS_MAX, SMALL_TREES, Connection, SimulatedRedis
 from twisted_kv.listeners.redis.commands import script_runs
 from twisted_kv.listeners.redis.execution import key_reader
 
@@ -24,7 +24,7 @@ def count_calls(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> list
     return calls
 
 
-@pytest.mark.usefixtures("small_nodes")
+@pytest.mark.redis_settings(tree=SMALL_TREES)
 def test_commands_do_the_same_in_the_process(server: SimulatedRedis) -> None:
     script = """local replies = {}
         for command in string.gmatch(ARGV[1], '[^;]+') do

@@ -2,11 +2,12 @@
 
 import pytest
 
+from tests.listeners.redis.simulated_redis import SMALL_TREES
 from tests.support.settings import knobs_with
 from twisted_kv.common import constants
 from twisted_kv.listeners.redis.execution import channels, waiters
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("small_nodes")]
+pytestmark = [pytest.mark.slow, pytest.mark.redis_settings(tree=SMALL_TREES)]
 MEMBERS = " ".join(map(str, range(40)))
 
 

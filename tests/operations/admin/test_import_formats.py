@@ -216,10 +216,10 @@ def test_a_line_is_read_when_it_arrives() -> None:
     assert next(iter(EntryReader(lines))).key == "a"
 
 
-def test_an_endless_line_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(import_formats, "LINE_BYTES_MAX", 20_000)
-    endless = Pipe(*[b"x" * 8192] * 4)
-    with pytest.raises(BadEntry, match="more than 20000 bytes"):
+@pytest.mark.slow
+def test_an_endless_line_is_refused() -> None:
+    endless = Pipe(*[b"x" * 8192] * (import_formats.LINE_BYTES_MAX // 8192 + 2))
+    with pytest.raises(BadEntry, match=f"more than {import_formats.LINE_BYTES_MAX} bytes"):
         list(EntryReader(read_lines(io.BufferedReader(endless))))
 
 

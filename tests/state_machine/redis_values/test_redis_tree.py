@@ -1,37 +1,41 @@
 """A tree and its pages against a dict and a list."""
 
 import math
+from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
+from tests.listeners.redis.simulated_redis import SMALL_TREES
 from twisted_kv.listeners.redis.commands.lists import ListValue
 from twisted_kv.listeners.redis.execution.pages import PageChanges
 from twisted_kv.listeners.redis.execution.view import View
+from twisted_kv.listeners.redis.settings import RedisSettings
 from twisted_kv.state_machine.redis_values import tree as trees
 from twisted_kv.state_machine.redis_values.stored_keys import Item, from_stored, to_stored
 from twisted_kv.state_machine.redis_values.tree import EMPTY, Tree, TreeNode
 
-pytestmark = pytest.mark.usefixtures("small_nodes")
+pytestmark = pytest.mark.redis_settings(tree=SMALL_TREES)
 KEY = "redis:k"
 
 
 class Stored:
     """A tree whose nodes are stored after each change."""
 
-    def __init__(self) -> None:
+    def __init__(self, **changes: int) -> None:
+        self.limits = replace(SMALL_TREES, **changes)
         self.item = Item(b"", 0, "list", (EMPTY,))
         self.pages: dict[str, TreeNode] = {}
         self.loaded: set[bytes] = set()
 
     @property
     def tree(self) -> Tree:
-        return Tree(self.item.roots[0], self._load)
+        return Tree(self.item.roots[0], self._load, self.limits)
 
     def view(self) -> View:
-        view = View(SimpleNamespace(cached_page=self.pages.get), 0)
+        view = View(SimpleNamespace(cached_page=self.pages.get), 0, RedisSettings(tree=self.limits))
         view.found[KEY] = 1, self.item
         return view
 
@@ -50,8 +54,8 @@ class Stored:
         for node in nodes:
             references = node.values if node.height else []
             patches = [patch for reference in references if (patch := reference[trees.NUMBER_BYTES :])]
-            assert sum(map(len, patches)) <= trees.PATCH_BYTES_MAX
-            assert all(len(msgspec.msgpack.decode(patch)) <= trees.PATCH_CHANGES_MAX for patch in patches)
+            assert sum(map(len, patches)) <= self.limits.patch_bytes_max
+            assert all(len(msgspec.msgpack.decode(patch)) <= self.limits.patch_changes_max for patch in patches)
             nodes += [self._load(reference[: trees.NUMBER_BYTES]) for reference in references]
         assert len(nodes) - 1 == len(self.pages)
 
@@ -62,10 +66,8 @@ class Stored:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("patch_bytes", [8, 100, 8000])
-def test_keys(new_seed: int, monkeypatch: pytest.MonkeyPatch, patch_bytes: int) -> None:
-    monkeypatch.setattr(trees, "PATCH_BYTES_MAX", patch_bytes)
-    monkeypatch.setattr(trees, "NODE_BYTES_MAX", 40)
-    random, stored, twin = Random(new_seed), Stored(), {}
+def test_keys(new_seed: int, patch_bytes: int) -> None:
+    random, stored, twin = Random(new_seed), Stored(patch_bytes_max=patch_bytes, node_bytes_max=40), {}
     keys = [bytes(random.choices(b"ab\0", k=random.choice([0, 2, 4, 6, 50]))) for _ in range(200)]
     for number in range(150):
         removed = random.choice([0.0, 0.5, 1.0])
@@ -97,10 +99,9 @@ def test_positions(new_seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("changes_max", [2, 24])
-def test_numbered_lists(new_seed: int, monkeypatch: pytest.MonkeyPatch, changes_max: int) -> None:
+def test_numbered_lists(new_seed: int, changes_max: int) -> None:
     """Now and then a change is in the middle, or is made by an older listener, which knows only positions."""
-    monkeypatch.setattr(trees, "PATCH_CHANGES_MAX", changes_max)
-    random, stored, twin = Random(new_seed), Stored(), []
+    random, stored, twin = Random(new_seed), Stored(patch_changes_max=changes_max), []
     for number in range(400):
         members = ListValue(view := stored.view(), KEY)
         is_right, count, choice = random.random() < 0.5, random.choice([1, 1, 1, 2, 30]), random.random()
@@ -123,9 +124,8 @@ def test_numbered_lists(new_seed: int, monkeypatch: pytest.MonkeyPatch, changes_
         assert stored.tree.slice(0, len(stored.tree))[1] == twin
 
 
-def test_a_change_of_one_member_needs_one_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trees, "PATCH_BYTES_MAX", 200)
-    stored = Stored()
+def test_a_change_of_one_member_needs_one_path() -> None:
+    stored = Stored(patch_bytes_max=200)
     stored.save(stored.tree.update({b"%05d" % number: b"" for number in range(4096)}))
     changed = stored.tree.update({b"02000": bytes(1000)})
     height = changed.root.height

@@ -50,7 +50,7 @@ from twisted_kv.listeners.etcd.errors import (
 )
 from twisted_kv.listeners.etcd.gateway import NO_LOGIN, RANGE, WATCH_HEALTH, Asked, Gateway
 from twisted_kv.listeners.etcd.grpc_messages import METHODS, Method
-from twisted_kv.listeners.etcd.http_server import BODIES_BYTES_MAX, UNAUTHENTICATED_BODY_BYTES_MAX, IListener
+from twisted_kv.listeners.etcd.http_server import UNAUTHENTICATED_BODY_BYTES_MAX, IListener
 from twisted_kv.listeners.etcd.members import ClientRoute, make_url
 from twisted_kv.listeners.etcd.messages import Fields
 from twisted_kv.replica.log.work_queue import run_in_slices
@@ -459,7 +459,8 @@ class GrpcCall:
         self._hold(size)
         connection = self._connection
         if connection.held_bytes > UNAUTHENTICATED_BODY_BYTES_MAX and (
-            not self._is_known or request_memory.exceeds(connection.listener.held_bytes, BODIES_BYTES_MAX)
+            not self._is_known
+            or request_memory.exceeds(connection.listener.held_bytes, connection.listener.held_bytes_max)
         ):
             raise EtcdError(*TOO_MANY_REQUESTS)
 

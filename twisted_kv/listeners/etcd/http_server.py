@@ -82,10 +82,11 @@ class IListener(Protocol):
     """The interface that connections need from their listener (EtcdServer).
 
     Attributes:
-        held_bytes: the total size of all running calls.
+        held_bytes, held_bytes_max: the total size of all running calls, and its limit.
     """
 
     held_bytes: int
+    held_bytes_max: int
     access: AccessControl
 
     @property
@@ -140,7 +141,7 @@ class EtcdRequest(PlainRequest):
             connection: Any = self.channel.transport
             connection.write(TOO_LARGE)
             connection.loseConnection()
-        elif request_memory.exceeds(self._listener.held_bytes - self._held_bytes + size, BODIES_BYTES_MAX):
+        elif request_memory.exceeds(self._listener.held_bytes - self._held_bytes + size, self._listener.held_bytes_max):
             self.lacks_memory = True
 
     def _is_known(self) -> bool:

@@ -18,7 +18,7 @@ from twisted_kv.listeners.access.control import AccessControl, Login
 from twisted_kv.listeners.access.etcd_tokens import EtcdTokens
 from twisted_kv.listeners.etcd.errors import INVALID_TOKEN, NO_LEADER, NO_USER, TOO_MANY_REQUESTS, EtcdError
 from twisted_kv.listeners.etcd.gateway import Gateway
-from twisted_kv.listeners.etcd.http_server import EtcdFactory
+from twisted_kv.listeners.etcd.http_server import BODIES_BYTES_MAX, EtcdFactory
 from twisted_kv.listeners.etcd.members import MemberList
 from twisted_kv.listeners.etcd.space import Space
 from twisted_kv.listeners.etcd.store import EtcdStore
@@ -57,6 +57,7 @@ class EtcdServer:
         space: str,
         access: AccessControl,
         connections_max: int = CONNECTIONS_DEFAULT_MIN,
+        held_bytes_max: int = BODIES_BYTES_MAX,
     ) -> None:
         self._endpoint = endpoint
         self._reactor = reactor
@@ -65,7 +66,7 @@ class EtcdServer:
         self.access = access
         self._tokens = EtcdTokens(access)
         self.gateway: Gateway | None = None
-        self.held_bytes = 0
+        self.held_bytes, self.held_bytes_max = 0, held_bytes_max
         self.call_counts: Counter[tuple[str, int]] = Counter()
         self._port: Any = None
         self._factory = EtcdFactory(self, reactor, self._find_grpc(), connections_max)

@@ -3,9 +3,10 @@
 from dataclasses import dataclass
 from typing import Final
 
-from twisted_kv.common.constants import MIB
+from twisted_kv.common.constants import MIB, VALUE_BYTES_CEILING
 from twisted_kv.listeners.redis.requests import LIMITS
 from twisted_kv.state_machine.edits import EDITED_BYTES_MAX
+from twisted_kv.state_machine.redis_values.tree import TREE_LIMITS, TreeLimits
 from twisted_kv.state_machine.transactions import STEPS_MAX
 
 
@@ -23,6 +24,7 @@ class RedisSettings:
         finished_seconds: a command that has run this long is finished even if its client leaves. Otherwise a script
             that takes longer than the client's timeout would never succeed.
         keys_max, steps_max: the most keys that a command, a MULTI or a script can read, and can change.
+        written_bytes_max: the size limit of their transaction.
         handled_bytes_max: the limit on all values and pages that they read and write, which bounds time and memory.
         edited_bytes_max: a collection's root of at most this size is written as an edit.
         deleted_pages: one transaction deletes about this many pages of a collection. The sweeper deletes the rest.
@@ -42,6 +44,7 @@ class RedisSettings:
             soon as it exceeds the free memory. Scripts run one at a time unless twice this amount is free.
     """
 
+    tree: TreeLimits = TREE_LIMITS
     waiting_bytes_max: int = 256 * MIB
     unread_bytes_max: int = 32 * MIB
     multi_bytes_max: int = LIMITS.bytes_max
@@ -50,6 +53,7 @@ class RedisSettings:
     finished_seconds: float = 1.0
     keys_max: int = STEPS_MAX
     steps_max: int = STEPS_MAX
+    written_bytes_max: int = VALUE_BYTES_CEILING
     handled_bytes_max: int = 128 * MIB
     edited_bytes_max: int = EDITED_BYTES_MAX
     deleted_pages: int = 2000

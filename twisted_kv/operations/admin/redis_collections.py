@@ -30,7 +30,6 @@ from twisted_kv.state_machine.redis_values.paged_values import PagedValue, damag
 from twisted_kv.state_machine.redis_values.stored_keys import prefix_of_pages
 from twisted_kv.state_machine.rows import Value
 
-PAGES_PER_READ: Final = 128
 COLLECTIONS_AT_ONCE: Final = 16
 ATTEMPTS_MAX: Final = 5
 QUIET_SECONDS: Final = 1.0
@@ -87,12 +86,13 @@ async def _read_pages(
 ) -> set[str]:
     """Read a value's missing pages into ``known``, and return the keys of the pages that were not found."""
     gone: set[str] = set()
-    while wanted := [*islice((key for key in value.missing if key not in gone), PAGES_PER_READ)]:
+    count = clerk.router.settings.collection_pages
+    while wanted := [*islice((key for key in value.missing if key not in gone), count)]:
         known |= await clerk.get_many(wanted, timeout=timeout)
         value.take(wanted, known)
         deadline = clerk.router.clock.seconds() + timeout
         while watch is not None and any(key in value.missing and key not in was_gone for key in wanted):
-            changes = await watch.page(QUIET_SECONDS, PAGES_PER_READ)
+            changes = await watch.page(QUIET_SECONDS, count)
             known |= {change.key: change.previous for change in changes if change.previous is not None}
             value.take(wanted, known)
             if not changes or any(change.resync for change in changes) or clerk.router.clock.seconds() > deadline:

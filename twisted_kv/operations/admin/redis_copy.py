@@ -11,9 +11,8 @@ import re
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from twisted_kv.common.constants import MIB
@@ -21,10 +20,6 @@ from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.state_machine.quoting import quote
 
 KEYS_PER_STEP: Final = 500
-MEMBERS_PER_STEP: Final = 500
-BYTES_PER_STEP: Final = MIB
-"""A command adds members of about this size. The target limits what one command writes."""
-SMALL_BYTES: Final = 2 * BYTES_PER_STEP // KEYS_PER_STEP
 SLOTS: Final = 16384
 TIMEOUT_SECONDS: Final = 60.0
 
@@ -38,6 +33,17 @@ _KEY_TOO_LONG: Final = re.compile(r"the key has \d+ bytes")
 Words = Sequence[Any]
 Address = tuple[str, int] | None
 """The address of a cluster node, or None for the URL's address."""
+
+
+class StepSize(NamedTuple):
+    """How many members a command adds, and about their size. The target limits what one command writes."""
+
+    members: int = 500
+    bytes: int = MIB
+
+
+STEP_SIZE: Final = StepSize()
+SMALL_BYTES: Final = 2 * STEP_SIZE.bytes // KEYS_PER_STEP
 
 
 @dataclass
@@ -63,7 +69,10 @@ class RedisCopy:
         total: the approximate number of keys.
     """
 
-    def __init__(self, source_url: str, target_url: str, passwords: Mapping[str, str | None] = {}) -> None:
+    def __init__(
+        self, source_url: str, target_url: str, passwords: Mapping[str, str | None] = {}, step: StepSize = STEP_SIZE
+    ) -> None:
+        self._step = step
         try:
             import redis
         except ImportError:
@@ -195,7 +204,7 @@ class RedisCopy:
         questions = [[name, key] for key in keys for name in ("TYPE", "PTTL")]
         facts, read_at = self._ask_all("SOURCE", questions), monotonic()
         found = [each for each in zip(keys, facts[::2], facts[1::2], strict=True) if each[1] != b"none"]
-        pages = self._ask_all("SOURCE", [_read(key, kind, None) for key, kind, _ in found])
+        pages = self._ask_all("SOURCE", [_read(key, kind, None, self._step) for key, kind, _ in found])
         writes: list[Words] = []
         failed: dict[bytes, str] = {}
         for (key, kind, left_ms), page in zip(found, pages, strict=True):
@@ -204,14 +213,14 @@ class RedisCopy:
                 continue
             writes.append(["DEL", key])
             try:
-                steps = chain.from_iterable(map(_split, self._writes(key, kind, page)))
+                steps = (part for whole in self._writes(key, kind, page) for part in _split(whole, self._step))
                 for number, words in enumerate(steps):
                     if number and words[0] in _WORDS_PER_MEMBER:
                         self._write(writes, failed)
                         self._add_members(words)
                         continue
                     writes.append(words)
-                    if len(writes) >= KEYS_PER_STEP or _size(words) >= BYTES_PER_STEP // 2:
+                    if len(writes) >= KEYS_PER_STEP or _size(words) >= self._step.bytes // 2:
                         self._write(writes, failed)
             except self._redis.ResponseError as error:
                 failed.setdefault(key, str(error))
@@ -241,17 +250,17 @@ class RedisCopy:
             elif kind == b"list":
                 position += len(page)
                 yield from [["RPUSH", key, *page]] if page else []
-                if len(page) < MEMBERS_PER_STEP:
+                if len(page) < self._step.members:
                     return
             elif kind == b"stream":
                 yield from [["XADD", key, id_, *fields] for id_, fields in page]
-                if len(page) < MEMBERS_PER_STEP:
+                if len(page) < self._step.members:
                     yield from self._end_of_stream(key)
                     return
                 position = _following(page[-1][0])
             else:
                 raise self._redis.ResponseError(f"twisted-kv has no type {kind.decode(errors='replace')}")
-            (page,) = self._ask_all("SOURCE", [_read(key, kind, position)])
+            (page,) = self._ask_all("SOURCE", [_read(key, kind, position, self._step)])
 
     def _refuse_expiring_fields(self, key: bytes, fields: Sequence[bytes]) -> None:
         times = self._ask_source("HPTTL", key, "FIELDS", len(fields), *fields)
@@ -290,7 +299,7 @@ class RedisCopy:
         for consumer in self._ask_source("XINFO", "CONSUMERS", key, name):
             yield ["XGROUP", "CREATECONSUMER", key, name, _as_dict(consumer)[b"name"]]
         start = b"-"
-        while page := self._ask_source("XPENDING", key, name, start, "+", MEMBERS_PER_STEP):
+        while page := self._ask_source("XPENDING", key, name, start, "+", self._step.members):
             for id_, owner, idle_ms, count in page:
                 yield ["XCLAIM", key, name, owner, 0, id_, "IDLE", idle_ms, "RETRYCOUNT", count, "FORCE", "JUSTID"]
             start = _following(page[-1][0])
@@ -360,19 +369,19 @@ class RedisCopy:
         return replies
 
 
-def _read(key: bytes, kind: bytes, position: Any) -> Words:
+def _read(key: bytes, kind: bytes, position: Any, step: StepSize) -> Words:
     """Return the command that reads a page of a value. A ``position`` of None reads the first page."""
     if kind in _SCANS:
-        return [_SCANS[kind][0], key, position or 0, "COUNT", MEMBERS_PER_STEP]
+        return [_SCANS[kind][0], key, position or 0, "COUNT", step.members]
     if kind == b"list":
-        return ["LRANGE", key, position or 0, (position or 0) + MEMBERS_PER_STEP - 1]
+        return ["LRANGE", key, position or 0, (position or 0) + step.members - 1]
     if kind == b"stream":
-        return ["XRANGE", key, position or "-", "+", "COUNT", MEMBERS_PER_STEP]
+        return ["XRANGE", key, position or "-", "+", "COUNT", step.members]
     return ["GET" if kind == b"string" else "TYPE", key]
 
 
-def _split(words: Words) -> Iterator[Words]:
-    """Split a command that adds many members into commands within BYTES_PER_STEP and MEMBERS_PER_STEP.
+def _split(words: Words, step: StepSize) -> Iterator[Words]:
+    """Split a command that adds many members into commands of at most one step.
 
     A member that exceeds the size limit gets its own command.
     """
@@ -380,7 +389,7 @@ def _split(words: Words) -> Iterator[Words]:
     first, size = 2, 0
     for place in range(2, len(words), width):
         size += (own := _size(words[place : place + width]))
-        if place > first and (size > BYTES_PER_STEP or place - first >= width * MEMBERS_PER_STEP):
+        if place > first and (size > step.bytes or place - first >= width * step.members):
             yield [*words[:2], *words[first:place]]
             first, size = place, own
     yield [*words[:2], *words[first:]]

@@ -67,7 +67,10 @@ class LostDestination:
         phase: a key of ``_PHASES``.
     """
 
-    def __init__(self, world: World, cluster: Cluster, history: CallHistory, phase: str) -> None:
+    def __init__(
+        self, world: World, cluster: Cluster, history: CallHistory, phase: str, delays: Sequence[float] = REMOVAL_DELAYS
+    ) -> None:
+        self._delays = delays
         self.gid = max(cluster.groups)
         self._world = world
         self._cluster = cluster
@@ -194,7 +197,7 @@ class LostDestination:
         cluster.hub.heal()
         world.run_for(seconds)
         probes = [self._probe(shard) for shard in range(cluster.shards) if self._is_independent(shard)]
-        self._wait_for([*probes, self._remove(one_of(self._random, REMOVAL_DELAYS))], REMOVAL_SECONDS_MAX)
+        self._wait_for([*probes, self._remove(one_of(self._random, self._delays))], REMOVAL_SECONDS_MAX)
         for each in administrators:
             each.lost_gid = None
 

@@ -65,6 +65,7 @@ from twisted_kv.state_machine.replay.old_commands import (
 from twisted_kv.state_machine.replay.old_levels import cancels_moves, records_losses
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Batch, ChangedRows, Changes, SpaceKey, Value
 from twisted_kv.state_machine.sessions import Sessions
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS, ReplicatedLimits
 from twisted_kv.state_machine.slices import Work, returning
 from twisted_kv.state_machine.status import MachineStatus
 from twisted_kv.state_machine.users import TABLE_BYTES_MAX, Users, missing_right_text
@@ -99,7 +100,12 @@ class ControllerMachine:
         ever_joined: the gids of all configurations.
     """
 
-    def __init__(self, on_event: Callable[[ConfigurationCreated], None] = lambda _: None) -> None:
+    def __init__(
+        self,
+        on_event: Callable[[ConfigurationCreated], None] = lambda _: None,
+        limits: ReplicatedLimits = MACHINE_SETTINGS.replicated,
+    ) -> None:
+        self._limits = limits
         self._on_event = on_event
         self._changed: dict[tuple[int, int, str, str], Value | None] = {}
         self._new_nums: list[int] = []
@@ -431,7 +437,7 @@ class ControllerMachine:
         record = audit.Record(newest + 1, at, caller, text, result, self._newest.num, previous)
         self._records[record.number] = audit.encode_record(record)
         self._store(AUDIT_SPACE, _number_name(record.number), self._records[record.number])
-        oldest = record.number - audit.RECORDS_MAX
+        oldest = record.number - self._limits.audit_records
         if self._records.pop(oldest, None) is not None:
             self._changed[MACHINE_SHARD, 0, AUDIT_SPACE, _number_name(oldest)] = None
 
@@ -442,7 +448,7 @@ class ControllerMachine:
     def _query_audit(self, query: QueryAudit) -> Audited:
         newest = self._newest_record
         first = query.first if query.first >= 0 else newest + 1 + query.first
-        numbers = range(max(first, newest - audit.RECORDS_MAX + 1), newest + 1)[: query.count]
+        numbers = range(max(first, newest - self._limits.audit_records + 1), newest + 1)[: query.count]
         return Audited(tuple(self._records[number] for number in numbers if number in self._records), newest)
 
     def _append(self, configuration: Configuration) -> None:

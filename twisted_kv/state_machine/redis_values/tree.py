@@ -11,6 +11,7 @@ these pages, and moves down a level when that patch or its node is full. So one 
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Any, Final
 
@@ -18,21 +19,32 @@ import msgspec
 
 from twisted_kv.common.constants import KIB
 
-ENTRIES_MAX = 64
-NODE_BYTES_MAX = 8 * KIB
-"""A node with more entries or bytes is split. These are not Final, because tests lower them."""
-PATCH_CHANGES_MAX = 24
-PATCH_BYTES_MAX = 8 * KIB
-"""The limits on the number of changes in one stored patch, and on the total size of a stored node's patches.
-
-Until it is stored, a patch can be twice as large, so that few commands have to read a page.
-"""
 NUMBER_BYTES: Final = 8
 
 _Change = tuple[bytes | None, bool]
 """A key's new value (None if the key is removed), and whether the key was present before."""
 _Patch = dict[bytes, _Change]
 _PATCHES: Final = msgspec.msgpack.Decoder(_Patch)
+
+
+@dataclass(frozen=True, slots=True)
+class TreeLimits:
+    """The sizes at which a tree is rearranged. A tree that was written with other limits can be read and changed.
+
+    Attributes:
+        entries_max, node_bytes_max: a node with more entries or bytes is split.
+        patch_changes_max, patch_bytes_max: the limits on the number of changes in one stored patch, and on the total
+            size of a stored node's patches. Until it is stored, a patch can be twice as large, so that few commands
+            have to read a page.
+    """
+
+    entries_max: int = 64
+    node_bytes_max: int = 8 * KIB
+    patch_changes_max: int = 24
+    patch_bytes_max: int = 8 * KIB
+
+
+TREE_LIMITS: Final = TreeLimits()
 
 
 class NotRead(Exception):
@@ -91,10 +103,11 @@ class Tree:
     (b'2', 2, ([b'b', b'c'], [b'2', b'3']))
     """
 
-    __slots__ = ("_load", "root")
+    __slots__ = ("_limits", "_load", "root")
 
-    def __init__(self, root: TreeNode, load: Callable[[bytes], TreeNode]) -> None:
+    def __init__(self, root: TreeNode, load: Callable[[bytes], TreeNode], limits: TreeLimits = TREE_LIMITS) -> None:
         self.root = root
+        self._limits = limits
         self._load = load
 
     def __len__(self) -> int:
@@ -146,7 +159,7 @@ class Tree:
             present = {key for key, old in zip(changes, each(self.get, changes), strict=True) if old is not None}
         patch = {key: (value, key in present) for key, value in changes.items()}
         root = self._update_one(self.root, *next(iter(patch.items()))) if len(patch) == 1 else None
-        return self._with_root(self._update(self.root, patch)) if root is None else Tree(root, self._load)
+        return self._with_root(self._update(self.root, patch)) if root is None else Tree(root, self._load, self._limits)
 
     def splice(self, start: int, stop: int, values: Sequence[bytes] = (), keys: Sequence[bytes] = ()) -> Tree:
         """Return a tree in which a range of positions is replaced with new entries, whose keys default to empty."""
@@ -178,40 +191,48 @@ class Tree:
             by_child.setdefault(place, {})[key] = change
             counts[place] += (change[0] is not None) - change[1]
         for place, own in by_child.items():
-            patched = _with_patch(values[place], own) if type(values[place]) is bytes and counts[place] else None
+            is_page = type(values[place]) is bytes and counts[place]
+            patched = _with_patch(values[place], own, self._limits) if is_page else None
             if patched is not None:
                 values[place] = patched
             else:
                 opened.append(place)
         changed = TreeNode(node.height, node.keys, values, counts)
-        return _with_children(changed, opened, lambda place: self._update(self._child(node, place), by_child[place]))
+        return self._with_children(
+            changed, opened, lambda place: self._update(self._child(node, place), by_child[place])
+        )
 
     def _update_one(self, node: TreeNode, key: bytes, change: _Change) -> TreeNode | None:
         """A faster ``_update`` for one key. Return None if a page must be read, or a node would be split or emptied."""
         if not node.height:
             leaf = self._update(node, {key: change})
-            return leaf if leaf.keys and not _is_too_large(leaf) else None
+            return leaf if leaf.keys and not _is_too_large(leaf, self._limits) else None
         place = bisect_right(node.keys, key, 1) - 1
         values, counts, child = [*node.values], [*node.counts], node.values[place]
         counts[place] += (change[0] is not None) - change[1]
-        child = _with_patch(child, {key: change}) if type(child) is bytes else self._update_one(child, key, change)
+        if type(child) is bytes:
+            child = _with_patch(child, {key: change}, self._limits)
+        else:
+            child = self._update_one(child, key, change)
         values[place] = child
         return None if child is None or not counts[place] else TreeNode(node.height, node.keys, values, counts)
 
     def _flush(self, node: TreeNode) -> TreeNode:
-        places, patched, size = [], [], 0
+        places, patched, size, limits = [], [], 0, self._limits
         for place, child in enumerate(node.values if node.height else ()):
-            if type(child) is not bytes or (len(child) > NUMBER_BYTES and _patch_length(child) > PATCH_CHANGES_MAX):
+            if type(child) is not bytes or (
+                len(child) > NUMBER_BYTES and _patch_length(child) > limits.patch_changes_max
+            ):
                 places.append(place)
             elif len(child) > NUMBER_BYTES:
                 patched.append(place)
                 size += len(child)
-        if size > PATCH_BYTES_MAX:
+        if size > limits.patch_bytes_max:
             patched.sort(key=lambda place: len(node.values[place]))
-        while size > PATCH_BYTES_MAX:
+        while size > limits.patch_bytes_max:
             places.append(patched.pop())
             size -= len(node.values[places[-1]])
-        return _with_children(node, places, lambda place: self._flush(self._child(node, place)))
+        return self._with_children(node, places, lambda place: self._flush(self._child(node, place)))
 
     def _splice(
         self, node: TreeNode, start: int, stop: int, keys: Sequence[bytes], values: Sequence[bytes]
@@ -228,14 +249,27 @@ class Tree:
                 return EMPTY
             return self._splice(self._child(node, place), first, end, *added)
 
-        return _with_children(node, [*parts], change)
+        return self._with_children(node, [*parts], change)
 
     def _with_root(self, root: TreeNode) -> Tree:
         while root.height and len(root.keys) < 2:
             root = self._child(root, 0) if root.keys else EMPTY
-        while _is_too_large(root):
-            root = _with_children(TreeNode(root.height + 1, [b""], [root], [0]), [0], [root].__getitem__)
-        return Tree(root, self._load)
+        while _is_too_large(root, self._limits):
+            root = self._with_children(TreeNode(root.height + 1, [b""], [root], [0]), [0], [root].__getitem__)
+        return Tree(root, self._load, self._limits)
+
+    def _with_children(self, node: TreeNode, places: list[int], child_at: Callable[[int], TreeNode]) -> TreeNode:
+        """Return a node with the children at ``places`` replaced. Large ones are split, and empty ones dropped."""
+        if not places:
+            return node
+        places = sorted(places, reverse=True)
+        keys, values, counts = [*node.keys], [*node.values], [*node.counts]
+        for place, child in zip(places, each(child_at, places), strict=True):
+            parts = _split(child, self._limits) if child.keys else []
+            keys[place : place + 1] = [keys[place], *[_bound(*pair) for pair in pairwise(parts)]][: len(parts)]
+            values[place : place + 1] = parts
+            counts[place : place + 1] = [part.size for part in parts]
+        return TreeNode(node.height, keys, values, counts)
 
 
 def _overlaps(node: TreeNode, start: int, stop: int) -> list[tuple[int, int, int]]:
@@ -259,48 +293,35 @@ def _patch_length(reference: bytes) -> int:
     return first - 0x80 if first < 0xDE else int.from_bytes(reference[NUMBER_BYTES + 1 : NUMBER_BYTES + 3])
 
 
-def _with_patch(reference: bytes, later: _Patch) -> bytes | None:
+def _with_patch(reference: bytes, later: _Patch, limits: TreeLimits) -> bytes | None:
     """Return a page reference with the changes in ``later`` added to its patch, or None if that would be too long."""
     patch = _patch_of(reference)
     for key, (value, is_present) in later.items():
         is_stored = patch.pop(key)[1] if key in patch else is_present
         if is_stored or value is not None:
             patch[key] = value, is_stored
-        if len(patch) > 2 * PATCH_CHANGES_MAX:
+        if len(patch) > 2 * limits.patch_changes_max:
             return None
     encoded = msgspec.msgpack.encode(patch) if patch else b""
-    return reference[:NUMBER_BYTES] + encoded if len(encoded) <= 2 * PATCH_BYTES_MAX else None
+    return reference[:NUMBER_BYTES] + encoded if len(encoded) <= 2 * limits.patch_bytes_max else None
 
 
-def _with_children(node: TreeNode, places: list[int], child_at: Callable[[int], TreeNode]) -> TreeNode:
-    """Return a node with the children at ``places`` replaced. Large ones are split, and empty ones dropped."""
-    if not places:
-        return node
-    places = sorted(places, reverse=True)
-    keys, values, counts = [*node.keys], [*node.values], [*node.counts]
-    for place, child in zip(places, each(child_at, places), strict=True):
-        parts = _split(child) if child.keys else []
-        keys[place : place + 1] = [keys[place], *[_bound(*pair) for pair in pairwise(parts)]][: len(parts)]
-        values[place : place + 1] = parts
-        counts[place : place + 1] = [part.size for part in parts]
-    return TreeNode(node.height, keys, values, counts)
-
-
-def _is_too_large(node: TreeNode) -> bool:
+def _is_too_large(node: TreeNode, limits: TreeLimits) -> bool:
     # Each half of an inner node needs two children. Otherwise the tree could grow for ever.
     if len(node.keys) < (4 if node.height else 2):
         return False
-    if len(node.keys) > ENTRIES_MAX:
+    if len(node.keys) > limits.entries_max:
         return True
-    return sum(map(len, node.keys)) + (0 if node.height else sum(map(len, node.values))) > NODE_BYTES_MAX
+    return sum(map(len, node.keys)) + (0 if node.height else sum(map(len, node.values))) > limits.node_bytes_max
 
 
-def _split(node: TreeNode) -> list[TreeNode]:
-    if not _is_too_large(node):
+def _split(node: TreeNode, limits: TreeLimits) -> list[TreeNode]:
+    if not _is_too_large(node, limits):
         return [node]
     half = len(node.keys) // 2
     left = TreeNode(node.height, node.keys[:half], node.values[:half], node.counts[:half])
-    return _split(left) + _split(TreeNode(node.height, node.keys[half:], node.values[half:], node.counts[half:]))
+    right = TreeNode(node.height, node.keys[half:], node.values[half:], node.counts[half:])
+    return _split(left, limits) + _split(right, limits)
 
 
 def _bound(left: TreeNode, right: TreeNode) -> bytes:

@@ -55,7 +55,8 @@ class Container:
     def open_tree(self, number: int) -> Tree:
         """Return the collection's tree with this index, which reads its pages through the view."""
         root = self.item.roots[number] if self.item is not None and number < len(self.item.roots) else EMPTY
-        return Tree(root, partial(self._view.page, "" if self.item is None else self.item.pages))
+        load = partial(self._view.page, "" if self.item is None else self.item.pages)
+        return Tree(root, load, self._view.settings.tree)
 
     def roots(self) -> tuple[TreeNode, ...]:
         """Return the roots of the collection's trees."""

@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from twisted_kv.listeners.redis.commands.containers import Container
 from twisted_kv.listeners.redis.execution.view import View
-from twisted_kv.state_machine.redis_values import tree as trees
 
 LIST: Final = "list"
 _KEY_BYTES: Final = 6
@@ -55,7 +54,7 @@ class ListValue(Container):
         if not self._first or not (is_at_end or removed == len(values) == 1):
             self._first, self.tree = 0, self.tree.splice(start, stop, values)
             return
-        is_small = removed + len(values) <= trees.PATCH_CHANGES_MAX
+        is_small = removed + len(values) <= self._view.settings.tree.patch_changes_max
         old_keys = self._keys(start, removed) if is_small else []
         self._first += 0 if start else removed - len(values)
         keys = self._keys(start, len(values))

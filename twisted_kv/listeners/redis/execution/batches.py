@@ -221,7 +221,7 @@ class CommandBatch:
         def encode(view: View) -> Commit:
             spend(len(view.used) + len(steps))
             turn = self._turn.number if self._turn else 0
-            return Commit(view.used, steps, shard_count, bool(self._full), turn, steps_max=view.settings.steps_max)
+            return Commit(view.used, steps, shard_count, bool(self._full), turn, view.settings)
 
         commit: Commit = await run_one(view, encode)
         if paged:

@@ -8,13 +8,13 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from twisted_kv.client.clerk import Clerk
-from twisted_kv.common.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import BadRequest, Conflict, ValueTooLarge
 from twisted_kv.listeners.redis.execution.caches import Guesses, SizedCache, stored_bytes
 from twisted_kv.listeners.redis.execution.channels import MESSAGE_TTL_MS, rows_of_messages
 from twisted_kv.listeners.redis.execution.jobs import spend
 from twisted_kv.listeners.redis.execution.pages import PAGE_WORK, PageChanges
 from twisted_kv.listeners.redis.execution.view import Version, View
+from twisted_kv.listeners.redis.settings import REDIS_SETTINGS, RedisSettings
 from twisted_kv.state_machine.commit_commands import SMALL_BYTES_MAX
 from twisted_kv.state_machine.edits import make_edit
 from twisted_kv.state_machine.key_shards import shards_of
@@ -25,7 +25,6 @@ from twisted_kv.state_machine.redis_values.stored_keys import Item, to_stored
 from twisted_kv.state_machine.redis_values.tree import TreeNode, each
 from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.transactions import (
-    STEPS_MAX,
     TRANSACT,
     TRANSACT_CROSS_SHARD,
     TRANSACTION_RESULTS,
@@ -60,7 +59,7 @@ class Commit:
         shard_count: int,
         uses_reserve: bool = False,
         turn: int = 0,
-        steps_max: int = STEPS_MAX,
+        settings: RedisSettings = REDIS_SETTINGS,
     ) -> None:
         keys = [*versions, *[step.key for step in steps]]
         edited = {step.key for step in steps if step.verb == EDIT}
@@ -74,15 +73,15 @@ class Commit:
         elif not (versions or turn) and len(steps) == 1 and steps[0].verb in (PUT, EDIT) and not steps[0].ttl_ms:
             self._verb, self._argument = steps[0].verb, steps[0].argument  # faster
             return
-        if len(steps) > steps_max:
+        if len(steps) > (steps_max := settings.steps_max):
             raise BadRequest(f"this would change {len(steps)} keys and pages; a transaction can change {steps_max}")
         conditions = tuple([_condition(key, version) for key, version in versions.items()])
         self._verb = TRANSACT_CROSS_SHARD if self.is_cross_shard else TRANSACT
         self._argument = encoded = encode_in_turn(Transaction(conditions, tuple(steps)), turn)
         if self.is_cross_shard and len(encoded) < SMALL_BYTES_MAX:
             self._argument = with_redirects(encoded, True)
-        if len(encoded) > VALUE_BYTES_CEILING:
-            raise ValueTooLarge(f"this would write {len(encoded)} bytes; a transaction can write {VALUE_BYTES_CEILING}")
+        if len(encoded) > (bytes_max := settings.written_bytes_max):
+            raise ValueTooLarge(f"this would write {len(encoded)} bytes; a transaction can write {bytes_max}")
 
     def send(self, clerk: Clerk) -> Deferred[bool]:
         """Send the transaction. Fires with whether all versions matched. The Clerk can withdraw this Deferred."""

@@ -41,7 +41,8 @@ class PageChanges:
         before = old.roots if old is not None and item.pages and old.pages == item.pages else ()
         self.is_copy = not before
         self._prefix = item.pages if before else prefix_of_pages(key) + secrets.token_hex(GENERATION_LENGTH // 2)
-        roots = tuple(each(lambda root: self._save(Tree(root, self._load).flush().root), item.roots))
+        limits = view.settings.tree
+        roots = tuple(each(lambda root: self._save(Tree(root, self._load, limits).flush().root), item.roots))
         self.leaves_pages = self.is_copy and old is not None and bool(old.pages)
         # Always delete at least as many pages as are written, so that a full group regains its memory.
         if not self._delete_below(before, view.settings.deleted_pages + len(self.written)):
