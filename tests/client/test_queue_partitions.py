@@ -12,6 +12,7 @@ from twisted.internet.defer import gatherResults
 from tests.client.sent_requests import requests_of
 from tests.client.test_job_queue import end
 from tests.client.test_rights import plain_clerk
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import BadRequest, Closed, Enqueue, Get, Is, NotAuthorized, Put, Unavailable
 from twisted_kv.client.coordination.job_queue import JobQueue
 from twisted_kv.client.coordination.partition_search import CREDITS_MAX
@@ -25,14 +26,13 @@ from twisted_kv.state_machine.keys.job_partitions import (
     partition_prefix,
     split_partition_name,
 )
-from twisted_kv.testing import SimulatedCluster
 
 slow = pytest.mark.slow
 
 
 @pytest.fixture
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(seed=1, groups=4, members=1, controllers=1, shards=8) as cluster:
+def cluster(knobs) -> Iterator[InspectedCluster]:
+    with InspectedCluster(seed=1, groups=4, members=1, controllers=1, shards=8, knobs=knobs) as cluster:
         cluster.pass_time(1)  # the groups raise their feature level
         yield cluster
 
@@ -41,7 +41,7 @@ def id_in(partition: int, size: int, prefix: str = "id") -> str:
     return next(id for id in (f"{prefix}{n}" for n in range(9999)) if partition_of_id(id, size) == partition)
 
 
-def servers_of(cluster: SimulatedCluster, partition: int) -> list[str]:
+def servers_of(cluster: InspectedCluster, partition: int) -> list[str]:
     owners = cluster.run(cluster.clerk().configuration()).shards
     return [*cluster.groups[owners[shard_of(partition_prefix("q", partition), len(owners))]]]
 
@@ -76,14 +76,14 @@ def test_only_an_exact_partition_name_belongs_to_another_queue() -> None:
 
 
 @slow
-def test_invalid_counts_are_rejected(cluster: SimulatedCluster) -> None:
+def test_invalid_counts_are_rejected(cluster: InspectedCluster) -> None:
     for name, partitions in [*[("q", each) for each in (0, 129, True, 2.0, "2")], (partition_name("q", 1), 2)]:
         with pytest.raises(BadRequest, match="partition"):
             cluster.clerk().queue(name, partitions=partitions)  # type: ignore[arg-type]
 
 
 @slow
-def test_clients_that_give_another_count_or_none_use_the_stored_one(cluster: SimulatedCluster) -> None:
+def test_clients_that_give_another_count_or_none_use_the_stored_one(cluster: InspectedCluster) -> None:
     cluster.run(cluster.clerk().queue("q", partitions=8).count())
     fewer, plain = cluster.clerk().queue("q", partitions=2), cluster.clerk()
 
@@ -101,7 +101,7 @@ def test_clients_that_give_another_count_or_none_use_the_stored_one(cluster: Sim
 
 
 @slow
-def test_a_worker_that_does_not_wait_finds_the_only_job(cluster: SimulatedCluster) -> None:
+def test_a_worker_that_does_not_wait_finds_the_only_job(cluster: InspectedCluster) -> None:
     producer = cluster.clerk().queue("q", partitions=8)
     for number in range(24):
         cluster.run(producer.put("job", id=id_in(1 + number % 7, 8, f"{number}-")))
@@ -109,7 +109,7 @@ def test_a_worker_that_does_not_wait_finds_the_only_job(cluster: SimulatedCluste
 
 
 @slow
-def test_management_calls_cover_all_partitions(cluster: SimulatedCluster) -> None:
+def test_management_calls_cover_all_partitions(cluster: InspectedCluster) -> None:
     producer, queue = cluster.clerk().queue("q", partitions=8), cluster.clerk().queue("q")
     ids = [cluster.run(producer.put("failing", id=id)) for id in [None] * 8 + [id_in(5, 8), id_in(6, 8)]]
     while job := cluster.run(queue.next(wait=0)):
@@ -128,7 +128,7 @@ def test_management_calls_cover_all_partitions(cluster: SimulatedCluster) -> Non
 
 
 @slow
-def test_ids_and_jobs_survive_a_higher_count(cluster: SimulatedCluster) -> None:
+def test_ids_and_jobs_survive_a_higher_count(cluster: InspectedCluster) -> None:
     ids = [f"id{number}" for number in range(12)]
     for size, count in ((1, 4), (3, 8), (8, 12)):
         queue = cluster.clerk().queue("q", partitions=size)
@@ -140,7 +140,7 @@ def test_ids_and_jobs_survive_a_higher_count(cluster: SimulatedCluster) -> None:
 
 @slow
 @pytest.mark.parametrize("before", [1, 2])
-def test_an_outdated_count_adds_no_id_twice(cluster: SimulatedCluster, before: int) -> None:
+def test_an_outdated_count_adds_no_id_twice(cluster: InspectedCluster, before: int) -> None:
     id, outdated = id_in(7, 8), [cluster.clerk() for _ in range(5)]
     for clerk in outdated:
         cluster.run(clerk.queue("q", partitions=before).count())
@@ -164,7 +164,7 @@ def test_an_outdated_count_adds_no_id_twice(cluster: SimulatedCluster, before: i
 
 
 @slow
-def test_no_job_goes_to_a_partition_that_was_deleted(cluster: SimulatedCluster) -> None:
+def test_no_job_goes_to_a_partition_that_was_deleted(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
     cluster.run(clerk.queue("q", partitions=8).count())
     for prefix in (other_partitions_prefix("q"), "queue/{q}/"):
@@ -175,7 +175,7 @@ def test_no_job_goes_to_a_partition_that_was_deleted(cluster: SimulatedCluster) 
 
 
 @slow
-def test_a_backlog_starves_no_other_partition(cluster: SimulatedCluster) -> None:
+def test_a_backlog_starves_no_other_partition(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
     cluster.run(clerk.transact(then=[Enqueue("q", "backlog")] * 200))
     queue = clerk.queue("q", partitions=8)
@@ -187,7 +187,7 @@ def test_a_backlog_starves_no_other_partition(cluster: SimulatedCluster) -> None
 
 
 @slow
-def test_a_busy_worker_notices_new_partitions(cluster: SimulatedCluster) -> None:
+def test_a_busy_worker_notices_new_partitions(cluster: InspectedCluster) -> None:
     cluster.run(cluster.clerk().transact(then=[Enqueue("q", "backlog")] * 200))
     worker = cluster.clerk().queue("q")
     cluster.run(cluster.run(worker.next()).finish())
@@ -197,7 +197,7 @@ def test_a_busy_worker_notices_new_partitions(cluster: SimulatedCluster) -> None
 
 
 @slow
-def test_an_idle_worker_gets_delayed_and_abandoned_jobs(cluster: SimulatedCluster) -> None:
+def test_an_idle_worker_gets_delayed_and_abandoned_jobs(cluster: InspectedCluster) -> None:
     dying, queue, done = cluster.clerk(), cluster.clerk().queue("q", partitions=8), list[str]()
     cluster.run(queue.put("abandoned", id=id_in(3, 8)))
     job = cluster.run(dying.queue("q", ttl=1).next())
@@ -215,7 +215,7 @@ def test_an_idle_worker_gets_delayed_and_abandoned_jobs(cluster: SimulatedCluste
 @pytest.mark.parametrize("workers", [0, 1, 5])
 def test_the_requests_per_job_do_not_grow_with_the_partitions(workers: int) -> None:
     """With 0 idle workers, one worker empties a backlog."""
-    with SimulatedCluster(seed=1, groups=12, members=1, controllers=1, shards=128) as cluster:
+    with InspectedCluster(seed=1, groups=12, members=1, controllers=1, shards=128) as cluster:
         cluster.pass_time(1)
         queue, done = cluster.clerk().queue("q", partitions=64), list[str]()
         cluster.run(queue.count())
@@ -235,7 +235,7 @@ def test_the_requests_per_job_do_not_grow_with_the_partitions(workers: int) -> N
 
 
 @slow
-def test_the_watcher_takes_the_job_of_a_dead_idle_worker(cluster: SimulatedCluster) -> None:
+def test_the_watcher_takes_the_job_of_a_dead_idle_worker(cluster: InspectedCluster) -> None:
     queue, dying = cluster.clerk().queue("q", partitions=8), cluster.clerk()
     watcher = queue.next()
     cluster.pass_time(1)
@@ -249,7 +249,7 @@ def test_the_watcher_takes_the_job_of_a_dead_idle_worker(cluster: SimulatedClust
 
 @slow
 @pytest.mark.parametrize(("fault", "partition"), [("kill", 0), ("pause", 0), ("pause", 1)])
-def test_a_group_that_is_down_does_not_stop_the_others(cluster: SimulatedCluster, fault: str, partition: int) -> None:
+def test_a_group_that_is_down_does_not_stop_the_others(cluster: InspectedCluster, fault: str, partition: int) -> None:
     queue, done, servers = cluster.clerk().queue("q", partitions=8), list[str](), servers_of(cluster, partition)
     alive = [each for each in range(8) if servers_of(cluster, each) != servers]
     cluster.run(queue.count())
@@ -278,7 +278,7 @@ def test_a_group_that_is_down_does_not_stop_the_others(cluster: SimulatedCluster
 
 
 @slow
-def test_idle_workers_share_one_watcher_while_the_first_partition_is_down(cluster: SimulatedCluster) -> None:
+def test_idle_workers_share_one_watcher_while_the_first_partition_is_down(cluster: InspectedCluster) -> None:
     queue, done, clerks = cluster.clerk().queue("q", partitions=8), list[str](), [cluster.clerk() for _ in range(12)]
     cluster.run(queue.count())
     workers = [cluster.start(work(clerk.queue("q"), done)) for clerk in clerks]
@@ -297,13 +297,13 @@ def test_idle_workers_share_one_watcher_while_the_first_partition_is_down(cluste
 
 
 @pytest.mark.parametrize("length", [4078, 4082])
-def test_a_name_without_room_for_the_layout_key_is_an_empty_queue(cluster: SimulatedCluster, length: int) -> None:
+def test_a_name_without_room_for_the_layout_key_is_an_empty_queue(cluster: InspectedCluster, length: int) -> None:
     queue = cluster.clerk().queue("q" * length)
     assert (cluster.run(queue.count()), cluster.run(queue.next(wait=0))) == (0, None)
 
 
 @slow
-def test_polling_an_unpartitioned_queue_takes_one_round_trip(cluster: SimulatedCluster) -> None:
+def test_polling_an_unpartitioned_queue_takes_one_round_trip(cluster: InspectedCluster) -> None:
     queue = cluster.clerk().queue("q")
     assert cluster.run(queue.next(wait=0)) is None
     cluster.network(delay=(0.05, 0.05))
@@ -318,7 +318,7 @@ def test_polling_an_unpartitioned_queue_takes_one_round_trip(cluster: SimulatedC
 @slow
 @pytest.mark.parametrize(("round_trip", "timeout"), [(0.3, 1), (0.9, 5)])
 def test_an_empty_queue_is_no_outage_on_a_slow_link(round_trip: float, timeout: float) -> None:
-    with SimulatedCluster(seed=1, groups=8, members=1, controllers=1, shards=32) as cluster:
+    with InspectedCluster(seed=1, groups=8, members=1, controllers=1, shards=32) as cluster:
         cluster.pass_time(1)
         clerk = plain_clerk(cluster)
         queue = clerk.queue("q", partitions=32)
@@ -331,7 +331,7 @@ def test_an_empty_queue_is_no_outage_on_a_slow_link(round_trip: float, timeout: 
 
 
 @slow
-def test_a_stuck_transaction_does_not_stop_a_partition(cluster: SimulatedCluster) -> None:
+def test_a_stuck_transaction_does_not_stop_a_partition(cluster: InspectedCluster) -> None:
     clerk = cluster.clerk()
     owners = cluster.run(clerk.configuration()).shards
     queue = clerk.queue("q", partitions=8)
@@ -351,7 +351,7 @@ def test_a_stuck_transaction_does_not_stop_a_partition(cluster: SimulatedCluster
 
 
 @slow
-def test_an_idle_worker_follows_a_higher_count_and_ends_with_its_clerk(cluster: SimulatedCluster) -> None:
+def test_an_idle_worker_follows_a_higher_count_and_ends_with_its_clerk(cluster: InspectedCluster) -> None:
     clerk, done = cluster.clerk(), list[str]()
     worker = cluster.start(work(clerk.queue("q"), done))
     for size in (2, 8):
@@ -367,7 +367,7 @@ def test_an_idle_worker_follows_a_higher_count_and_ends_with_its_clerk(cluster: 
 @slow
 @pytest.mark.parametrize(("call", "round_trips"), [("cancel", 2), ("retry", 3), ("retry_all", 4), ("clear", 1)])
 def test_a_change_of_an_unpartitioned_queue_does_not_wait_for_its_layout(
-    cluster: SimulatedCluster, call: str, round_trips: int
+    cluster: InspectedCluster, call: str, round_trips: int
 ) -> None:
     queue = cluster.clerk().queue("q")
     cluster.run(queue.put("job", id="1"))
@@ -382,7 +382,7 @@ def test_a_change_of_an_unpartitioned_queue_does_not_wait_for_its_layout(
 @pytest.mark.parametrize(("call", "timeout"), [("clear", 0.06), ("retry_all", 0.082)])
 def test_reading_the_layout_needs_no_longer_timeout_than_the_change(call: str, timeout: float) -> None:
     """Version 0.4, which has no layouts, succeeds with these timeouts on this network."""
-    with SimulatedCluster(seed=1, groups=1, members=3, controllers=1) as cluster:
+    with InspectedCluster(seed=1, groups=1, members=3, controllers=1) as cluster:
         queue = cluster.clerk().queue("q")
         cluster.pass_time(3)
         cluster.run(queue.put("job"))
@@ -393,7 +393,7 @@ def test_reading_the_layout_needs_no_longer_timeout_than_the_change(call: str, t
 
 @slow
 @pytest.mark.parametrize("call", ["next", "cancel", "retry", "retry_all", "clear"])
-def test_reading_the_layout_does_not_wait_for_other_gets(cluster: SimulatedCluster, call: str) -> None:
+def test_reading_the_layout_does_not_wait_for_other_gets(cluster: InspectedCluster, call: str) -> None:
     clerk = plain_clerk(cluster)
     cluster.run(clerk.get("{q}"))
     cluster.network(delay=(0.05, 0.05))
@@ -407,7 +407,7 @@ def test_reading_the_layout_does_not_wait_for_other_gets(cluster: SimulatedClust
 @slow
 @pytest.mark.parametrize("has_moved", [False, True])
 @pytest.mark.parametrize("call", ["next", "clear"])
-def test_a_moving_queue_is_found_without_the_controllers(cluster: SimulatedCluster, call: str, has_moved: bool) -> None:
+def test_a_moving_queue_is_found_without_the_controllers(cluster: InspectedCluster, call: str, has_moved: bool) -> None:
     clerk, key = plain_clerk(cluster), partition_prefix("q", 0) + "other"
     source = cluster.run(clerk.configuration()).shards[shard_of(key, 8)]
     destination = next(gid for gid in cluster.groups if gid != source)
@@ -425,7 +425,7 @@ def test_a_moving_queue_is_found_without_the_controllers(cluster: SimulatedClust
 
 @slow
 @pytest.mark.parametrize("call", ["cancel", "retry", "retry_all", "clear"])
-def test_a_change_finds_partitions_that_its_clerk_did_not_know(cluster: SimulatedCluster, call: str) -> None:
+def test_a_change_finds_partitions_that_its_clerk_did_not_know(cluster: InspectedCluster, call: str) -> None:
     outdated, queue = cluster.clerk().queue("q"), cluster.clerk().queue("q", partitions=4)
     cluster.run(outdated.put("first", id="first"))
     ids = ["first", *[cluster.run(queue.put("job", id=id_in(each, 4))) for each in (3, 0)]]
@@ -441,7 +441,7 @@ def test_a_change_finds_partitions_that_its_clerk_did_not_know(cluster: Simulate
 @slow
 @pytest.mark.parametrize("before", [None, 2])
 def test_a_poll_that_cannot_add_partitions_ends_within_one_timeout(
-    cluster: SimulatedCluster, before: int | None
+    cluster: InspectedCluster, before: int | None
 ) -> None:
     clerk = cluster.clerk()
     assert cluster.run(clerk.queue("q", partitions=before).next(wait=0)) is None
@@ -453,7 +453,7 @@ def test_a_poll_that_cannot_add_partitions_ends_within_one_timeout(
 
 
 @slow
-def test_a_canceled_wait_uses_no_attempt(cluster: SimulatedCluster) -> None:
+def test_a_canceled_wait_uses_no_attempt(cluster: InspectedCluster) -> None:
     queue = cluster.clerk().queue("q", partitions=8)
     for step in range(25):
         cluster.run(queue.put("job"))
@@ -468,7 +468,7 @@ def test_a_canceled_wait_uses_no_attempt(cluster: SimulatedCluster) -> None:
 
 
 @slow
-def test_permissions(cluster: SimulatedCluster) -> None:
+def test_permissions(cluster: InspectedCluster) -> None:
     admin, narrow = cluster.controller_clerk(), ["queue/{shop}/"]
     for name, reads, writes in [
         ("app", *[app_prefixes("shop")] * 2),
@@ -499,11 +499,10 @@ def test_permissions(cluster: SimulatedCluster) -> None:
     assert cluster.run(drain(queue("app"))) == ["blind"]
 
 
+@pytest.mark.knobs(id_seconds=5.0, former_ids_seconds=10.0)
 @slow
 @pytest.mark.parametrize("has_earlier_ids", [False, True])
-def test_a_new_clerk_adds_jobs_with_ids_while_the_first_partition_is_down(cluster, has_earlier_ids, monkeypatch):
-    monkeypatch.setattr("twisted_kv.client.calls.new_jobs.ID_SECONDS", 5.0)
-    monkeypatch.setattr("twisted_kv.client.calls.queue_layouts.FORMER_IDS_SECONDS", 10.0)
+def test_a_new_clerk_adds_jobs_with_ids_while_the_first_partition_is_down(cluster, has_earlier_ids):
     if has_earlier_ids:
         cluster.run(cluster.clerk().queue("q").put("before the raise", id="earlier"))
     running = cluster.clerk().queue("q", partitions=4)

@@ -9,9 +9,9 @@ import pytest
 
 from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import BadRequest, Enqueue, Get, Increment, Is, JobCounts, LeaseLost, Put, StoredJob, WrongType
-from twisted_kv.client.calls.new_jobs import ID_SECONDS
 from twisted_kv.client.coordination import stored_jobs
 from twisted_kv.client.coordination.stored_queue import count_queues
+from twisted_kv.client.settings import CLIENT_SETTINGS
 
 
 @pytest.fixture(scope="module")
@@ -128,11 +128,11 @@ def test_a_job_is_found_after_the_key_of_its_id_has_expired(cluster: InspectedCl
     queue = clerk.queue("q", attempts_max=1)
     for id in ("failed", "old"):
         cluster.run(queue.put("job", id=id))
-    cluster.run(queue.put("job", id="late", delay=2 * ID_SECONDS))
-    assert cluster.run(clerk.entry("queue/{q}/id/late")).ttl > 2.9 * ID_SECONDS
+    cluster.run(queue.put("job", id="late", delay=2 * CLIENT_SETTINGS.id_seconds))
+    assert cluster.run(clerk.entry("queue/{q}/id/late")).ttl > 2.9 * CLIENT_SETTINGS.id_seconds
     cluster.run(fail_next(queue))
     cluster.run(clerk.delete_many(["queue/{q}/id/failed", "queue/{q}/id/old"]))
-    clerk.router.unix_time = lambda: cluster.now + ID_SECONDS
+    clerk.router.unix_time = lambda: cluster.now + CLIENT_SETTINGS.id_seconds
     assert cluster.run(queue.retry("failed"))
     assert [cluster.run(queue.cancel(id)) for id in ("failed", "old", "old")] == [True, True, False]
 

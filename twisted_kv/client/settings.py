@@ -17,6 +17,8 @@ class ClientSettings:
         bulk_keys: the most keys of a bulk call in one operation.
         many_steps: a transaction with more steps probably needs a permit from the leader.
         few_keys: a group that has at most this many keys with a prefix deletes them in all its shards together.
+        id_seconds: how long a job's ID stays in use.
+        former_ids_seconds: how often a Clerk checks whether the IDs from before a queue's last raise have expired.
         collection_pages: the number of pages of a Redis collection that a dump reads at a time.
         session_idle_seconds: a session that has been idle for this long is not reused. The servers will soon evict it,
             and a write whose answer is lost would then have an unknown outcome.
@@ -28,6 +30,8 @@ class ClientSettings:
     bulk_keys: int = 500
     many_steps: int = MACHINE_SETTINGS.piece_keys
     few_keys: int = 1000
+    id_seconds: float = 24 * 3600.0
+    former_ids_seconds: float = 600.0
     collection_pages: int = 128
     session_idle_seconds: float = 20 * 60.0
 

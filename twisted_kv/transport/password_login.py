@@ -69,7 +69,9 @@ class PasswordLogin:
         reread: Callable[[], Password | None],
         now: Callable[[], float],
         random_bytes: Callable[[int], bytes],
+        cost_min: int = scram.COST_MIN,
     ) -> None:
+        self._cost_min = cost_min
         self._now = now
         self._random_bytes = random_bytes
         self._user = user
@@ -157,7 +159,7 @@ class PasswordLogin:
         return scram.BOUND, binding
 
     def _salted(self, password: Password, challenge: scram.Challenge) -> bytes:
-        if challenge.cost < scram.COST_MIN:
+        if challenge.cost < self._cost_min:
             raise NotAuthorized(
                 f"the server asks for a cost of {challenge.cost}, which is too low to protect the password"
             )

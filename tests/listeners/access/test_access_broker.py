@@ -386,10 +386,11 @@ def test_a_passed_on_request_counts_for_the_limit_of_its_user_at_the_leader(serv
 class PasswordClient:
     """Logs in as bob, and counts the proofs that it sends."""
 
-    def __init__(self, server: AuthServer, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(scram, "COST_MIN", COST)
+    def __init__(self, server: AuthServer) -> None:
         self.server, self.proofs = server, 0
-        self.login = PasswordLogin("bob", Password(SECRET, ""), False, lambda: None, server.clock.seconds, os.urandom)
+        self.login = PasswordLogin(
+            "bob", Password(SECRET, ""), False, lambda: None, server.clock.seconds, os.urandom, COST
+        )
 
     def is_accepted(self, peer: str = "") -> bool:
         client: Any = self.server.connect()
@@ -408,11 +409,9 @@ def user_with(name: str, secret: str, salt: bytes = SALT) -> User:
 
 
 @pytest.mark.parametrize("has_worked", [False, True])
-def test_a_restored_password_is_accepted_without_backoff(
-    server: AuthServer, monkeypatch: pytest.MonkeyPatch, has_worked: bool
-) -> None:
+def test_a_restored_password_is_accepted_without_backoff(server: AuthServer, has_worked: bool) -> None:
     """A generated password keeps the salt, so the salt does not show the change."""
-    client = PasswordClient(server, monkeypatch)
+    client = PasswordClient(server)
     assert not has_worked or client.is_accepted()
     server.users = Users(2, (user_with("bob", "mistake"),))
     for _ in range(100):
@@ -434,11 +433,9 @@ def test_a_rotation_does_not_show_which_users_exist(server: AuthServer) -> None:
     assert {fixed_parts(name) == parts for name, parts in before.items()} == {False}
 
 
-def test_other_users_do_not_end_the_backoff_of_a_replaced_password(
-    server: AuthServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_other_users_do_not_end_the_backoff_of_a_replaced_password(server: AuthServer) -> None:
     """Each proof would count as a guess, and lock out the programs that have the new password."""
-    client = PasswordClient(server, monkeypatch)
+    client = PasswordClient(server)
     assert client.is_accepted()
     for number in range(10):
         server.users = Users(2 + number, (user_with("bob", "chosen", b"t" * 16), user_with("dave", str(number))))
@@ -446,8 +443,8 @@ def test_other_users_do_not_end_the_backoff_of_a_replaced_password(
     assert client.proofs == 2
 
 
-def test_rejections_by_former_servers_are_forgotten(server: AuthServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    client = PasswordClient(server, monkeypatch)
+def test_rejections_by_former_servers_are_forgotten(server: AuthServer) -> None:
+    client = PasswordClient(server)
     server.users = Users(2, (user_with("bob", "other"),))
     for number in range(20):
         server.clock.advance(REJECTED_PASSWORD.longest / 2)

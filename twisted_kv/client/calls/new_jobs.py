@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Final
+from typing import Any
 
 from twisted.internet.defer import ensureDeferred
 
@@ -17,8 +17,6 @@ from twisted_kv.state_machine.keys.job_partitions import PARTITIONS_MAX, partiti
 from twisted_kv.state_machine.keys.jobs import job_keys
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
 from twisted_kv.state_machine.operations import check_key
-
-ID_SECONDS: Final = 24 * 3600.0
 
 
 def checked_delay(given: Seconds) -> float:
@@ -169,7 +167,10 @@ class NewJobs:
             # The increment fails if the key exists, because its value is not a number. A condition would instead
             # execute the ``otherwise`` steps.
             key = self._id_key(job)
-            steps += [Increment(key, 0), Put(key, name, min(ID_SECONDS + delay, TTL_MS_MAX / 1000))]
+            steps += [
+                Increment(key, 0),
+                Put(key, name, min(self._router.settings.id_seconds + delay, TTL_MS_MAX / 1000)),
+            ]
         return name, steps
 
     def expand(self, steps: Iterable[AnyStep | Enqueue], used: Collection[str] = ()) -> list[list[AnyStep]]:

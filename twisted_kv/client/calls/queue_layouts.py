@@ -62,8 +62,6 @@ OTHER_COPIES_MAX: Final = 7
 RAISE_SECONDS: Final = 3.0
 """Calls wait this long for a higher partition count to be stored. Then they continue with the current count."""
 RAISE_POLL_SECONDS: Final = 0.1
-FORMER_IDS_SECONDS: Final = 600.0
-"""How often a Clerk that uses a queue checks whether the IDs from before its last raise have expired."""
 QUEUES_MAX: Final = 1000
 """The number of queues whose layouts a Clerk caches."""
 
@@ -273,7 +271,10 @@ class KnownQueue:
         ((ids, _),) = (await self._router.read_steps(prefix, Transaction((), steps))).results
         if ids:
             self._without_ids.discard((1, 0))
-        elif self.layout.has_former_ids and self._clock.seconds() - self._former_ids_checked_at >= FORMER_IDS_SECONDS:
+        elif (
+            self.layout.has_former_ids
+            and self._clock.seconds() - self._former_ids_checked_at >= self._router.settings.former_ids_seconds
+        ):
             await self._mark_if_no_former_ids()
 
     # Changing the layout.

@@ -12,7 +12,7 @@ from twisted.internet.defer import ensureDeferred
 
 from twisted_kv.client.calls.key_calls import KeyCalls, for_each_key
 from twisted_kv.client.calls.lock_blocks import Fences
-from twisted_kv.client.calls.new_jobs import ID_SECONDS, id_key
+from twisted_kv.client.calls.new_jobs import id_key
 from twisted_kv.client.calls.prefix_deletion import delete_ranges
 from twisted_kv.client.calls.transactions import Delete, Put
 from twisted_kv.common.entry import Entry
@@ -194,7 +194,9 @@ class StoredJobs:
         if not GENERATED_ID.fullmatch(id):
             # The ID key has expired if the job has been due for a day. Usually there are no such jobs.
             start, _ = range_by_time(self._prefix)
-            end = f"{self._prefix}value/{time_part(self._clerk._router.unix_time() - ID_SECONDS + CLOCK_ERROR_SECONDS)}"
+            router = self._clerk._router
+            expired_at = router.unix_time() - router.settings.id_seconds + CLOCK_ERROR_SECONDS
+            end = f"{self._prefix}value/{time_part(expired_at)}"
             async for key in self._clerk.keys(start, end=end, timeout=self._timeout):
                 if id_of(name := _name_in(key)) == id and await self._remove(name, None):
                     return True
