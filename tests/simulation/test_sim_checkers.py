@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 import pytest
-from twisted.internet.defer import fail, succeed
+from twisted.internet.defer import Deferred, fail, succeed
 
 from tests.scenarios.joining_groups import JoiningGroups
 from tests.simulation.core_harness import observed_core, observed_machine
@@ -564,8 +564,8 @@ def lose_an_acknowledged_token(monkeypatch):
 
 
 def lose_calls(monkeypatch):
-    monkeypatch.setattr(Nemesis, "calm", lambda self: [self._cluster.kill(name) for name in self._cluster.alive])
-    return run(monkeypatch, "lossy", seconds=1.0)
+    monkeypatch.setattr(Clerk, "append", lambda *_, **__: Deferred())
+    return run(monkeypatch, "calm", seconds=1.0)
 
 
 def leave_hosts_unused(monkeypatch):

@@ -52,8 +52,8 @@ def test_a_put_with_the_right_needs_a_session_of_its_own():
 def test_a_put_of_a_user_leaves_the_same_state_on_the_short_path(monkeypatch):
     """Members of older versions take the long one."""
     digests = []
-    for value_max in (shard.PUT_VALUE_MAX, -1):
-        monkeypatch.setattr(shard, "PUT_VALUE_MAX", value_max)
+    for put_new in (shard.Shard.put_new, lambda *_: False):
+        monkeypatch.setattr(shard.Shard, "put_new", put_new)
         group_of_bob = group()
         session = group_of_bob.apply(Open((0,), bytes(16), BOB))[0].value
         assert [write(group_of_bob, BOB, session, sequence, "p") for sequence in (1, 2, 2)] == [Done(None)] * 3

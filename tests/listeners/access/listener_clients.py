@@ -21,13 +21,13 @@ from twisted.spread import pb
 from tests.listeners.etcd.etcd_server import CONTROLLER, OneGroup
 from tests.listeners.etcd.grpc_client import PATHS, framed
 from twisted_kv.listeners.etcd.grpc_messages import METHODS
-from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS
 from twisted_kv.server.common_setup import CommonSetup
 from twisted_kv.server.process.reactor_lag import ReactorLag
 from twisted_kv.server.server import ServerParts
 from twisted_kv.server.server_clients import ServerClients
 from twisted_kv.settings.credentials import LOGIN, PROVE, Credentials, load_security
 from twisted_kv.settings.server_settings import Settings
+from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport import scram
 from twisted_kv.web.console_auth import ConsoleAuth
@@ -75,7 +75,7 @@ class Server:
 
     def _make_parts(self, _: Any) -> ServerParts:
         setup = self.setup
-        group = InstantGroup(Clock(), DEFAULT_LIMITS)
+        group = InstantGroup(Clock(), DEFAULT_KNOBS)
         setup.connect(ServerClients(reactor, group, lambda: (CONTROLLER,)), None)
         setup.front_ends[0].server.gateway.calls["/v3/kv/range"] = self._range
 

@@ -144,9 +144,8 @@ def test_scripts_use_only_memory_that_is_free(server: SimulatedRedis, monkeypatc
     assert [client.replies() for client in clients] == [[1]] * 4 and len(lua._idle) == 1
 
 
-@pytest.mark.pure
-def test_scripts_that_are_loaded_together_start_one_process(server: SimulatedRedis, monkeypatch) -> None:
-    monkeypatch.setattr(lua_processes, "ITERATION_SECONDS", 60.0)  # as on a fast machine
+@pytest.mark.redis_settings(script_wait_seconds=60.0)  # as on a fast machine
+def test_scripts_that_are_loaded_together_start_one_process(server: SimulatedRedis) -> None:
     clients = [server.connect() for _ in range(300)]
     for number, client in enumerate(clients):
         client.send(["SCRIPT", "LOAD", f"return {number}" if number else "return ("])

@@ -37,6 +37,7 @@ class RedisSettings:
         script_seconds: a script's initial time budget, which is also its maximum. After 5 s, redis-py would resend the
             script and never get the error.
         script_calls_max, script_bytes_max: the limits on a script's commands and memory.
+        script_wait_seconds: how long the reactor waits for a script's process before it serves other calls.
         local_after: this many of a script's commands are sent to the listener. Later ones run in the script's process.
             Most scripts have fewer, and need no copy of their keys.
         processes_max: the maximum number of processes, and so of scripts that run at a time.
@@ -67,6 +68,7 @@ class RedisSettings:
     script_seconds: float = 4.0
     script_calls_max: int = 500_000
     script_bytes_max: int = 64 * MIB
+    script_wait_seconds: float = 0.02
     local_after: int = 300
     processes_max: int = 8
     process_bytes: int = 96 * MIB

@@ -27,7 +27,6 @@ from twisted_kv.common.constants import MIB
 from twisted_kv.common.memory.request_memory import request_memory
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.listeners.access.user_cache import UserCache
-from twisted_kv.listeners.redis.execution.key_reader import ITERATION_SECONDS
 from twisted_kv.listeners.redis.replies import RedisError
 from twisted_kv.listeners.redis.settings import RedisSettings
 
@@ -47,9 +46,9 @@ WAITED_SECONDS_MIN: Final = 0.25
 The wait is not charged to its script, but the script gives up its process if another script needs one.
 """
 ABORT_SECONDS: Final = 0.1
-LOADED_MAX = 10_000
-LOADED_BYTES_MAX = 64 * MIB
-EVALUATED_BYTES_MAX = 16 * MIB
+LOADED_MAX: Final = 10_000
+LOADED_BYTES_MAX: Final = 64 * MIB
+EVALUATED_BYTES_MAX: Final = 16 * MIB
 """The size limits of a listener's stored scripts (access/user_cache)."""
 
 
@@ -212,11 +211,11 @@ class _Process:
             now = time.monotonic()
             if now > deadline:
                 raise LimitExceeded(f"the script has run for more than {self._settings.script_seconds:g} s")
-            is_iteration_over = now - self._iteration_began > ITERATION_SECONDS
+            is_iteration_over = now - self._iteration_began > self._settings.script_wait_seconds
             self._poll.register(self._socket, event)
             if not is_iteration_over and self._poll.poll(1000 * POLL_SECONDS):
                 return
-            if now - self._measured_at > ITERATION_SECONDS:
+            if now - self._measured_at > self._settings.script_wait_seconds:
                 self._measured_at = now
                 self._check_memory()
             await deferLater(self._clock, 0 if is_iteration_over else POLL_SECONDS / 2)
