@@ -1,5 +1,7 @@
 """Reads the store's keys as a Dask bag. See docs/programming/mapreduce.md."""
 
+from typing import Final
+
 lazy from dask.bag import Bag
 
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS, MIB
@@ -9,7 +11,7 @@ from twisted_kv.transport.endpoints import Endpoints
 
 __all__ = ["read"]
 
-TASKS_MAX = 128
+TASKS_MAX: Final = 128
 """The maximum number of partitions. Below this limit, each partition has about 1 MiB."""
 
 

@@ -6,7 +6,7 @@ Failed operations are counted, not timed. The keys are deleted at the end, also 
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from random import Random
-from typing import Any
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, DeferredList
 
@@ -14,8 +14,8 @@ from twisted_kv.client.clerk import Clerk
 from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.errors import KVError
 
-KEYS = 1000
-CLEANUP_SECONDS = 5.0
+KEYS: Final = 1000
+CLEANUP_SECONDS: Final = 5.0
 PREFIX = "twisted-kv-bench/"
 
 

@@ -10,7 +10,7 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 lazy from pydoc_data.topics import topics
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
@@ -28,13 +28,13 @@ from twisted_kv.state_machine.hosts import PlacementSettings
 from twisted_kv.state_machine.members import CONTROLLERS
 from twisted_kv.transport.network import PBNetwork
 
-HOSTS_MIN = 3
+HOSTS_MIN: Final = 3
 PLACES = ("--servers", "2")
-PARAGRAPH_CHARACTERS_MIN = 200
-STEP_SECONDS_MAX = 180.0
-POLL_SECONDS = 0.2
-WRITE_PAUSE_SECONDS = 0.02
-CALLS_IN_FLIGHT_MAX = 256
+PARAGRAPH_CHARACTERS_MIN: Final = 200
+STEP_SECONDS_MAX: Final = 180.0
+POLL_SECONDS: Final = 0.2
+WRITE_PAUSE_SECONDS: Final = 0.02
+CALLS_IN_FLIGHT_MAX: Final = 256
 
 
 async def demo(

@@ -21,19 +21,20 @@ from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 from struct import Struct
+from typing import Final
 lazy import ctypes
 
-REQUESTS_FD = 3
-GROUP_FD = 4
+REQUESTS_FD: Final = 3
+GROUP_FD: Final = 4
 """The descriptor to which the process group's ID is written."""
 REQUEST = Struct("<Bd")
 """The format of a request: a signal for the group (0 for none), and its remaining seconds (0 for no change)."""
-POLL_SECONDS = 0.05
+POLL_SECONDS: Final = 0.05
 """The polling interval. No event reports that an orphan has exited, or that the shell has returned the terminal."""
-CLOCK_SECONDS = 1.0
+CLOCK_SECONDS: Final = 1.0
 """How often the time limit is checked, since ``select`` does not count the time that the machine sleeps."""
-NOT_EXECUTED = 1
-PR_SET_CHILD_SUBREAPER = 36
+NOT_EXECUTED: Final = 1
+PR_SET_CHILD_SUBREAPER: Final = 36
 CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 LEFT_TO_PARENT = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 """The signals that this process leaves to twisted-kv, which receives them too and forwards them as needed."""

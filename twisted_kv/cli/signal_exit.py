@@ -6,9 +6,9 @@ This module is needed before all others, so it imports only the standard library
 import os
 import signal
 import sys
-from typing import NoReturn
+from typing import Final, NoReturn
 
-INTERRUPTED = 130
+INTERRUPTED: Final = 130
 
 
 def exit_at_once(signum: int, _: object) -> NoReturn:

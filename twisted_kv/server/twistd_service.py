@@ -28,7 +28,7 @@ from twisted_kv.server.process.log_stream import drain_all, without_blocking
 from twisted_kv.server.process.sd_notify import SupervisorNotifier, notifier_from
 from twisted_kv.server.server import IRunnable
 
-STOP_SECONDS = 8.0
+STOP_SECONDS: Final = 8.0
 """The time limit for stopping. The process must exit within 10 s of SIGTERM."""
 
 _REPORTED_BYTES: Final = 100

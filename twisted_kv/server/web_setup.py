@@ -5,7 +5,7 @@ The web server and prometheus-client are imported only if the option is given.
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
@@ -36,8 +36,8 @@ lazy from twisted_kv.web.console_auth import ConsoleAuth
 lazy from twisted_kv.web.console_keys import key_functions
 lazy from twisted_kv.web.server import WebServer
 
-OVERVIEW_SECONDS = 2.0
-HOST_CHANGE_SECONDS = 10.0
+OVERVIEW_SECONDS: Final = 2.0
+HOST_CHANGE_SECONDS: Final = 10.0
 
 MemberWithSettings = tuple[Settings, Member]
 """A member and its settings."""

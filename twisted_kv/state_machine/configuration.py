@@ -15,9 +15,9 @@ import msgspec
 from twisted_kv.common.constants import SHARDS_DEFAULT, VALUE_BYTES_DEFAULT
 from twisted_kv.state_machine.key_shards import shard_of as shard_of
 
-NO_GROUP = 0
+NO_GROUP: Final = 0
 """The gid of a shard without an owner."""
-FORMER_KEPT = 100
+FORMER_KEPT: Final = 100
 """The number of recently departed groups that stay in ``Configuration.former`` even if no shard refers to them."""
 SHARED_ADDRESS_ADVICE: Final = (
     "readdress that first; if the two have exchanged addresses, to an unused one for the moment"

@@ -22,7 +22,7 @@ _EXISTED: Final = Done(True)
 _DID_NOT_EXIST: Final = Done(False)
 _NUMBER_MAX: Final = 2**63 - 1
 _NUMBER_DIGITS_MAX: Final = 20
-_HASHED_AT_ONCE = 4096
+_HASHED_AT_ONCE: Final = 4096
 _HASHED_BYTE_WORK: Final = 64
 
 

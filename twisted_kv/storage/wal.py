@@ -18,12 +18,13 @@ import struct
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from mmap import mmap
+from typing import Final
 
-_HEADER_BYTES = 32
-_FRAME_HEADER_BYTES = 24
-_INDEX_HEADER_BYTES = 48
-_MAGIC = 0x377F0682  # with the lowest bit set, checksums read words big endian
-_WORD = 0xFFFFFFFF
+_HEADER_BYTES: Final = 32
+_FRAME_HEADER_BYTES: Final = 24
+_INDEX_HEADER_BYTES: Final = 48
+_MAGIC: Final = 0x377F0682  # with the lowest bit set, checksums read words big endian
+_WORD: Final = 0xFFFFFFFF
 
 Sum = tuple[int, int]
 

@@ -53,7 +53,7 @@ NEGOTIATION: Final = Budget(bytes_max=256, items_max=8, depth_max=1)
 UNAUTHENTICATED: Final = Budget(bytes_max=4096, items_max=64, depth_max=4)
 REQUEST: Final = Budget(bytes_max=1 * MIB, items_max=16_384, depth_max=16)
 ANSWER: Final = Budget(bytes_max=8 * MIB, items_max=1 << 19, depth_max=32)
-REASON_CHARACTERS_MAX = 200
+REASON_CHARACTERS_MAX: Final = 200
 
 
 class Limits(NamedTuple):

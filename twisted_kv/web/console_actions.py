@@ -6,7 +6,7 @@ checks and records them.
 """
 
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred
 
@@ -21,8 +21,8 @@ from twisted_kv.state_machine.controller_commands import Leave, Move
 from twisted_kv.state_machine.members import MembersReport, ServerChange
 from twisted_kv.transport.endpoints import check_endpoint
 
-CHANGE_TIMEOUT_SECONDS = 10.0
-HOST_ID_CHARACTERS_MAX = 64
+CHANGE_TIMEOUT_SECONDS: Final = 10.0
+HOST_ID_CHARACTERS_MAX: Final = 64
 
 ControllerFunctions = Mapping[str, Callable[..., Deferred[Any]]]
 """A ControllerClerk's ``query``, ``move`` and ``leave``; ``servers`` and ``change_servers`` from web/server_changes;

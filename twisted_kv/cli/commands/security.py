@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 import msgspec
@@ -33,7 +33,7 @@ from twisted_kv.state_machine.users import GRACE_SECONDS_MAX, RATE_MAX, User, Us
 from twisted_kv.storage.path_checks import exists
 from twisted_kv.transport.endpoints import TLS_MISSING
 
-ENDPOINTS_MAX = 5
+ENDPOINTS_MAX: Final = 5
 
 USERS = cli.add_section("Users and certificates")
 

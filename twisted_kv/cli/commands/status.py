@@ -4,6 +4,7 @@ import sys
 import time
 from contextlib import nullcontext
 from functools import partial
+from typing import Final
 
 import click
 from twisted.internet.defer import CancelledError
@@ -23,7 +24,7 @@ from twisted_kv.operations.cluster_status.report import ClusterReport
 
 STATUS = cli.add_section("Status")
 
-INTERVAL_SECONDS = 2.0
+INTERVAL_SECONDS: Final = 2.0
 INTERVAL = NumberRange(0.1, SECONDS_MAX)
 """The range of a polling interval. More frequent requests would slow the servers down."""
 

@@ -9,7 +9,7 @@ from twisted_kv.listeners.redis.arguments import integer
 from twisted_kv.listeners.redis.patterns import Pattern
 from twisted_kv.listeners.redis.replies import SYNTAX, RedisError
 
-CURSORS_MAX = 10_000
+CURSORS_MAX: Final = 10_000
 """The maximum number of open cursors, and separately of used ones.
 
 A cursor is only a number, so the server must store the position that it stands for.

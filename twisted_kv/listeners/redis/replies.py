@@ -14,7 +14,7 @@ Reply = Any
 OK: Final = "OK"
 NO_ARRAY: Final = sentinel("NO_ARRAY")
 """The null array reply. RESP2 distinguishes it from a null string, which is None here."""
-REPLY_BYTES_MAX = 128 * MIB
+REPLY_BYTES_MAX: Final = 128 * MIB
 
 SYNTAX: Final = "ERR syntax error"
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"

@@ -40,7 +40,7 @@ from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
 from twisted_kv.state_machine.operations import check_key
 from twisted_kv.state_machine.redis_values.paged_values import damage_text, has_pages, owner_of_page
 
-FAILURES_SHOWN_MAX = 10
+FAILURES_SHOWN_MAX: Final = 10
 
 EMPTY_KEY: Final = f"the key is empty; a key has 1 to {KEY_BYTES_MAX} bytes"
 _PLURAL: Final = {"line": "lines", "entry": "entries"}

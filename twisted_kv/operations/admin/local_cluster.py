@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.protocol import ProcessProtocol
@@ -18,9 +18,9 @@ from twisted.python.failure import Failure
 
 from twisted_kv.errors import CommandRefused
 
-STOP_SECONDS = 10.0
+STOP_SECONDS: Final = 10.0
 MIXED = "mixed"
-HOST_PORTS = 10
+HOST_PORTS: Final = 10
 """The ports that are left free for one host and its servers."""
 UNUSED_PORTS = range(20_000, 32_000, HOST_PORTS)
 """Below the ports that the kernel chooses for connections."""

@@ -27,7 +27,7 @@ from twisted_kv.state_machine.operations import check_key
 from twisted_kv.state_machine.readable_ranges import fingerprint
 from twisted_kv.state_machine.shards.memory_need import KEY_OVERHEAD_BYTES
 
-INCOMPLETE_MAX = 5000
+INCOMPLETE_MAX: Final = 5000
 """With more incomplete sums than this, only the group that is furthest behind is read."""
 _SEND_SECONDS: Final = 0.001
 """The time for the reactor to send the requests before a merge blocks it."""

@@ -37,12 +37,12 @@ from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.state_machine.rows import BATCH_BYTES, BATCH_ROWS, Batch, ChangedRows, Changes
 
 _log: Final = Logger(__name__)
-ENTRY_OVERHEAD_BYTES = 32
-TRIMMED_AT_ONCE = 500
-LOG_KEPT_TIMES_MAX = 4
+ENTRY_OVERHEAD_BYTES: Final = 32
+TRIMMED_AT_ONCE: Final = 500
+LOG_KEPT_TIMES_MAX: Final = 4
 """Up to this many times ``log_bytes_max`` of the log are kept for followers that are slightly behind."""
-NEVER = -1
-STOPPING_SECONDS = 1.0
+NEVER: Final = -1
+STOPPING_SECONDS: Final = 1.0
 PACE_PER_LOG: Final = 8
 """A slice grows by this multiple of its size for each ``log_bytes_max`` applied since the checkpoint began."""
 PACE_MAX: Final = 16

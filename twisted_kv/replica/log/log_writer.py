@@ -16,7 +16,7 @@ from twisted_kv.replica.member_parts import MemberParts
 
 _log: Final = Logger(__name__)
 STALL_SECONDS = ELECTION_TICKS * TICK_SECONDS
-SAVE_RETRY_SECONDS = 0.5
+SAVE_RETRY_SECONDS: Final = 0.5
 LARGE_BYTES: Final = 1 * MIB
 BYTES_PER_SECOND_MIN: Final = 4 * MIB
 """A large save stalls only if the disk is slower than this."""

@@ -53,8 +53,8 @@ from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.slices import STEP_WORK, Work, returning
 
 _log: Final = Logger(__name__)
-TRANSFER_SECONDS_MAX = 2.0
-LAST_ENTRY_SECONDS = 0.4
+TRANSFER_SECONDS_MAX: Final = 2.0
+LAST_ENTRY_SECONDS: Final = 0.4
 
 
 class Phase(Enum):

@@ -30,13 +30,13 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.transport.protocol import PEER_ROWS, ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
 
 _log: Final = Logger(__name__)
-ROWS_TIMEOUT_SECONDS = 5.0
+ROWS_TIMEOUT_SECONDS: Final = 5.0
 """How long a request for a chunk may go without progress."""
 CHUNK_SECONDS: Final = 1.0
 """The target duration of a chunk. The peer keeps its snapshot and log only while requests for chunks keep arriving."""
 CHUNK_SIZES: Final = (STREAM_CHUNK_BYTES // 16, STREAM_CHUNK_BYTES // 4, STREAM_CHUNK_BYTES)
 """There are only a few sizes, because the peer reads each chunk in advance, using the size of the previous one."""
-DISK_FULL_PAUSE_SECONDS = 2.0
+DISK_FULL_PAUSE_SECONDS: Final = 2.0
 """Pause before a snapshot that did not fit on the disk is requested again."""
 NEEDED = "a save needs the room"
 VOTERS_CHANGED = "the voters of the group were changed meanwhile"

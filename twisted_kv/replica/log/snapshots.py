@@ -32,9 +32,9 @@ from twisted_kv.state_machine.runs import Run
 from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
 
 _log: Final = Logger(__name__)
-SNAPSHOT_SECONDS_MAX = 120.0
+SNAPSHOT_SECONDS_MAX: Final = 120.0
 """A snapshot that is not read for this long is closed, and the follower requests a new one."""
-SNAPSHOTS_MAX = 4
+SNAPSHOTS_MAX: Final = 4
 """If more are opened, the least recently used snapshot is closed."""
 PAUSE_SECONDS_MAX: Final = 0.5
 

@@ -60,7 +60,7 @@ A new group's first polls do, because the controllers need its reports.
 """
 NEWEST_SECONDS: Final = 1.0
 """While a new owner is silent, the controllers are asked this often whether a later configuration is waiting."""
-CUT_OFF_SECONDS = 10.0
+CUT_OFF_SECONDS: Final = 10.0
 """A leader's status reports it as cut off if the controllers have not answered for this long."""
 
 

@@ -5,7 +5,7 @@ that contains its old owner's new address.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from twisted.internet.interfaces import IReactorTime
 
@@ -17,8 +17,8 @@ from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.leader_tasks import AskDrop, Pull
 from twisted_kv.state_machine.move_commands import PullAnswer
 
-ASK_SECONDS = 2.0
-SOURCE_TIMEOUT_SECONDS = 1.0
+ASK_SECONDS: Final = 2.0
+SOURCE_TIMEOUT_SECONDS: Final = 1.0
 """After the old owner has refused for this long, look for a newer address: another group may have its old one."""
 
 

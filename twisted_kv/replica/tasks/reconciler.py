@@ -23,9 +23,9 @@ from twisted_kv.replica.status import ReplicaStatus
 from twisted_kv.state_machine.leader_tasks import AskDrop, HandOver, Pull
 
 _log: Final = Logger(__name__)
-ROUND_SECONDS = 0.1
-PAUSE_SECONDS = 0.1
-TASKS_AT_ONCE = 9
+ROUND_SECONDS: Final = 0.1
+PAUSE_SECONDS: Final = 0.1
+TASKS_AT_ONCE: Final = 9
 
 
 class NotReady(Exception):

@@ -29,9 +29,9 @@ from twisted_kv.state_machine.rows import Cursor
 from twisted_kv.transport.protocol import SHARD_PULL
 
 _log: Final = Logger(__name__)
-LOST_SHARD_SECONDS = 60.0
+LOST_SHARD_SECONDS: Final = 60.0
 """The time allowed for correcting an old owner's address, before a recovered group gives up on a shard that is gone."""
-TAKEN_SECONDS = 3.0
+TAKEN_SECONDS: Final = 3.0
 """How often the destinations of this group's shards are asked whether they have received them."""
 NO_ROWS = Cursor(walked=True, since=1 << 62)
 """A cursor past all of a shard's changes, so that the answer contains no rows."""

@@ -37,12 +37,12 @@ from twisted_kv.state_machine.rows import BEGINNING, Cursor
 from twisted_kv.transport.protocol import SHARD_DROP, SHARD_PULL
 
 _log: Final = Logger(__name__)
-WAITING_SECONDS = 3.0
+WAITING_SECONDS: Final = 3.0
 """How often a waiting shard's old owner gets a request while other groups' shards are being copied.
 
 After ``new_owner_seconds`` without one, it might freeze the shard.
 """
-NO_ROOM_SECONDS = 0.4
+NO_ROOM_SECONDS: Final = 0.4
 """The delay before requesting a shard again that did not fit in memory."""
 
 

@@ -16,7 +16,7 @@ from twisted.logger import Logger
 
 from twisted_kv.common.constants import MIB
 
-BUFFER_BYTES_MAX = 1 * MIB
+BUFFER_BYTES_MAX: Final = 1 * MIB
 """Lines are dropped and counted while this much is waiting."""
 RETRY_SECONDS: Final = 0.05
 DRAIN_SECONDS: Final = 1.0

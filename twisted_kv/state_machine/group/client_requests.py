@@ -73,7 +73,7 @@ from twisted_kv.state_machine.transactions import (
 from twisted_kv.state_machine.users import missing_right_text
 
 _DONE: Final = Done()
-_PUTS_AT_ONCE = 100
+_PUTS_AT_ONCE: Final = 100
 """Plain puts are so short that a yield for each would slow them down."""
 _NEEDS_TO_READ: Final = {
     verb: f"read this key, and {OPERATION_NAMES[verb]} tells what it held"

@@ -69,7 +69,7 @@ from twisted_kv.state_machine.slices import KEY_WORK, PASS_WORK, STEP_WORK, Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 _LARGE_BYTES: Final = 16 * KIB
-_HASHED_AT_ONCE = 2000
+_HASHED_AT_ONCE: Final = 2000
 
 _DONE: Final = Done()
 _TOO_LARGE_OPEN: Final = ErrorOutcome("Overloaded", "too many large transactions of this group wait for other groups")

@@ -20,8 +20,8 @@ from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.settings import MachineSettings
 from twisted_kv.state_machine.slices import KEY_WORK, Work
 
-SHORT_KEYS = 8
-"""A range with more keys gets an index. Tests lower it."""
+SHORT_KEYS: Final = 8
+"""A range with more keys gets an index."""
 
 _OFFERS_JOB: Final = re.compile(r"queue/\{[^{}]+\}/(running|waiting)/")
 

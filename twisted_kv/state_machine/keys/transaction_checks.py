@@ -50,7 +50,7 @@ _TOO_DEEP: Final = ErrorOutcome("BadRequest", f"at most {DEPTH_MAX} transactions
 _TOO_MANY: Final = ErrorOutcome("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
 _DECODED_AT_ONCE_BYTES: Final = 256 * KIB
 """Above this size, a transaction's conditions and steps are counted before it is decoded: it could have millions."""
-_CHECKED_AT_ONCE = 500
+_CHECKED_AT_ONCE: Final = 500
 
 _Parts = Sequence[Condition | Step]
 

@@ -15,7 +15,7 @@ from twisted_kv.listeners.redis.replies import RedisError, Reply, Shaped
 from twisted_kv.listeners.redis.state import RedisClient
 from twisted_kv.state_machine.users import missing_right_text
 
-SUBSCRIPTIONS_MAX = 100_000
+SUBSCRIPTIONS_MAX: Final = 100_000
 """The maximum number of subscriptions per connection."""
 RESERVED_PATTERNS: Final = 1000
 FEW_PATTERNS: Final = 16

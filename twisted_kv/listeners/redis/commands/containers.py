@@ -15,7 +15,7 @@ from twisted_kv.listeners.redis.state import RedisClient
 from twisted_kv.state_machine.redis_values.stored_keys import Item, name_of
 from twisted_kv.state_machine.redis_values.tree import EMPTY, Tree, TreeNode, each
 
-MEMBERS_MAX = 100_000
+MEMBERS_MAX: Final = 100_000
 """The maximum number of members that one command reads or writes."""
 CURSOR_BYTES_MAX: Final = 4096
 

@@ -20,7 +20,7 @@ TWO_KEYS: Final = slice(0, 2, 1)
 ALL_KEYS: Final = slice(0, None, 1)
 ALL_BUT_LAST: Final = slice(0, -1, 1)
 PAIRS: Final = slice(0, None, 2)
-WORK_MAX = 2000
+WORK_MAX: Final = 2000
 """A command that handles more members runs in a thread, so that the reactor can send heartbeats meanwhile."""
 
 
