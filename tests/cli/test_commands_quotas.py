@@ -35,12 +35,12 @@ def network(cluster):
     def ask(endpoint, name, timeout):
         server, newest = (
             endpoint.removeprefix("sim:"),
-            plain_configuration(cluster._open_cluster.newest_configuration()),
+            plain_configuration(cluster.newest_configuration()),
         )
         status = cluster.status(server) | ({"config": newest} if server in cluster.controllers else {})
         return succeed(status) if name == "status" else fail(NotSent(name))
 
-    made = cluster._open_cluster.hub.at(cluster._world.host("administrator"))
+    made = cluster.hub.at(cluster._world.host("administrator"))
     made.ask = ask
     return made
 
@@ -61,7 +61,7 @@ def kv(cluster, command_line, monkeypatch):
         return status, output.decode(), errors
 
     monkeypatch.setattr(command_runner, "run", run)
-    monkeypatch.setattr(ConnectionOptions, "endpoints", [*cluster._open_cluster.endpoints(0)])
+    monkeypatch.setattr(ConnectionOptions, "endpoints", [*cluster.endpoints_of(0)])
     monkeypatch.setattr(command_clients, "Clerk", lambda *_, **__: cluster.clerk())
     monkeypatch.setattr(command_clients, "ControllerClerk", lambda *_, **__: cluster.controller_clerk())
     monkeypatch.setattr(ConnectionOptions, "network", lambda *_: network(cluster))

@@ -34,7 +34,7 @@ def test_a_restore_waits_for_the_servers_after_its_last_write(
         monkeypatch.setattr(backups, "wait_for_servers", wait_for_servers)
         monkeypatch.setattr(backups, "_admin_of", lambda _: admin)
         monkeypatch.setattr(backups, "call_interruptibly", lambda function, *arguments: function(*arguments))
-        network = new._open_cluster.hub.at(new._world.host("administrator"))
+        network = new.hub.at(new._world.host("administrator"))
         network.ask = lambda *_, timeout: succeed(0.0)
         clients: Any = SimpleNamespace(clerk=clerk, admin=admin, reactor=new.clock, network=network)
         options: Any = SimpleNamespace(timeout_seconds=5, as_json=False)

@@ -168,7 +168,7 @@ def test_an_outage_ends_the_call_after_one_timeout(cluster: InspectedCluster) ->
     cluster.run(clerk.put_many({f"outage/{number}": "x" for number in range(100)}))
     began, writing = cluster.now, clerk.put_many(values, timeout=2)
     for server in cluster.servers:  # the first requests arrive, but their answers do not
-        cluster._open_cluster.hub.cut(server, "cut off")
+        cluster.hub.cut(server, "cut off")
     with pytest.raises(OutcomeUnknown):
         cluster.run(writing)
     with pytest.raises(Unavailable):

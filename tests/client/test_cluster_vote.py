@@ -8,13 +8,13 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fai
 from twisted.internet.task import Clock, deferLater
 from twisted.logger import capturedLogs
 
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.client.routing.cluster_vote import find_cluster
 from twisted_kv.errors import Unavailable
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
-from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import ANSWERS, WHO, NotLeading, WrongCluster
 
 SILENT, REFUSED, NO_LEADER = "silent", "refused", "no leader"
@@ -171,7 +171,7 @@ def test_one_of_two_given_controllers_is_enough_if_the_cluster_uses_other_names(
 
 
 def test_a_new_client_does_not_wait_for_a_frozen_controller():
-    with SimulatedCluster(groups=1, members=1, shards=2) as cluster:
+    with InspectedCluster(groups=1, members=1, shards=2) as cluster:
         cluster.pause(cluster.controllers[0])
         cluster.pass_time(2.0)
         for _ in range(6):
@@ -181,10 +181,10 @@ def test_a_new_client_does_not_wait_for_a_frozen_controller():
 
 
 def test_a_vote_outlasts_a_short_timeout_for_the_next_call():
-    with SimulatedCluster(groups=1, members=1, shards=2) as cluster:
+    with InspectedCluster(groups=1, members=1, shards=2) as cluster:
         admin, leader = cluster.controller_clerk("admin"), cluster._open_cluster.leader(0)
         for follower in {*cluster.controllers} - {leader}:
-            cluster._open_cluster.hub.set_conditions("admin", follower, Conditions(request_seconds=(0.7, 0.7)))
+            cluster.hub.set_conditions("admin", follower, Conditions(request_seconds=(0.7, 0.7)))
         with pytest.raises(Unavailable):
             cluster.run(admin.query(timeout=0.5))
         cluster.pass_time(1)

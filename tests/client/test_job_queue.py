@@ -385,7 +385,7 @@ def test_a_take_whose_answer_comes_after_its_timeout_uses_no_attempt() -> None:
         cluster.pass_time(1)
         queue = cluster.clerk("worker").queue("late", ttl=100, attempts_max=1)
         cluster.run(queue.put("job"))
-        cluster._open_cluster.hub.cut("g100-1", "worker")
+        cluster.hub.cut("g100-1", "worker")
         with pytest.raises(Unavailable):
             cluster.run(queue.next(wait=0))
         cluster.pass_time(20)
@@ -452,7 +452,7 @@ def test_a_wait_does_not_end_with_the_outdated_result_of_a_cancelled_one(earlier
         name = "other" if earlier_result == "job of another queue" else "own"
         if earlier_result != "no job":
             cluster.run(producer.queue(name).put(name))
-        cluster._open_cluster.hub.cut("g100-1", "worker")
+        cluster.hub.cut("g100-1", "worker")
         earlier = worker.queue(name, ttl=3).next().addErrback(lambda failure: failure.trap(CancelledError))
         cluster.pass_time(6 if earlier_result == "lost lease" else 0.1)
         earlier.cancel()
@@ -538,7 +538,7 @@ def test_close_lets_a_shielded_finish_be_repeated() -> None:
         worker = cluster.clerk("worker")
         cluster.run(worker.queue("finish").put("job"))
         job, worker.timeout = cluster.run(worker.queue("finish").next()), 1.0
-        cluster._open_cluster.hub.cut("worker", "g100-1")
+        cluster.hub.cut("worker", "g100-1")
         with pytest.raises(TimeoutError):
             cluster.run(worker.router.shield(job.finish(), lambda _: None, worker.router.deadline_after(None)))
         cluster.heal()

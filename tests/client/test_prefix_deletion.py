@@ -33,7 +33,7 @@ def store(cluster: InspectedCluster, count: int, prefix: str = "a/") -> Any:
 
 
 def key_in(cluster: InspectedCluster, gid: int) -> str:
-    owners = cluster._open_cluster.newest_configuration().shards
+    owners = cluster.newest_configuration().shards
     return next(key for key in map("a/{}".format, range(100)) if owners[shard_of(key, SHARDS)] == gid)
 
 
@@ -60,7 +60,7 @@ def test_permissions_are_those_of_the_deletion(cluster: InspectedCluster) -> Non
     clerk = store(cluster, 10)
     clerk.router.caller, clerk.router.may_lack_permissions = "user:web", True
     query = ReadRange(tuple(range(SHARDS)), "a/", "a0", False, 100, 0, "occupied", "user:web")
-    page = cluster._open_cluster.machine(cluster.leader(100)).query(SCANS.decode(SCANS.encode(query)))
+    page = cluster.leading_member(100).machine.query(SCANS.decode(SCANS.encode(query)))
     assert page == RangePage((), (), 0, None, query.shards), "a user who cannot read learns nothing"
     clerk = cluster.clerk()
     clerk.router.caller, clerk.router.may_lack_permissions = "user:web", True
@@ -89,7 +89,7 @@ def test_a_key_that_a_committed_transaction_has_yet_to_create_is_deleted(cluster
     def stored() -> list[int]:
         return [inner.machine(name).status().keys for name in leaders]
 
-    assert cluster._pass_until(lambda: sum(stored()) == 1, 5)
+    assert cluster.pass_until(lambda: sum(stored()) == 1, 5)
     cluster.partition(*[[name] for name in leaders])
     deleting = cluster.start(other.delete_prefix("a/"))
     cluster.pass_time(1)

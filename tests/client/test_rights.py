@@ -5,31 +5,31 @@ from typing import Any
 
 import pytest
 
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import NotAuthorized, Unavailable
 from twisted_kv.client.calls import bulk
 from twisted_kv.common.constants import KEY_BYTES_MAX
 from twisted_kv.state_machine.commands import Read
 from twisted_kv.state_machine.group import client_requests
 from twisted_kv.state_machine.key_shards import shards_of
-from twisted_kv.testing import SimulatedCluster
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(seed=3, groups=2, members=1, controllers=1, shards=8) as cluster:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(seed=3, groups=2, members=1, controllers=1, shards=8) as cluster:
         rights = {"reads": ["shop/a", "shop/c"], "writes": ["shop/a", "shop/c", "drop/", "queue/{drop}/"]}
         cluster.run(cluster.controller_clerk().set_user("web", **rights))
         cluster.pass_time(5)
         yield cluster
 
 
-def plain_clerk(cluster: SimulatedCluster) -> Any:
+def plain_clerk(cluster: InspectedCluster) -> Any:
     """Return a Clerk that overrides no method, unlike those that record their calls."""
-    return cluster._open_cluster.clerk(cluster._reserve_name(""))
+    return cluster.plain_clerk(cluster._reserve_name(""))
 
 
-@pytest.fixture(params=[SimulatedCluster.clerk, plain_clerk])
-def web(cluster: SimulatedCluster, request: pytest.FixtureRequest) -> Any:
+@pytest.fixture(params=[InspectedCluster.clerk, plain_clerk])
+def web(cluster: InspectedCluster, request: pytest.FixtureRequest) -> Any:
     clerk = request.param(cluster)
     clerk.router.caller, clerk.router.may_lack_permissions = "user:web", True
     return clerk
@@ -43,7 +43,7 @@ def web(cluster: SimulatedCluster, request: pytest.FixtureRequest) -> Any:
     ids=lambda key: key[:9],
 )
 def test_a_call_on_many_keys_changes_none_if_one_is_forbidden(
-    cluster: SimulatedCluster, web: Any, count: int, forbidden: str
+    cluster: InspectedCluster, web: Any, count: int, forbidden: str
 ) -> None:
     allowed = {f"shop/{letter}{number}": "1" for letter in "ac" for number in range(count)}
     cluster.run(web.put_many(allowed))
@@ -56,7 +56,7 @@ def test_a_call_on_many_keys_changes_none_if_one_is_forbidden(
 
 
 @pytest.mark.slow
-def test_a_call_on_many_keys_changes_none_after_the_right_to_one_was_revoked(cluster: SimulatedCluster) -> None:
+def test_a_call_on_many_keys_changes_none_after_the_right_to_one_was_revoked(cluster: InspectedCluster) -> None:
     def grant(*prefixes: str) -> None:
         cluster.run(cluster.controller_clerk().set_user("app", writes=prefixes))
         cluster.pass_time(5)
@@ -100,7 +100,7 @@ def test_the_permission_check_is_cheap_and_logs_no_denial_for_allowed_keys(clust
 
 
 def test_the_permission_check_follows_moved_shards_and_ends_within_the_timeout() -> None:
-    with SimulatedCluster(groups=2, members=1, controllers=1, shards=8) as cluster:
+    with InspectedCluster(groups=2, members=1, controllers=1, shards=8) as cluster:
         clerk, values = plain_clerk(cluster), dict.fromkeys(map(str, range(100)), "")
         clerk.router.may_lack_permissions = True
         cluster.run(clerk.put_many(values))
@@ -115,7 +115,7 @@ def test_the_permission_check_follows_moved_shards_and_ends_within_the_timeout()
         assert cluster.now - began < 3.1
 
 
-def test_the_keys_of_a_small_call_of_a_user_get_revisions_of_their_own(cluster: SimulatedCluster, web: Any) -> None:
+def test_the_keys_of_a_small_call_of_a_user_get_revisions_of_their_own(cluster: InspectedCluster, web: Any) -> None:
     keys, admin = [f"drop/{number}" for number in range(10)], cluster.clerk()
     for value in "01":  # the first call learns the feature level
         cluster.run(web.put_many(dict.fromkeys(keys, value)))
@@ -123,13 +123,13 @@ def test_the_keys_of_a_small_call_of_a_user_get_revisions_of_their_own(cluster: 
     assert len({*shards}) < len({*zip(shards, revisions, strict=True)}) == cluster.run(admin.delete_many(keys))
 
 
-def test_the_right_to_write_is_enough_to_store_keys_and_jobs(cluster: SimulatedCluster, web: Any) -> None:
+def test_the_right_to_write_is_enough_to_store_keys_and_jobs(cluster: InspectedCluster, web: Any) -> None:
     cluster.run(web.put_many({f"drop/{number}": "" for number in range(40)}))
     cluster.run(web.queue("drop").put("job"))
     assert cluster.run(cluster.clerk().count("drop/")) == 40 and cluster.run(cluster.clerk().queue("drop").clear()) == 1
 
 
-def test_a_live_dictionary_is_not_empty_for_lack_of_a_right(cluster: SimulatedCluster, web: Any) -> None:
+def test_a_live_dictionary_is_not_empty_for_lack_of_a_right(cluster: InspectedCluster, web: Any) -> None:
     async def read(prefix: str) -> dict[str, Any]:
         async with web.live_dict(prefix) as settings:
             return dict(settings)
@@ -155,7 +155,7 @@ async def listed(found: Any) -> list[Any]:
         lambda clerk, prefix: clerk.live_dict(prefix).complete,
     ],
 )
-def test_a_wholly_forbidden_range_does_not_look_empty(cluster: SimulatedCluster, web: Any, read: Any) -> None:
+def test_a_wholly_forbidden_range_does_not_look_empty(cluster: InspectedCluster, web: Any, read: Any) -> None:
     for prefix in ("shop/b", "drop/", "{tag}/"):
         with pytest.raises(NotAuthorized, match="may not read any"):
             cluster.run(read(web, prefix))
@@ -164,13 +164,13 @@ def test_a_wholly_forbidden_range_does_not_look_empty(cluster: SimulatedCluster,
     cluster.run(web.close())
 
 
-def test_a_partly_readable_prefix_can_be_read_page_by_page(cluster: SimulatedCluster, web: Any) -> None:
+def test_a_partly_readable_prefix_can_be_read_page_by_page(cluster: InspectedCluster, web: Any) -> None:
     assert cluster.run(listed(web.keys("shop/", start="shop/d"))) == []
 
 
 @pytest.mark.slow
 def test_a_scan_that_loses_its_permission_does_not_end_early() -> None:
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=2) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=2) as cluster:
         admin, clerk = cluster.controller_clerk(), plain_clerk(cluster)
         cluster.run(clerk.put_many({f"shop/{number}": "" for number in range(1500)}))
         cluster.run(admin.set_user("web", reads=["shop/"]))

@@ -44,7 +44,7 @@ class Caller:
         self.key, self.prefix, self.tag = name, f"{name}/", f"{{{name}}}/"
         self.values = {f"{name}/{number}": "1" for number in range(4)}
         self.endpoints = cluster.endpoints[GID]
-        self.clerk: Any = cluster._open_cluster.clerk(name)
+        self.clerk: Any = cluster.plain_clerk(name)
         self.admin: Any = cluster.controller_clerk(f"{name}-admin")
         self.clerk.timeout = self.admin.timeout = default_timeout
         self.it: Any = None
@@ -452,7 +452,7 @@ class Trial:
 def run(scenario: Scenario, trials: Sequence[Trial]) -> None:
     with InspectedCluster(shards=4, knobs=knobs_with(page_keys=2)) as cluster:
         cluster.network(delay=(ROUND_TRIP / 2, ROUND_TRIP / 2))
-        other = cluster._open_cluster.clerk("other")
+        other = cluster.plain_clerk("other")
         cluster.run(gather([ensureDeferred(each.prepare(cluster, other, n)) for n, each in enumerate(trials)]))
         stop_after = max(trial.lead for trial in trials)
         calls = [cluster.start(trial.call(stop_after)) for trial in trials]

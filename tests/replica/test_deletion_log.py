@@ -45,7 +45,7 @@ def clerk(cluster):
     prefixes = ["app/", "queue/"]
     cluster.run(cluster.controller_clerk().set_user("app", reads=prefixes, writes=prefixes))
     cluster.pass_time(2)
-    made = cluster._open_cluster.clerk("app", authenticated_user("app"))
+    made = cluster.plain_clerk("app", authenticated_user("app"))
     cluster.run(made.put_many(dict.fromkeys(KEYS, "x")))
     return made
 
@@ -162,7 +162,7 @@ def test_restore_reports_need_write_permission_and_are_rate_limited(cluster, cle
     def report(sender):
         cluster.run(sender.router.report_restore(RestoreReport("started", "", (), 0, 0), 10))
 
-    report(cluster._open_cluster.clerk("guest", authenticated_user("guest")))
+    report(cluster.plain_clerk("guest", authenticated_user("guest")))
     assert not events
     for _ in range(BURST_LINES + 5):
         report(clerk)

@@ -25,7 +25,7 @@ class Bank:
         self._owners = cluster.run(self.clerk.configuration()).shards
         self.accounts = self.ann, self.bob, self.eve = [self.key_in(gid) for gid in cluster.groups][:3]
         cluster.run(self.clerk.put_many(dict.fromkeys(self.accounts, "10")))
-        hub = cluster._open_cluster.hub
+        hub = cluster.hub
         self._send = hub.send_request
         hub.send_request = lambda each: self.requests.append(each) if each.verb in self.withheld else self._send(each)
 
@@ -42,13 +42,13 @@ class Bank:
             self._send(request)
 
     def state_of(self, gid):
-        return self.cluster._open_cluster.machine(self.cluster.leader(gid)).cross_shard
+        return self.cluster.leading_member(gid).machine.cross_shard
 
     def is_locked(self, gid):
         return self.state_of(gid).has_locks
 
     def wait_until(self, condition, seconds=5.0):
-        assert self.cluster._pass_until(condition, seconds)
+        assert self.cluster.pass_until(condition, seconds)
 
     def balances(self):
         """Return the balances, after a check that no lock and no row is left."""

@@ -56,7 +56,7 @@ def test_a_session_that_was_used_after_the_leader_chose_it_stays():
     with limited_cluster(groups=1) as cluster:
         clerk = cluster.clerk()
         cluster.run(clerk.put("k", "v"))
-        machine, replica = cluster._open_cluster.machine("g100-1"), cluster._open_cluster.replica("g100-1")
+        machine, replica = cluster.member("g100-1").machine, cluster.member("g100-1").replica
         (copy,) = [copy for copy in machine.served_copies if len(copy.contents.sessions)]
         ((number, used, _),) = copy.contents.sessions.unused_since(1 << 62)
         cluster.run(clerk.put("k", "w"))
@@ -75,8 +75,8 @@ def test_a_lost_answer_after_a_long_pause(knows_the_age):
         clerk = cluster.clerk("idle")
         cluster.run(clerk.append("k", "a"))
         cluster.pass_time(2 * PERIOD + 3)
-        cluster._open_cluster.hub.cut("g100-1", "idle")
-        cluster.sleep(0.5).addCallback(lambda _: cluster._open_cluster.hub.heal())
+        cluster.hub.cut("g100-1", "idle")
+        cluster.sleep(0.5).addCallback(lambda _: cluster.hub.heal())
         if knows_the_age:
             cluster.run(clerk.append("k", "b"))
         else:
@@ -116,7 +116,7 @@ def test_the_session_of_an_open_transaction_is_not_evicted(monkeypatch):
     monkeypatch.setattr(session_eviction.SessionEviction, "_is_memory_short", lambda self: True)
     with limited_cluster(knobs=knobs_with(session_check_seconds=0.05)) as cluster:
         clerk, values = cluster.clerk(), {next(cluster.keys_in(gid)): "v" for gid in (100, 101)}
-        machine = cluster._open_cluster.machine("g100-1")
+        machine = cluster.member("g100-1").machine
         cluster.pass_time(2)
         cluster.pause("g101-1")
         writing = cluster.start(clerk.put_many(values, atomic=True))

@@ -87,5 +87,5 @@ def test_a_rejected_write_is_counted_under_its_own_name():
         set_quota(cluster, evict=False)
         with pytest.raises(QuotaExceeded):
             write_unread(cluster, cluster.clerk(), "a", 400)
-        errors = cluster._open_cluster.running("g100-1").member.parts.stats.errors
+        errors = cluster.member("g100-1").parts.stats.errors
         assert errors["QuotaExceeded"] and not errors["Unavailable"]

@@ -6,23 +6,23 @@ from typing import Any
 
 import pytest
 
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.state_machine.commands import ReadAt
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.testing import SimulatedCluster
 
 SHARDS, CALLS = 4, 10
 ANN, OTHER = shard_of("{ann}", SHARDS), next(key for key in "abcdefgh" if shard_of(key, 4) != shard_of("{ann}", 4))
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=SHARDS) as cluster:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=SHARDS) as cluster:
         cluster.run(cluster.clerk().put_many({f"{{ann}}/{number}": "x" for number in range(30)}))
         yield cluster
 
 
-def reads_of(cluster: SimulatedCluster, call: Callable[[Any], Any], times: int = CALLS) -> Counter[int]:
-    clerk, machine = cluster.clerk(), cluster._open_cluster.machine(cluster.leader(100))
+def reads_of(cluster: InspectedCluster, call: Callable[[Any], Any], times: int = CALLS) -> Counter[int]:
+    clerk, machine = cluster.clerk(), cluster.leading_member(100).machine
     before = Counter({load.shard: load.reads for load in machine.loads()})
     for _ in range(times):
         cluster.run(call(clerk))
@@ -48,12 +48,12 @@ READS: dict[str, tuple[Callable[[Any], Any], dict[int, int]]] = {
 
 
 @pytest.mark.parametrize("name", READS)
-def test_a_read_is_counted_in_its_shards(cluster: SimulatedCluster, monkeypatch: Any, name: str) -> None:
+def test_a_read_is_counted_in_its_shards(cluster: InspectedCluster, monkeypatch: Any, name: str) -> None:
     monkeypatch.setattr(cluster._open_cluster.checker.migrations, "on_query", lambda *_: None)  # it repeats reads
     call, expected = READS[name]
     assert reads_of(cluster, call) == {shard: CALLS * count for shard, count in expected.items()}
 
 
-def test_reads_of_all_shards_make_no_shard_hot(cluster: SimulatedCluster) -> None:
+def test_reads_of_all_shards_make_no_shard_hot(cluster: InspectedCluster) -> None:
     reads = reads_of(cluster, lambda clerk: clerk.count("users/"), 100)
     assert reads.total() == 100 and max(reads.values()) < 40

@@ -92,7 +92,7 @@ def test_writes_do_not_wait_for_compaction_because_of_an_idle_cache():
         for number in range(130):
             cluster.run(clerk.put(f"orders/{number}", VALUE))
             cluster.pass_time(0.1)
-        assert not cluster._open_cluster.running("g100-1").member.parts.stats.errors["Overloaded"]
+        assert not cluster.member("g100-1").parts.stats.errors["Overloaded"]
 
 
 @pytest.mark.long
@@ -143,7 +143,7 @@ def test_meters_count_the_keys_of_a_cache_through_overwrites_deletions_and_moves
         cluster.run(cluster.controller_clerk().leave([101]))
         cluster.settle()
         cluster.pass_time(REPORT_SECONDS)
-        copies = cluster._open_cluster.running("g100-1").member.parts.machine.copies
+        copies = cluster.member("g100-1").parts.machine.copies
         assert sum(sum(copy.unchecked.keys.meter.key_counts.values()) for copy in copies) == 33
 
 
@@ -183,7 +183,7 @@ def test_large_writes_continue_after_another_program_has_used_most_of_the_disk()
     with limited_cluster(groups=1, log_bytes_max=32 * MIB) as cluster:
         size, clerk = 1 << 40, cluster.clerk()
         volume = Volume(cluster, cluster.groups[100][0], size)
-        checkpoints = cluster._open_cluster.running(cluster.groups[100][0]).member._running.checkpoints
+        checkpoints = cluster.member(cluster.groups[100][0]).server._running.checkpoints
         cluster.run(clerk.put("key", VALUE))
         while checkpoints.unwritten_bytes < 16 * MIB:
             cluster.run(clerk.put("key", VALUE))

@@ -27,7 +27,7 @@ def store(knobs):
 
 
 def leading_replica(store):
-    return store.cluster._open_cluster.replica(store.cluster.leader(GID))
+    return store.cluster.leading_member(GID).replica
 
 
 def hold_first_of_two(*accessed):

@@ -30,7 +30,7 @@ def full(request):
             cluster.limit()
             cluster.fill()
         else:
-            cluster._open_cluster.running("g100-1").member.parts.disk_space.read = lambda: DiskReading(0, 1 << 30)
+            cluster.member("g100-1").parts.disk_space.read = lambda: DiskReading(0, 1 << 30)
         cluster.pass_time(3)
         with pytest.raises(GroupFull):
             cluster.run(queue.put("one more"))

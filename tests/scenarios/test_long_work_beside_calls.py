@@ -40,13 +40,13 @@ class Store:
 
     @property
     def machine(self):
-        return self.cluster._open_cluster.machine(self.cluster.leader(GID))
+        return self.cluster.leading_member(GID).machine
 
     def keys_left(self):
         return sum(len(copy.unchecked.keys) for copy in self.machine.copies if copy.shard == HELD)
 
     def wait_until(self, condition):
-        assert self.cluster._pass_until(condition, 30.0)
+        assert self.cluster.pass_until(condition, 30.0)
 
     def begin_deletion(self):
         """Return the Deferred of the deletion of NAMES, when the leader has deleted some of them."""

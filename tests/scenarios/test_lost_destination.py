@@ -43,14 +43,14 @@ class Store:
 
     def copies(self, gid, shard=0):
         leader = self.cluster.leader(gid)
-        copies = self.cluster._open_cluster.machine(leader).shards_status() if leader else ()
+        copies = self.cluster.member(leader).machine.shards_status() if leader else ()
         return [copy for copy in copies if copy["shard"] == shard]
 
     def phases(self, gid, shard=0):
         return [copy["phase"] for copy in self.copies(gid, shard)]
 
     def wait_until(self, condition, seconds=30):
-        assert self.cluster._pass_until(condition, seconds)
+        assert self.cluster.pass_until(condition, seconds)
 
     def kill_destination_when(self, phase):
         conditions = {
@@ -198,7 +198,7 @@ def test_a_new_group_that_dies_during_the_copy_of_many_shards_has_none_of_them(s
         cluster.settle()
         cluster.pass_time(5)  # until all have the feature level
         cluster.run(admin.join({THIRD: cluster.endpoints[THIRD]}))
-        assert cluster._pass_until(lambda: inner.machine(cluster.leader(THIRD)).status().keys > share * 320, 30)
+        assert cluster.pass_until(lambda: inner.machine(cluster.leader(THIRD)).status().keys > share * 320, 30)
         cluster.kill(*cluster.groups[THIRD])
         assert cluster.run(clerk.get_many(values)) == values
         cluster.run(admin.leave([THIRD]))
@@ -216,7 +216,7 @@ def test_the_shards_of_a_source_that_has_left_do_not_wait_for_a_large_one(order)
         steps = [lambda: admin.join({THIRD: cluster.endpoints[THIRD]}), lambda: admin.leave([SOURCE])]
         for step in steps if order == "drain" else reversed(steps):
             cluster.run(step())
-        assert cluster._pass_until(lambda: len(inner.machine(cluster.leader(THIRD)).serving) >= SHARDS - 1, 30)
+        assert cluster.pass_until(lambda: len(inner.machine(cluster.leader(THIRD)).serving) >= SHARDS - 1, 30)
         assert inner.machine(cluster.leader(THIRD)).status().keys < 30
 
 

@@ -36,10 +36,10 @@ class Store:
         self.is_running = True
 
     def machine(self, gid=0):
-        return self.cluster._open_cluster.machine(self.cluster.groups[gid or self.gid][0])
+        return self.cluster.member(self.cluster.groups[gid or self.gid][0]).machine
 
     def wait_until(self, condition, seconds):
-        assert self.cluster._pass_until(condition, seconds)
+        assert self.cluster.pass_until(condition, seconds)
 
     def puts(self, prefix, *gids, number=KEYS):
         """Return steps in these groups. The first group coordinates them."""
@@ -50,7 +50,7 @@ class Store:
         return [Put(key, "x") for gid in gids for key in islice(keys_in(gid), number // len(gids))]
 
     def slow_down_disk(self, seconds, gid=0):
-        log_disk, _ = self.cluster._open_cluster.disks(self.cluster.leader(gid or self.gid))
+        log_disk = self.cluster.leading_member(gid or self.gid).log_disk
         log_disk.seconds = (seconds, seconds)
 
     def repeat(self, call, pause=0):
@@ -123,7 +123,7 @@ def test_a_key_expires_during_a_long_hold_beside_a_shard_with_many_due_keys(stor
     store.wait_until(lambda: store.machine().held, 20)
     store.run(DeferredList([store.clerk.put(f"{crowded}{number}", "", ttl=1) for number in range(due)]))
     store.run(store.clerk.put(quiet, "", ttl=1))
-    replica = store.cluster._open_cluster.replica(store.cluster.leader(store.gid))
+    replica = store.cluster.leading_member(store.gid).replica
     logged = replica.applied
     store.cluster.pass_time(3)
     assert replica.applied - logged < 20
@@ -497,12 +497,12 @@ def test_a_group_that_slows_down_writes_begins_no_long_part_of_another_home(stor
     def refuse(size):
         raise Overloaded("a member catches up", 0.1)
 
-    replica = store.cluster._open_cluster.replica(store.cluster.leader(store.gid))
+    replica = store.cluster.leading_member(store.gid).replica
     steps = [*store.puts("home", store.other_gid, number=1), *store.puts("far", store.gid)]
     with monkeypatch.context() as patch:
         patch.setattr(replica, "throttle_write", refuse)
         call = store.cluster.start(store.clerk.transact((), steps))
-        assert not store.cluster._pass_until(lambda: store.machine().cross_shard.has_locks, 1)
+        assert not store.cluster.pass_until(lambda: store.machine().cross_shard.has_locks, 1)
     store.run(call)
 
 

@@ -108,7 +108,7 @@ def test_locks_out_of_order_are_released_early_if_an_earlier_group_is_down(bank,
 
 def test_a_group_that_is_too_slow_for_parallel_votes_gets_more_time_in_order(bank):
     """The group with the lowest gid is then asked first, while the transaction blocks no other keys."""
-    hub, slow = bank.cluster._open_cluster.hub, bank.cluster.leader(100)
+    hub, slow = bank.cluster.hub, bank.cluster.leader(100)
     send = hub.send_request
 
     def send_late(request):

@@ -7,6 +7,7 @@ from itertools import count, islice, permutations
 
 import pytest
 
+from tests.support.inspected_cluster import InspectedCluster
 from tests.support.limited_cluster import CAPACITY, VALUE, limited_cluster
 from tests.support.real_processes import wait_until
 from twisted_kv import BadRequest, Delete, GroupFull, Put, QuotaExceeded, WrongType, blocking, errors
@@ -15,7 +16,7 @@ from twisted_kv.replica.tasks import cache_eviction, quota_watch
 from twisted_kv.simulation.checkers.model_quotas import stored_items, usage_of
 from twisted_kv.state_machine.audit import parse_record
 from twisted_kv.state_machine.quotas import EvictKeys
-from twisted_kv.testing import RealStore, SimulatedCluster
+from twisted_kv.testing import RealStore
 from twisted_kv.transport.protocol import SHARD_USAGE
 
 pytestmark = pytest.mark.slow
@@ -42,7 +43,7 @@ def status_of(cluster, name="shop"):
 
 
 def stored_bytes(cluster, name="shop"):
-    machines = [cluster._open_cluster.machine(cluster.leader(gid)) for gid in cluster.groups]
+    machines = [cluster.leading_member(gid).machine for gid in cluster.groups]
     items = [item for machine in machines for copy in machine.served_copies for item in stored_items(copy)]
     return usage_of(items, machines[0].users.quotas)[name]
 
@@ -177,8 +178,8 @@ def test_a_moving_shard_is_counted_once(cluster):
 @pytest.mark.long
 @pytest.mark.parametrize("groups", [16, 64])
 def test_many_groups_stay_within_the_bound_with_linear_traffic(groups):
-    with SimulatedCluster(groups=groups, members=1, controllers=1, shards=64) as cluster:
-        traffic, limit = cluster._open_cluster.hub.traffic.attempts, 8_000_000
+    with InspectedCluster(groups=groups, members=1, controllers=1, shards=64) as cluster:
+        traffic, limit = cluster.hub.traffic.attempts, 8_000_000
         cluster.pass_time(3)
         assert not traffic[SHARD_USAGE], "a cluster without quotas sends nothing"
         set_quota(cluster, memory=limit)
@@ -253,7 +254,7 @@ def test_lowering_the_limit_of_a_cache_evicts_no_more_than_needed(cluster):
 
 
 def test_groups_do_not_each_evict_a_large_key_for_a_small_excess():
-    with SimulatedCluster(groups=8, members=1, controllers=1, shards=8) as cluster:
+    with InspectedCluster(groups=8, members=1, controllers=1, shards=8) as cluster:
         cluster.pass_time(1)
         set_quota(cluster, evict=True)
         clerk, sizes = cluster.clerk(), []
@@ -340,7 +341,7 @@ def test_changes_are_audited_and_leave_the_users_alone(cluster):
         "remove quota 'shop'",
     )
     cluster.pass_time(1)
-    machine = cluster._open_cluster.machine(cluster.leader(100))
+    machine = cluster.leading_member(100).machine
     assert cluster.run(admin.quotas()) == [] and not any(copy.unchecked.keys.meter for copy in machine.copies)
 
 

@@ -39,7 +39,7 @@ class Shared:
         self.set_rate(RATE)
 
     def clerk(self, user: str) -> Clerk:
-        self.clerks.append(self.cluster._open_cluster.clerk(f"{user}-{len(self.clerks)}", authenticated_user(user)))
+        self.clerks.append(self.cluster.plain_clerk(f"{user}-{len(self.clerks)}", authenticated_user(user)))
         return self.clerks[-1]
 
     def set_rate(self, rate: int) -> None:
@@ -57,9 +57,7 @@ class Shared:
         return DeferredList(puts, consumeErrors=True)
 
     def members(self) -> list[Any]:
-        return [
-            self.cluster._open_cluster.running(name).member for names in self.cluster.groups.values() for name in names
-        ]
+        return [self.cluster.member(name).server for names in self.cluster.groups.values() for name in names]
 
 
 def start(groups: int = 1, knobs: Any = DEFAULT_KNOBS) -> Iterator[Shared]:

@@ -33,7 +33,7 @@ async def by_function(clerk, keys):
 
 def count_entries(bank):
     cluster = bank.cluster
-    return sum(cluster._open_cluster.replica(cluster.leader(gid)).applied for gid in cluster.groups)
+    return sum(cluster.leading_member(gid).replica.applied for gid in cluster.groups)
 
 
 class SlowReader:

@@ -133,7 +133,7 @@ def test_calls_that_wait_for_a_lock_do_not_make_the_clerk_refuse_others(bank):
 def test_a_backup_that_cannot_succeed_stops_no_transactions(bank, tmp_path, seconds_before):
     leave_a_lock(bank, bank.key_in(101, "stuck"))
     bank.cluster.pass_time(seconds_before)
-    controllers, archive = bank.cluster._open_cluster.endpoints(0), ArchiveWriter(tmp_path / "backup")
+    controllers, archive = bank.cluster.endpoints_of(0), ArchiveWriter(tmp_path / "backup")
     backup = Backup(bank.clerk.router.network, bank.cluster.clock, Random(1), controllers, archive, 0.3, lambda _: None)
     taking = bank.cluster.start(backup.take(lambda: "now")).addErrback(lambda failure: failure.trap(Unavailable))
     assert longest_of(bank, lambda: bank.transfer(bank.ann, bank.bob), 2.0) < (0.2 if seconds_before else 1.2)
@@ -383,7 +383,7 @@ def test_a_turn_behind_a_write_that_is_never_committed_does_not_stay_at_a_former
         cluster.start(turn.take(Wanted(read=["key"], written=["key"]), cluster.now + 1)).addErrback(lambda _: None)
         cluster.run(writing)
         cluster.pass_time(3)
-        assert waiting_calls(cluster._cluster.replica(leader)) == 0
+        assert waiting_calls(cluster.member(leader).replica) == 0
 
 
 def test_readers_of_a_key_do_not_wait_for_each_other(bank):

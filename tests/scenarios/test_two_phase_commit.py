@@ -127,7 +127,7 @@ def test_no_key_is_locked_before_the_home_has_logged_the_transaction():
         leader = bank.cluster.leader(101)
         bank.cluster.pause(*[name for name in bank.cluster.groups[101] if name != leader])
         transfer = bank.transfer(bank.bob, bank.ann)
-        assert not bank.cluster._pass_until(lambda: bank.is_locked(100), 0.3)
+        assert not bank.cluster.pass_until(lambda: bank.is_locked(100), 0.3)
         bank.cluster.heal()
         bank.cluster.run(transfer)
         assert bank.balances() == [11, 9, 10]
@@ -197,7 +197,7 @@ def test_a_deposed_leader_does_not_answer_for_the_home():
     with opened_bank(members=3) as bank:
         cluster, leader = bank.cluster, bank.cluster.leader(100)
         cluster.partition([leader], [name for name in cluster.groups[100] if name != leader])
-        network = cluster._open_cluster.hub.at(cluster._world.host("participant"))
+        network = cluster.hub.at(cluster._world.host("participant"))
         question = COMMIT_STEPS.encode(CommitSteps((AskHome((shard_of(bank.ann, SHARDS), 1, 9), 0, 1),)))
         endpoint = cluster.endpoints[100][cluster.groups[100].index(leader)]
         assert type(ANSWERS.decode(cluster.run(network.call(endpoint, SHARD_ASK, question, 30.0)))) is not Outcomes
@@ -496,7 +496,7 @@ def test_large_values_that_have_waited_for_a_lock_need_a_permit_again():
         clerks = [cluster.clerk() for _ in range(20)]
         for clerk in clerks:
             cluster.run(clerk.put(bank.ann, "10"))
-        cluster._open_cluster.disks(cluster.leader(100))[0].seconds = (0.05, 0.05)
+        cluster.leading_member(100).log_disk.seconds = (0.05, 0.05)
         lock_ann(bank)
         puts = [clerk.put(bank.ann, "x" * 700_000, timeout=4) for clerk in clerks]
         cluster.pass_time(0.8)
@@ -514,10 +514,10 @@ def test_a_put_that_waits_for_a_lock_soon_notices_a_broken_link(size, silence):
         cluster.pass_time(5)
         cluster.run(clerk.put(bank.ann, "10"))
         lock_ann(bank)
-        cluster._open_cluster.hub.set_conditions("cut-off", cluster.leader(100), Conditions(silence=silence))
+        cluster.hub.set_conditions("cut-off", cluster.leader(100), Conditions(silence=silence))
         began, put = cluster.now, clerk.put(bank.ann, "1" * size, timeout=2.5)
         cluster.pass_time(0.1)
-        cluster._open_cluster.hub.partition(["cut-off"], [cluster.leader(100)])
+        cluster.hub.partition(["cut-off"], [cluster.leader(100)])
         cluster.pass_time(0.05)
         bank.deliver()
         cluster.run(put)

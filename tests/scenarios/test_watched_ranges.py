@@ -4,17 +4,17 @@ import pytest
 from twisted.internet.defer import ensureDeferred
 
 from tests.scenarios.joining_groups import joining_groups
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.client.coordination import shard_changes
 from twisted_kv.replica.settings import MEMBER_SETTINGS
 from twisted_kv.state_machine.commands import FROM_NOW_ON, ReadChanges, ShardPosition
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.job_partitions import partition_prefix
-from twisted_kv.testing import SimulatedCluster
 
 
 @pytest.fixture
 def cluster():
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as made:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=1) as made:
         made.pass_time(1)  # until the group has raised its feature level
         yield made
 
@@ -31,7 +31,7 @@ def next_change(cluster, watch):
 
 
 def is_recorded(cluster, key):
-    histories = cluster._open_cluster.machine(cluster.leader(100)).shards_with_history()
+    histories = cluster.leading_member(100).machine.shards_with_history()
     return any(history.records(key) for history in histories.values())
 
 
@@ -106,12 +106,12 @@ def test_a_watch_on_an_unrecorded_prefix_does_not_make_another_one_resync(cluste
 
 @pytest.mark.slow
 def test_each_shard_records_only_its_own_partitions_of_a_queue():
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=16) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=16) as cluster:
         cluster.pass_time(1)
         queues = {name: cluster.clerk().queue(name, partitions=16) for name in "ab"}
         jobs = [queue.next() for queue in queues.values()]
         cluster.pass_time(2)
-        histories = cluster._open_cluster.machine(cluster.leader(100)).shards_with_history()
+        histories = cluster.leading_member(100).machine.shards_with_history()
         for prefix in [partition_prefix(name, partition) for name in queues for partition in range(16)]:
             assert [each for each in histories if histories[each].records(prefix)] == [shard_of(prefix, 16)]
         for queue, job in zip(queues.values(), jobs, strict=True):

@@ -25,7 +25,7 @@ class Cluster(InspectedCluster):
         return Counter([gids[server] for client, server in self.opened if client == clerk.name and server in gids])
 
     def key_of(self, gid: int) -> str:
-        owners = self._open_cluster.newest_configuration().shards
+        owners = self.newest_configuration().shards
         return next(key for key in map(str, range(1000)) if owners[shard_of(key, SHARDS)] == gid)
 
     def write_for(self, clerk: Any, seconds: int) -> None:

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.inspected_cluster import InspectedCluster
 from tests.support.settings import machine_settings
 from twisted_kv.client.calls import range_reader
 from twisted_kv.simulation.cluster.authenticated_clients import authenticated_user
@@ -17,7 +18,6 @@ from twisted_kv.state_machine.group.range_reads import PAGE_KEYS_MAX, read_range
 from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.shards.migration import Serving
 from twisted_kv.state_machine.shards.shard_table import ShardTable
-from twisted_kv.testing import SimulatedCluster
 
 IN_PARTS = machine_settings(large_keys=2)
 
@@ -182,12 +182,12 @@ def test_a_page_with_many_keys_of_other_shards_ends_early() -> None:
 def test_no_page_names_an_unreadable_key(monkeypatch: pytest.MonkeyPatch, reverse: bool) -> None:
     pages, merge = [], range_reader.merge_pages
     monkeypatch.setattr(range_reader, "merge_pages", lambda some, request: pages.extend(some) or merge(some, request))
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=SHARDS) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=SHARDS) as cluster:
         keys = ["a/1", "c/1", *[f"b/secret{number}" for number in range(PAGE_KEYS_MAX)]]
         cluster.run(cluster.clerk().put_many(dict.fromkeys(keys, "")))
         cluster.run(cluster.controller_clerk().set_user("app", reads=["a/", "c/"]))
         cluster.pass_time(2)
-        clerk = cluster._open_cluster.clerk("app", authenticated_user("app"))
+        clerk = cluster.plain_clerk("app", authenticated_user("app"))
 
         async def scan() -> list[str]:
             return [key async for key in clerk.keys(reverse=reverse)]

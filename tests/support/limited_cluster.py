@@ -22,10 +22,10 @@ class LimitedCluster(InspectedCluster):
         self.pass_time(REPORT_SECONDS)
 
     def status(self, name):
-        return to_wire(server_status(self._open_cluster.running(name).member))
+        return to_wire(server_status(self.member(name).server))
 
     def shards_of(self, gid):
-        return [shard for shard, owner in enumerate(self._open_cluster.newest_configuration().shards) if owner == gid]
+        return [shard for shard, owner in enumerate(self.newest_configuration().shards) if owner == gid]
 
     def keys_in(self, gid, prefix="key"):
         """Yield keys of the shards that a group has now."""

@@ -8,6 +8,7 @@ from twisted.internet.defer import CancelledError, ensureDeferred
 
 from tests.listeners.etcd.etcd_server import b64
 from tests.support.fake_access import fake_access
+from tests.support.inspected_cluster import InspectedCluster
 from tests.support.limited_cluster import CAPACITY, VALUE, limited_cluster
 from twisted_kv.errors import GroupFull
 from twisted_kv.listeners.access.etcd_tokens import EtcdTokens
@@ -20,19 +21,18 @@ from twisted_kv.listeners.etcd.store import EtcdStore
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.quotas import Quota
 from twisted_kv.state_machine.users import Users
-from twisted_kv.testing import SimulatedCluster
 
 SHARDS = 4
 WRITES = 60
 
 
 @pytest.fixture
-def cluster(new_seed: int) -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(new_seed, shards=SHARDS) as cluster:
+def cluster(new_seed: int) -> Iterator[InspectedCluster]:
+    with InspectedCluster(new_seed, shards=SHARDS) as cluster:
         yield cluster
 
 
-def listener(cluster: SimulatedCluster, name: str) -> Gateway:
+def listener(cluster: InspectedCluster, name: str) -> Gateway:
     clerk = cluster.clerk(name)
     tokens = EtcdTokens(fake_access(cluster.clock, has_tls=False))
     members = MemberList(cluster.clock, "default", name)
@@ -40,7 +40,7 @@ def listener(cluster: SimulatedCluster, name: str) -> Gateway:
 
 
 @pytest.mark.slow
-def test_an_exhausted_quota_exceeds_its_space(cluster: SimulatedCluster) -> None:
+def test_an_exhausted_quota_exceeds_its_space(cluster: InspectedCluster) -> None:
     cluster.pass_time(1)
     cluster.run(cluster.controller_clerk().set_quota("etcd", ["{etcd"], memory=10 * len(VALUE)))
     put = listener(cluster, "only").calls["/v3/kv/put"]
@@ -53,7 +53,7 @@ def test_an_exhausted_quota_exceeds_its_space(cluster: SimulatedCluster) -> None
 @pytest.mark.slow
 @pytest.mark.parametrize("damage", ["changed", "missing", "added"])
 def test_the_hash_reveals_a_corrupt_follower(damage: str) -> None:
-    with SimulatedCluster(groups=1, shards=1) as cluster:
+    with InspectedCluster(groups=1, shards=1) as cluster:
         clerk, prefix = cluster.clerk(), Space("default").prefix
         cluster.run(clerk.put_many({f"{prefix}{number:03}": "right" for number in range(250)}))
         hash_keys = listener(cluster, "only").calls["/v3/maintenance/hashkv"]
@@ -61,7 +61,7 @@ def test_the_hash_reveals_a_corrupt_follower(damage: str) -> None:
         cluster.run(clerk.put(f"{prefix}001", "newer"))
         cluster.run(clerk.delete(f"{prefix}002"))
         assert cluster.run(hash_keys(Asked(Fields({"revision": revision}))))["hash"]
-        members = [cluster._open_cluster.running(name).member for name in cluster.groups[100]]
+        members = [cluster.member(name).server for name in cluster.groups[100]]
         follower = next(member for member in members if not member.replica.is_leader)
         keys = follower.parts.machine.shard_table.serving[0].contents.keys
         key, record = f"{prefix}200", keys.record(f"{prefix}200")
@@ -111,7 +111,7 @@ def test_a_full_group_exceeds_its_space_but_serves_locks_and_deletions() -> None
 
 
 @pytest.mark.slow
-def test_a_watch_gets_every_change_once_and_in_order(cluster: SimulatedCluster) -> None:
+def test_a_watch_gets_every_change_once_and_in_order(cluster: InspectedCluster) -> None:
     """Also one at another listener, through the death of a leader and a move to another group."""
     first, second = listener(cluster, "first"), listener(cluster, "second")
     shard = shard_of("{etcd:default}", SHARDS)
@@ -151,7 +151,7 @@ def test_a_watch_gets_every_change_once_and_in_order(cluster: SimulatedCluster) 
 
 
 @pytest.mark.slow
-def test_two_clients_never_hold_the_same_lock(cluster: SimulatedCluster) -> None:
+def test_two_clients_never_hold_the_same_lock(cluster: InspectedCluster) -> None:
     """As tooz locks: a key is created with a lease, which ends after its holder has died."""
     first, second = listener(cluster, "first"), listener(cluster, "second")
 

@@ -8,6 +8,7 @@ from twisted.internet.testing import StringTransportWithDisconnection
 
 from tests.listeners.redis.resp_client import pack, read_reply
 from tests.support.fake_access import fake_access
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.listeners.access.control import Login
 from twisted_kv.listeners.redis.connection import RedisFactory
@@ -19,7 +20,6 @@ from twisted_kv.listeners.redis.state import RedisListener
 from twisted_kv.listeners.redis.store import RedisStore
 from twisted_kv.state_machine.redis_values.tree import TreeLimits
 from twisted_kv.state_machine.users import User, Users
-from twisted_kv.testing import SimulatedCluster
 
 SHARDS = 4
 NOW = 1_800_000_000_000
@@ -96,7 +96,7 @@ class SimulatedRedis:
 
     def __init__(
         self,
-        cluster: SimulatedCluster,
+        cluster: InspectedCluster,
         name: str = "redis",
         has_tls: bool = False,
         group_clock: GroupClock | None = None,
@@ -124,7 +124,7 @@ class SimulatedRedis:
 
     def read_from(self, name: str) -> None:
         """Behave as if this listener were in the process of a member, until that is killed."""
-        self.shared.read_at_once = self.cluster._open_cluster.running(name).member.read_at_once
+        self.shared.read_at_once = self.cluster.member(name).server.read_at_once
 
     def connect(self, database: int = 0) -> Connection:
         connection = Connection(self)
@@ -156,7 +156,7 @@ class SimulatedRedis:
             store.close()
 
     def _make_clerk(self, caller: str, name: str) -> Clerk:
-        host, endpoints = self._host.router, self.cluster._open_cluster.endpoints(0)
+        host, endpoints = self._host.router, self.cluster.endpoints_of(0)
         return Clerk(endpoints, host.clock, Random(f"{self.name}/{name}"), host.network, caller)
 
     def _run_in_thread(self, work: Any) -> Any:

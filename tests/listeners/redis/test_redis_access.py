@@ -3,10 +3,10 @@ from collections.abc import Iterator
 import pytest
 
 from tests.listeners.redis.simulated_redis import Connection, SimulatedRedis
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.listeners.redis.commands.connection_commands import WRONG_SECRET
 from twisted_kv.listeners.redis.connection import UNAUTHENTICATED_BYTES_MAX
 from twisted_kv.state_machine.users import User, Users
-from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.scram import make_verifier
 
 NO_LOGIN = "-NOAUTH Authentication required."
@@ -20,7 +20,7 @@ def user(name: str, secret: str) -> User:
 
 
 @pytest.fixture
-def closed(cluster: SimulatedCluster) -> Iterator[SimulatedRedis]:
+def closed(cluster: InspectedCluster) -> Iterator[SimulatedRedis]:
     made = SimulatedRedis(cluster, has_tls=True)
     made.users = Users(1, (user("bob", "right"), user("default", "other")))
     yield made

@@ -4,9 +4,9 @@ import pytest
 from twisted.internet.defer import fail, succeed
 
 from tests.listeners.redis.simulated_redis import SHARDS, SimulatedRedis, wall_clock
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.interfaces import NotSent
 from twisted_kv.listeners.redis.execution.group_clock import PAUSE_SECONDS, GroupClock
-from twisted_kv.testing import SimulatedCluster
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +36,7 @@ class Clocks:
 
 @pytest.fixture
 def clocks(request):
-    with SimulatedCluster(groups=1, members=getattr(request, "param", 3), controllers=1, shards=SHARDS) as cluster:
+    with InspectedCluster(groups=1, members=getattr(request, "param", 3), controllers=1, shards=SHARDS) as cluster:
         yield (made := Clocks(cluster))
         for listener in made.listeners:
             listener.close()

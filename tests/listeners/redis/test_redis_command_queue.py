@@ -7,15 +7,15 @@ import pytest
 from twisted.internet.defer import ensureDeferred, gatherResults, succeed
 
 from tests.listeners.redis.simulated_redis import SHARDS, Connection, SimulatedRedis
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.testing import SimulatedCluster
 
 SHARD = shard_of("{redis:1}", SHARDS)
 
 
 @pytest.fixture
 def servers(new_seed: int) -> Iterator[list[SimulatedRedis]]:
-    with SimulatedCluster(new_seed, controllers=1, shards=SHARDS) as cluster:
+    with InspectedCluster(new_seed, controllers=1, shards=SHARDS) as cluster:
         made = [SimulatedRedis(cluster, name) for name in ("first", "second")]
         yield made
         for server in made:

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from tests.listeners.redis.simulated_redis import RunningRedis, SimulatedRedis
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.listeners.redis.execution.listeners import LEASE_SECONDS, PREFIX, ListenerAddress
-from twisted_kv.testing import SimulatedCluster
 
 MASTER = "SENTINEL GET-MASTER-ADDR-BY-NAME any"
 
@@ -72,7 +72,7 @@ def test_a_listener_that_is_not_yet_in_the_register_names_the_preferred_one(list
     starting.close()
 
 
-def test_subscribers_learn_of_a_new_master(cluster: SimulatedCluster, listeners: list[SimulatedRedis]) -> None:
+def test_subscribers_learn_of_a_new_master(cluster: InspectedCluster, listeners: list[SimulatedRedis]) -> None:
     asking, by_pattern = listeners[1].log_in("site", ("redis:",), ()), listeners[1].connect()
     asking.ask_all(MASTER, "SUBSCRIBE +switch-master")
     by_pattern.ask("PSUBSCRIBE *")
@@ -90,7 +90,7 @@ def test_subscribers_learn_of_a_new_master(cluster: SimulatedCluster, listeners:
 
 @pytest.mark.slow
 def test_a_listener_that_is_cut_off_is_replaced_and_does_not_return_as_master(
-    cluster: SimulatedCluster, listeners: list[SimulatedRedis]
+    cluster: InspectedCluster, listeners: list[SimulatedRedis]
 ) -> None:
     first, second = [listener.connect() for listener in listeners]
     cluster.partition(["first"], [*cluster.servers, "second"])
@@ -107,7 +107,7 @@ def test_a_listener_that_is_cut_off_is_replaced_and_does_not_return_as_master(
 
 @pytest.mark.slow
 def test_while_the_group_of_the_register_is_down_listeners_name_themselves(
-    cluster: SimulatedCluster, listeners: list[SimulatedRedis]
+    cluster: InspectedCluster, listeners: list[SimulatedRedis]
 ) -> None:
     first, second = [listener.connect() for listener in listeners]
     cluster.kill(*cluster.groups[listeners[0].shared.background.clerk().router.gid_of(PREFIX)])
@@ -121,7 +121,7 @@ def test_while_the_group_of_the_register_is_down_listeners_name_themselves(
     assert listeners[1].connect().ask(MASTER)[0] == master
 
 
-def test_loopback_is_not_named_to_clients_of_other_addresses(cluster: SimulatedCluster, server: SimulatedRedis) -> None:
+def test_loopback_is_not_named_to_clients_of_other_addresses(cluster: InspectedCluster, server: SimulatedRedis) -> None:
     other = RunningRedis(cluster, "other")
     enter(other, "127.0.0.1")
     enter(server, "10.0.0.1")
@@ -130,7 +130,7 @@ def test_loopback_is_not_named_to_clients_of_other_addresses(cluster: SimulatedC
 
 
 def test_a_listener_that_stops_delivers_what_it_has_popped(
-    cluster: SimulatedCluster, listeners: list[SimulatedRedis]
+    cluster: InspectedCluster, listeners: list[SimulatedRedis]
 ) -> None:
     stopping, other = listeners[0], listeners[1].connect()
     busy, waiting, idle = [stopping.connect() for _ in range(3)]

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.listeners.redis.simulated_redis import SMALL_TREES, Connection, SimulatedRedis
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.listeners.redis.execution import sweeper
 from twisted_kv.operations.admin import redis_collections
 from twisted_kv.operations.admin.backup import Backup
@@ -16,7 +17,6 @@ from twisted_kv.operations.admin.backup_directory import Archive, ArchiveWriter,
 from twisted_kv.operations.admin.import_export import dump, load
 from twisted_kv.operations.admin.restore import RestoreCounts, RestoreMode, restore
 from twisted_kv.state_machine.redis_values.paged_values import owner_of_page
-from twisted_kv.testing import SimulatedCluster
 
 pytestmark = pytest.mark.redis_settings(tree=SMALL_TREES)
 SIZE = 80
@@ -33,7 +33,7 @@ DAMAGED = "the collection 'redis:k' is damaged: some of its pages are missing"
 
 @pytest.fixture
 def target(redis_settings: Any) -> Iterator[SimulatedRedis]:
-    with SimulatedCluster(members=1, controllers=1, shards=2) as cluster:
+    with InspectedCluster(members=1, controllers=1, shards=2) as cluster:
         made = SimulatedRedis(cluster, settings=redis_settings)
         yield made
         made.close()
@@ -68,7 +68,7 @@ def loaded(server: SimulatedRedis, lines: list[str]) -> list[str]:
 
 def backed_up(server: SimulatedRedis, path: Path) -> Archive:
     cluster, clerk = server.cluster, server.cluster.clerk()
-    endpoints = cluster._open_cluster.endpoints(0)
+    endpoints = cluster.endpoints_of(0)
     backup = Backup(
         clerk.router.network, clerk.router.clock, Random(1), endpoints, ArchiveWriter(path), 10, lambda *_: None
     )

@@ -3,11 +3,11 @@
 from contextlib import closing
 
 from tests.listeners.redis.simulated_redis import SimulatedRedis
-from twisted_kv.testing import SimulatedCluster
+from tests.support.inspected_cluster import InspectedCluster
 
 
 def test_only_info_leaves_out_a_forbidden_database() -> None:
-    with SimulatedCluster(members=1, controllers=1, shards=2) as cluster, closing(SimulatedRedis(cluster)) as server:
+    with InspectedCluster(members=1, controllers=1, shards=2) as cluster, closing(SimulatedRedis(cluster)) as server:
         server.connect().ask("SET a 1")
         server.connect(1).ask("SET b 1")
         user = server.log_in("bob", ("{redis:1}",), ("{redis:1}",))

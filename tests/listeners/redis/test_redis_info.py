@@ -6,15 +6,15 @@ from collections.abc import Iterator
 import pytest
 
 from tests.listeners.redis.simulated_redis import SHARDS, SMALL_TREES, Connection, SimulatedRedis
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.state_machine.keys.key_order import KeyOrder
-from twisted_kv.testing import SimulatedCluster
 
 pytestmark = pytest.mark.redis_settings(tree=SMALL_TREES)
 
 
 @pytest.fixture
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(groups=2, members=1, controllers=1, shards=SHARDS) as made:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(groups=2, members=1, controllers=1, shards=SHARDS) as made:
         yield made
 
 
@@ -29,7 +29,7 @@ def keyspace(client: Connection, request: str = "INFO ALL") -> list[tuple[int, .
 
 
 @pytest.mark.slow
-def test_the_counters_follow_time_moves_and_restarts(cluster: SimulatedCluster, server: SimulatedRedis) -> None:
+def test_the_counters_follow_time_moves_and_restarts(cluster: InspectedCluster, server: SimulatedRedis) -> None:
     client = server.connect()
     fill(client)
     server.connect(12).ask("SET a 1")
@@ -60,7 +60,7 @@ def test_a_user_counts_only_readable_keys(server: SimulatedRedis) -> None:
 
 
 def test_without_a_group_clients_connect_and_monitors_get_an_error(
-    cluster: SimulatedCluster, server: SimulatedRedis
+    cluster: InspectedCluster, server: SimulatedRedis
 ) -> None:
     fill(client := server.connect())
     cluster.kill(*cluster.groups[min(cluster.groups)])

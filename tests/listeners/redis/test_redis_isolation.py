@@ -5,15 +5,15 @@ from collections.abc import Iterator
 import pytest
 
 from tests.listeners.redis.simulated_redis import SHARDS, Connection, SimulatedRedis
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.listeners.redis.execution.sweeper import REGISTER
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.testing import SimulatedCluster
 
 
 @pytest.fixture
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(groups=3, members=1, controllers=1, shards=SHARDS) as made:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(groups=3, members=1, controllers=1, shards=SHARDS) as made:
         yield made
 
 
@@ -183,7 +183,7 @@ def test_a_shared_write_is_coordinated_by_a_group_that_all_its_clients_need(
         cause_conflict(server, keys, first, second)
 
     def count_begun() -> list[int]:
-        machines = [server.cluster._open_cluster.machine(server.cluster.leader(gid)) for gid in server.cluster.groups]
+        machines = [server.cluster.leading_member(gid).machine for gid in server.cluster.groups]
         return [machine.cross_shard.begun for machine in machines]
 
     before = count_begun()

@@ -14,8 +14,8 @@ import pytest
 from twisted.internet.defer import ensureDeferred, gatherResults
 
 from tests.listeners.redis.simulated_redis import SHARDS, Connection, RunningRedis, SimulatedRedis, wall_clock
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.testing import SimulatedCluster
 
 State = tuple[int, int] | None
 """The value of the key and its deadline (0: none); None: it is absent."""
@@ -94,7 +94,7 @@ def draw_commands(random: Random, key: str, now: int) -> list[list[Any]]:
     return random.choice([*[[command] for command in reads + writes], transaction, transaction])
 
 
-async def call_randomly(cluster: SimulatedCluster, client: Connection, key: str, random: Random) -> list[Call]:
+async def call_randomly(cluster: InspectedCluster, client: Connection, key: str, random: Random) -> list[Call]:
     calls = []
     for _ in range(20):
         await cluster.sleep(random.uniform(0.001, 0.03))
@@ -108,7 +108,7 @@ async def call_randomly(cluster: SimulatedCluster, client: Connection, key: str,
 @pytest.mark.long
 def test_random_commands_on_keys_that_expire(new_seed: int) -> None:
     random, shard = Random(new_seed), shard_of("{redis:1}", SHARDS)
-    with SimulatedCluster(new_seed, controllers=1, shards=SHARDS) as cluster:
+    with InspectedCluster(new_seed, controllers=1, shards=SHARDS) as cluster:
         servers, administrator = [RunningRedis(cluster, f"redis-{n}") for n in range(3)], cluster.controller_clerk()
         clients = [server.connect(1) for server in servers]
         for number in range(20):

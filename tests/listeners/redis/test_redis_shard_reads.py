@@ -6,26 +6,26 @@ from unittest import mock
 import pytest
 
 from tests.listeners.redis.simulated_redis import SHARDS, SimulatedRedis
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_READ
 
 SHARD = shard_of("{redis:1}", SHARDS)
 
 
-def listener_beside_leader(cluster: SimulatedCluster) -> SimulatedRedis:
+def listener_beside_leader(cluster: InspectedCluster) -> SimulatedRedis:
     server = SimulatedRedis(cluster)
     server.connect(1).check(("SET a 1", "OK"), ("HSET h f v", 1), ("SET secret 2", "OK"))
     server.read_from(cluster.leader(owner(cluster)))
     return server
 
 
-def owner(cluster: SimulatedCluster) -> int:
+def owner(cluster: InspectedCluster) -> int:
     return cluster.run(cluster.controller_clerk().query(-1)).shards[SHARD]
 
 
 @pytest.fixture
-def server(cluster: SimulatedCluster) -> Iterator[SimulatedRedis]:
+def server(cluster: InspectedCluster) -> Iterator[SimulatedRedis]:
     made = listener_beside_leader(cluster)
     yield made
     made.close()
@@ -45,13 +45,13 @@ def test_a_read_needs_no_request(server: SimulatedRedis, command: str, reply: ob
 
 
 def test_a_leader_with_other_voters_confirms_each_read() -> None:
-    with SimulatedCluster(controllers=1, shards=SHARDS) as cluster:
+    with InspectedCluster(controllers=1, shards=SHARDS) as cluster:
         server = listener_beside_leader(cluster)
         assert requests_for(server, "GET a", b"1") > 0
         server.close()
 
 
-def test_a_shard_that_has_left_is_read_from_its_new_group(cluster: SimulatedCluster, server: SimulatedRedis) -> None:
+def test_a_shard_that_has_left_is_read_from_its_new_group(cluster: InspectedCluster, server: SimulatedRedis) -> None:
     cluster.run(cluster.controller_clerk().move(SHARD, 201 - owner(cluster)))
     cluster.pass_time(3)
     cluster.run(cluster.clerk().put("{redis:1}a", "new"))

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred, ensureDeferred
 
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.common.constants import KIB
 from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.interfaces import LostAnswer
@@ -17,7 +18,6 @@ from twisted_kv.operations.admin.backup import Backup, groups_with_data
 from twisted_kv.operations.admin.backup_directory import Archive, ArchiveWriter, Manifest, ShardFile, open_archive
 from twisted_kv.operations.admin.backup_snapshots import GroupSnapshots
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration, shard_of
-from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import ADM_CUT, ADM_ROWS, ANSWERS, Cut, CutRows
 
 SHARDS = 8
@@ -27,7 +27,7 @@ SECONDS = 10.0
 class Network:
     """A simulated network with hooks before each call and for its answer."""
 
-    def __init__(self, cluster: SimulatedCluster) -> None:
+    def __init__(self, cluster: InspectedCluster) -> None:
         there = cluster._open_cluster
         self._handler = there.hub.at(cluster._world.host("administrator"))
         self.sent: list[tuple[str, str]] = []
@@ -45,9 +45,9 @@ class Network:
 
 
 def backup(
-    cluster: SimulatedCluster, network: Any, path: Path, on_progress: Callable[..., None] = lambda *_: None
+    cluster: InspectedCluster, network: Any, path: Path, on_progress: Callable[..., None] = lambda *_: None
 ) -> Any:
-    controllers = cluster._open_cluster.endpoints(0)
+    controllers = cluster.endpoints_of(0)
     taking = Backup(network, cluster.clock, Random(1), controllers, ArchiveWriter(path), SECONDS, on_progress)
     return taking.take(lambda: "2026-01-01T00:00:00Z")
 
@@ -72,12 +72,12 @@ DATA: dict[str, Any] = {f"k{number}": f"v{number}" for number in range(60)} | {"
 
 @pytest.fixture
 def cluster() -> Any:
-    with SimulatedCluster(seed=3, groups=2, members=3, controllers=1, shards=SHARDS) as made:
+    with InspectedCluster(seed=3, groups=2, members=3, controllers=1, shards=SHARDS) as made:
         yield made
 
 
 @pytest.mark.slow
-def test_a_backup_contains_all_keys(cluster: SimulatedCluster, tmp_path: Path) -> None:
+def test_a_backup_contains_all_keys(cluster: InspectedCluster, tmp_path: Path) -> None:
     clerk = cluster.clerk()
     cluster.run(filled(clerk, DATA))
     progress: list[tuple[int, float]] = []
@@ -97,7 +97,7 @@ def test_a_backup_contains_all_keys(cluster: SimulatedCluster, tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_a_second_backup_contains_later_changes(cluster: SimulatedCluster, tmp_path: Path) -> None:
+def test_a_second_backup_contains_later_changes(cluster: InspectedCluster, tmp_path: Path) -> None:
     clerk = cluster.clerk()
     cluster.run(filled(clerk, DATA))
     cluster.run(backup(cluster, Network(cluster), tmp_path / "one"))
@@ -111,7 +111,7 @@ def test_a_second_backup_contains_later_changes(cluster: SimulatedCluster, tmp_p
 
 
 @pytest.mark.slow
-def test_large_values_are_backed_up(cluster: SimulatedCluster, tmp_path: Path) -> None:
+def test_large_values_are_backed_up(cluster: InspectedCluster, tmp_path: Path) -> None:
     data = {f"large{size}": "x" * size for size in (256 * KIB - 40, 256 * KIB, 300_000, 1_000_000)}
     cluster.run(filled(cluster.clerk(), data))
     cluster.run(backup(cluster, Network(cluster), tmp_path / "b"))
@@ -120,7 +120,7 @@ def test_large_values_are_backed_up(cluster: SimulatedCluster, tmp_path: Path) -
 
 @pytest.mark.slow
 def test_a_backup_that_cannot_be_read_back_is_deleted(
-    cluster: SimulatedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: InspectedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A disk error or a bug is noticed now, and not when the backup is needed."""
     cluster.run(filled(cluster.clerk(), DATA))
@@ -140,7 +140,7 @@ def test_a_backup_that_cannot_be_read_back_is_deleted(
 
 
 @pytest.mark.slow
-def test_a_leader_that_is_killed_meanwhile_is_replaced(cluster: SimulatedCluster, tmp_path: Path) -> None:
+def test_a_leader_that_is_killed_meanwhile_is_replaced(cluster: InspectedCluster, tmp_path: Path) -> None:
     clerk = cluster.clerk()
     cluster.run(filled(clerk, DATA))
     network = Network(cluster)
@@ -162,7 +162,7 @@ def test_a_leader_that_is_killed_meanwhile_is_replaced(cluster: SimulatedCluster
 @pytest.mark.slow
 @pytest.mark.parametrize("source_first", [True, False])
 def test_a_shard_that_moves_between_two_snapshots_is_backed_up_once(
-    cluster: SimulatedCluster, tmp_path: Path, source_first: bool
+    cluster: InspectedCluster, tmp_path: Path, source_first: bool
 ) -> None:
     """Between the snapshots of two groups, a shard moves from 100 to 101 and is written to.
 
@@ -180,7 +180,7 @@ def test_a_shard_that_moves_between_two_snapshots_is_backed_up_once(
         await cut
         await admin.move(shard, 101)
         await clerk.append(key, "+after")
-        machines = {gid: [cluster._open_cluster.machine(name) for name in cluster.groups[gid]] for gid in (100, 101)}
+        machines = {gid: [cluster.member(name).machine for name in cluster.groups[gid]] for gid in (100, 101)}
         while not all(shard in machine.serving for machine in machines[101]) or any(
             machine.status().migrations for of_group in machines.values() for machine in of_group
         ):
@@ -212,7 +212,7 @@ def test_a_shard_that_moves_between_two_snapshots_is_backed_up_once(
 @pytest.mark.long
 def test_a_backup_during_moves_has_all_earlier_writes(tmp_path: Path) -> None:
     """While shards move, each backup has all writes acknowledged before it began, and none that was not sent."""
-    with SimulatedCluster(seed=11, groups=3, members=1, controllers=1, shards=SHARDS) as cluster:
+    with InspectedCluster(seed=11, groups=3, members=1, controllers=1, shards=SHARDS) as cluster:
         clerk, admin = cluster.clerk(), cluster.controller_clerk()
         acknowledged: dict[str, int] = {f"k{number}": 0 for number in range(24)}
         sent = dict(acknowledged)
@@ -258,7 +258,7 @@ def test_a_backup_during_moves_has_all_earlier_writes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_parked_data_is_backed_up(cluster: SimulatedCluster, tmp_path: Path) -> None:
+def test_parked_data_is_backed_up(cluster: InspectedCluster, tmp_path: Path) -> None:
     clerk, admin = cluster.clerk(), cluster.controller_clerk()
     cluster.run(filled(clerk, DATA))
     cluster.run(admin.leave([100, 101]))
@@ -268,7 +268,7 @@ def test_parked_data_is_backed_up(cluster: SimulatedCluster, tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_without_one_of_the_groups_there_is_no_backup(cluster: SimulatedCluster, tmp_path: Path) -> None:
+def test_without_one_of_the_groups_there_is_no_backup(cluster: InspectedCluster, tmp_path: Path) -> None:
     cluster.run(filled(cluster.clerk(), DATA))
     cluster.kill(*cluster.groups[101])
     with pytest.raises(Unavailable, match=r"no complete copy of shards .* group 101: "):
@@ -278,7 +278,7 @@ def test_without_one_of_the_groups_there_is_no_backup(cluster: SimulatedCluster,
 
 @pytest.mark.slow
 def test_a_group_that_has_left_is_blamed_last(tmp_path: Path) -> None:
-    with SimulatedCluster(seed=3, groups=3, members=1, controllers=1, shards=SHARDS) as cluster:
+    with InspectedCluster(seed=3, groups=3, members=1, controllers=1, shards=SHARDS) as cluster:
         cluster.run(filled(cluster.clerk(), DATA))
         cluster.run(cluster.controller_clerk().leave([100]))
         cluster.settle()
@@ -290,7 +290,7 @@ def test_a_group_that_has_left_is_blamed_last(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_expired_snapshot_is_repeated(cluster: SimulatedCluster, tmp_path: Path) -> None:
+def test_an_expired_snapshot_is_repeated(cluster: InspectedCluster, tmp_path: Path) -> None:
     cluster.run(filled(cluster.clerk(), DATA))
     network = Network(cluster)
     expired: list[int] = []
@@ -307,7 +307,7 @@ def test_an_expired_snapshot_is_repeated(cluster: SimulatedCluster, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_an_interrupted_backup_is_deleted(cluster: SimulatedCluster, tmp_path: Path) -> None:
+def test_an_interrupted_backup_is_deleted(cluster: InspectedCluster, tmp_path: Path) -> None:
     cluster.run(filled(cluster.clerk(), DATA))
     network = Network(cluster)
 
@@ -324,7 +324,7 @@ def test_an_interrupted_backup_is_deleted(cluster: SimulatedCluster, tmp_path: P
     assert os.listdir(tmp_path) == []
 
 
-def test_a_group_of_another_cluster_is_refused(cluster: SimulatedCluster, tmp_path: Path) -> None:
+def test_a_group_of_another_cluster_is_refused(cluster: InspectedCluster, tmp_path: Path) -> None:
     taking = Backup(
         Network(cluster), cluster.clock, Random(1), [], ArchiveWriter(tmp_path / "b"), SECONDS, lambda *_: None
     )  # type: ignore[arg-type]
@@ -348,7 +348,7 @@ def test_which_groups_are_read() -> None:
 
 
 @pytest.mark.slow
-def test_a_group_that_has_left_and_joined_again_can_be_paused_twice(cluster: SimulatedCluster) -> None:
+def test_a_group_that_has_left_and_joined_again_can_be_paused_twice(cluster: InspectedCluster) -> None:
     administrator = cluster.controller_clerk()
     cluster.run(administrator.leave([101]))
     configuration = cluster.run(administrator.join({101: cluster.endpoints[101]}))

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from twisted.internet.defer import fail
 
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.cli.command_runner import ExitStatus
 from twisted_kv.cli.commands.replicas import comparison_status, write_comparison
 from twisted_kv.errors import CommandRefused, NotAuthorized
@@ -20,7 +21,6 @@ from twisted_kv.operations.admin.compare_replicas import (
     total_content,
 )
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration, shard_of
-from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import CTL_QUERY, CopyDigest, Digests
 
 SHARDS = 8
@@ -30,19 +30,19 @@ OTHER_B = CopyDigest(1, 1, 10, 999, True)
 
 @pytest.fixture
 def cluster() -> Any:
-    with SimulatedCluster(seed=4, groups=2, members=3, controllers=1, shards=SHARDS) as made:
+    with InspectedCluster(seed=4, groups=2, members=3, controllers=1, shards=SHARDS) as made:
         yield made
 
 
-def compared(cluster: SimulatedCluster, seconds: float = 10.0) -> dict[str, Any]:
+def compared(cluster: InspectedCluster, seconds: float = 10.0) -> dict[str, Any]:
     name = f"administrator-{cluster.now}"
-    network = cluster._open_cluster.hub.at(cluster._world.host(name))
-    comparison = ReplicaComparison(network, cluster.clock, Random(1), cluster._open_cluster.endpoints(0), seconds)
+    network = cluster.hub.at(cluster._world.host(name))
+    comparison = ReplicaComparison(network, cluster.clock, Random(1), cluster.endpoints_of(0), seconds)
     found: dict[str, Any] = cluster.run(comparison.run())
     return found
 
 
-def fill(cluster: SimulatedCluster, count: int = 50) -> Any:
+def fill(cluster: InspectedCluster, count: int = 50) -> Any:
     clerk = cluster.clerk()
 
     async def work() -> None:
@@ -54,7 +54,7 @@ def fill(cluster: SimulatedCluster, count: int = 50) -> Any:
 
 
 @pytest.mark.slow
-def test_members_of_an_idle_cluster_are_equal(cluster: SimulatedCluster, tmp_path: Path) -> None:
+def test_members_of_an_idle_cluster_are_equal(cluster: InspectedCluster, tmp_path: Path) -> None:
     """Its content hash is that of its backup."""
     fill(cluster)
     found = compared(cluster)
@@ -62,14 +62,14 @@ def test_members_of_an_idle_cluster_are_equal(cluster: SimulatedCluster, tmp_pat
     assert all(report["members"] == [1, 2, 3] for report in found["groups"].values())
     assert found["keys"] == 50
     assert comparison_status(found) == ExitStatus.DONE
-    network = cluster._open_cluster.hub.at(cluster._world.host("another"))
-    controllers = cluster._open_cluster.endpoints(0)
+    network = cluster.hub.at(cluster._world.host("another"))
+    controllers = cluster.endpoints_of(0)
     taking = Backup(network, cluster.clock, Random(1), controllers, ArchiveWriter(tmp_path / "b"), 5.0, lambda *_: None)
     assert cluster.run(taking.take(lambda: "now")).content == found["content"]
 
 
 @pytest.mark.long
-def test_a_cluster_under_load_is_compared_at_one_index(cluster: SimulatedCluster) -> None:
+def test_a_cluster_under_load_is_compared_at_one_index(cluster: InspectedCluster) -> None:
     clerk = fill(cluster)
     going = [True]
 
@@ -88,12 +88,12 @@ def test_a_cluster_under_load_is_compared_at_one_index(cluster: SimulatedCluster
 
 
 @pytest.mark.slow
-def test_a_changed_value_of_one_member_is_found(cluster: SimulatedCluster) -> None:
+def test_a_changed_value_of_one_member_is_found(cluster: InspectedCluster) -> None:
     fill(cluster)
     configuration = cluster.run(cluster.controller_clerk().query(-1))
     shard = shard_of("k7", SHARDS)
     gid = configuration.shards[shard]
-    machine = cluster._open_cluster.machine(cluster.groups[gid][1])
+    machine = cluster.member(cluster.groups[gid][1]).machine
     contents = machine.shard_table.serving[shard].contents
     contents.keys.change("k7", "w7")
     contents.get_hash_job().update("k7", "v7", "w7")
@@ -127,10 +127,10 @@ class TurningAway:
         return fail(CallNotAuthorized(f"{verb} is not for user bob"))
 
 
-def test_missing_rights_to_compare_or_back_up_are_reported(cluster: SimulatedCluster, tmp_path: Path) -> None:
+def test_missing_rights_to_compare_or_back_up_are_reported(cluster: InspectedCluster, tmp_path: Path) -> None:
     """The error is reported at once, and not as an unreachable server."""
-    network = TurningAway(cluster._open_cluster.hub.at(cluster._world.host("bob")))
-    controllers = cluster._open_cluster.endpoints(0)
+    network = TurningAway(cluster.hub.at(cluster._world.host("bob")))
+    controllers = cluster.endpoints_of(0)
     comparison = ReplicaComparison(network, cluster.clock, Random(1), controllers, 10.0)  # type: ignore[arg-type]
     archive = ArchiveWriter(tmp_path / "b")
     taking = Backup(network, cluster.clock, Random(1), controllers, archive, 10.0, lambda *_: None)  # type: ignore[arg-type]
@@ -142,7 +142,7 @@ def test_missing_rights_to_compare_or_back_up_are_reported(cluster: SimulatedClu
 
 
 @pytest.mark.slow
-def test_a_member_that_is_down_is_reported_as_missing(cluster: SimulatedCluster) -> None:
+def test_a_member_that_is_down_is_reported_as_missing(cluster: InspectedCluster) -> None:
     fill(cluster)
     cluster.kill(cluster.groups[100][2])
     cluster.pass_time(3)
@@ -154,7 +154,7 @@ def test_a_member_that_is_down_is_reported_as_missing(cluster: SimulatedCluster)
     assert comparison_status(found) == ExitStatus.UNAVAILABLE
 
 
-def test_a_group_without_any_answer_cannot_be_compared(cluster: SimulatedCluster) -> None:
+def test_a_group_without_any_answer_cannot_be_compared(cluster: InspectedCluster) -> None:
     cluster.kill(*cluster.groups[101])
     found = compared(cluster, seconds=2.0)
     assert found["groups"][101]["index"] is None

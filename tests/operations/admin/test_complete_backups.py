@@ -131,7 +131,7 @@ def test_users_come_back_with_their_rights_and_passwords(tmp_path: Path) -> None
     assert stat.S_IMODE((archive.directory / USERS).stat().st_mode) == 0o600
     with small_cluster(2) as new:
         admin = new.controller_clerk()
-        network = new._open_cluster.hub.at(new._world.host("administrator"))
+        network = new.hub.at(new._world.host("administrator"))
 
         def differing():
             group, version = new.run(admin.query()).members[0], new.run(admin.users()).version

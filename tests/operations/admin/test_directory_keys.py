@@ -8,10 +8,10 @@ from collections import ChainMap
 import pytest
 
 from tests.support import example_directories
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.directory_keys import read_keys
 from twisted_kv.storage.directory import open_directory
-from twisted_kv.testing import SimulatedCluster
 
 VALUES = {f"k{number}": f"v{number}" for number in range(40)} | {"raw": b"\xff"}
 
@@ -26,7 +26,7 @@ def stopped(cluster, name):
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 def test_keys_that_have_moved_in_are_found(consensus):
     """They were in no table that ``inspect`` shows, so they were lost with the rest of a cluster."""
-    with SimulatedCluster(seed=5, groups=2, shards=4, consensus=consensus) as cluster:
+    with InspectedCluster(seed=5, groups=2, shards=4, consensus=consensus) as cluster:
         admin, clerk = cluster.controller_clerk(), cluster.clerk()
         for key, value in VALUES.items():
             cluster.run(clerk.put(key, value))
@@ -46,13 +46,13 @@ def values_of(pages):
 
 @pytest.mark.slow
 def test_shards_for_a_lost_group_are_found_by_the_command():
-    with SimulatedCluster(seed=5, groups=2, shards=4) as cluster:
+    with InspectedCluster(seed=5, groups=2, shards=4) as cluster:
         admin, clerk = cluster.controller_clerk(), cluster.clerk()
         cluster.run(admin.leave([101]))
         for key, value in VALUES.items():
             cluster.run(clerk.put(key, value))
         cluster.kill("g101-1", "g101-2", "g101-3")
-        cluster.run(admin.join({101: cluster._cluster.endpoints(101)}))
+        cluster.run(admin.join({101: cluster.endpoints_of(101)}))
         cluster.pass_time(20)
         command = [sys.executable, "-m", "twisted_kv.cli", "dump", "--from", stopped(cluster, "g100-1")]
         lines = subprocess.run(command, capture_output=True, check=True).stdout.splitlines()
@@ -77,7 +77,7 @@ def test_other_directories_are_refused(tmp_path):
 
 @pytest.mark.slow
 def test_shards_that_have_not_arrived_are_named_and_no_file_is_replaced(tmp_path):
-    with SimulatedCluster(seed=5, groups=2, members=1, controllers=1, shards=4) as cluster:
+    with InspectedCluster(seed=5, groups=2, members=1, controllers=1, shards=4) as cluster:
         cluster.run(cluster.clerk().put_many(VALUES))
         cluster.kill("g100-1")
         cluster.run(cluster.controller_clerk().leave([100]))

@@ -125,10 +125,10 @@ def test_a_user_receives_no_values_and_no_unreadable_names(cluster, pages):
     values = {
         f"{prefix}{number}": "secret" for prefix in ("a/", "b/secret", "c/own", "c/secret") for number in range(9)
     }
-    report = measure(cluster, values, clerk=cluster._open_cluster.clerk("app", authenticated_user("app")))
+    report = measure(cluster, values, clerk=cluster.plain_clerk("app", authenticated_user("app")))
     assert report.prefixes == {"a/": (9, 81), "c/": (9, 108)} and report.is_restricted
     assert "secret" not in repr(pages)
-    assert measure(cluster, clerk=cluster._open_cluster.clerk("new", authenticated_user("new"))).total == (0, 0)
+    assert measure(cluster, clerk=cluster.plain_clerk("new", authenticated_user("new"))).total == (0, 0)
 
 
 def test_the_pages_of_a_redis_collection_appear_as_one_key(cluster):

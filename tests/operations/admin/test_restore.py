@@ -15,6 +15,7 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, fai
 from twisted.python.failure import Failure
 
 from tests.operations.admin.test_backup_directory import DATA, written
+from tests.support.inspected_cluster import InspectedCluster
 from tests.support.single_calls import SingleCalls
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.cli.command_runner import call_interruptibly
@@ -30,7 +31,6 @@ from twisted_kv.operations.admin.restore import RestoreCounts, following_revisio
 from twisted_kv.state_machine.commands import Scanned
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration, shard_of
 from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_item
-from twisted_kv.testing import SimulatedCluster
 
 CONFIGURATION = next_configuration(empty_configuration(2), [GroupEntry(1, 1, ("e",))], (1, 1))
 
@@ -201,7 +201,7 @@ def test_the_command_reports_errors_in_one_line(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_restore_into_a_cluster_with_other_groups_and_shards(tmp_path: Path) -> None:
     data: dict[str, Any] = {f"k{number}": f"v{number}" for number in range(80)} | {"raw": b"\xff", "empty": ""}
-    with SimulatedCluster(seed=5, groups=2, members=1, controllers=1, shards=8) as old:
+    with InspectedCluster(seed=5, groups=2, members=1, controllers=1, shards=8) as old:
         clerk = old.clerk()
 
         async def fill() -> None:
@@ -211,7 +211,7 @@ def test_restore_into_a_cluster_with_other_groups_and_shards(tmp_path: Path) -> 
         old.run(fill())
         archive = take_backup(old, tmp_path / "b")
     assert archive.manifest.content == format_hash(sum(hash_item(*item) for item in data.items()) & MASK)
-    with SimulatedCluster(seed=6, groups=3, members=1, controllers=1, shards=13) as new:
+    with InspectedCluster(seed=6, groups=3, members=1, controllers=1, shards=13) as new:
         other = new.clerk()
         configuration = new.run(other.configuration())
         assert len(configuration.shards) == 13
@@ -224,9 +224,9 @@ def test_restore_into_a_cluster_with_other_groups_and_shards(tmp_path: Path) -> 
         assert new.run(held()) == data
 
 
-def take_backup(cluster: SimulatedCluster, path: Path, is_scheduled: bool = False) -> Archive:
-    network = cluster._open_cluster.hub.at(cluster._world.host("administrator"))
-    endpoints = cluster._open_cluster.endpoints(0)
+def take_backup(cluster: InspectedCluster, path: Path, is_scheduled: bool = False) -> Archive:
+    network = cluster.hub.at(cluster._world.host("administrator"))
+    endpoints = cluster.endpoints_of(0)
     taking = Backup(
         network, cluster.clock, Random(1), endpoints, ArchiveWriter(path), 5.0, lambda *_: None, is_scheduled
     )
@@ -234,10 +234,10 @@ def take_backup(cluster: SimulatedCluster, path: Path, is_scheduled: bool = Fals
     return open_archive(path)
 
 
-def restore_into(cluster: SimulatedCluster, archive: Archive, now: datetime) -> Any:
+def restore_into(cluster: InspectedCluster, archive: Archive, now: datetime) -> Any:
     """Restore as the command does; return the Clerk."""
     clerk = cluster.clerk()
-    network = cluster._open_cluster.hub.at(cluster._world.host("administrator"))
+    network = cluster.hub.at(cluster._world.host("administrator"))
     revision = following_revision(archive.manifest, now)
 
     async def work() -> None:
@@ -259,7 +259,7 @@ def restore_into(cluster: SimulatedCluster, archive: Archive, now: datetime) -> 
 @pytest.mark.slow
 def test_locks_are_free_and_times_to_live_go_on_after_a_restore(tmp_path: Path) -> None:
     """A copy of a lock would be held for ever, and that of a limited counter would never begin again."""
-    with SimulatedCluster(seed=5, groups=2, members=1, controllers=1, shards=8) as old:
+    with InspectedCluster(seed=5, groups=2, members=1, controllers=1, shards=8) as old:
         clerk = old.clerk()
 
         async def fill() -> None:
@@ -281,7 +281,7 @@ def test_locks_are_free_and_times_to_live_go_on_after_a_restore(tmp_path: Path) 
     stored = {each.key: each.ttl for facts in archive.manifest.shards for each in archive.read_shard(facts)}
     assert stored.keys() == {"setting", "limit/ann"}
     assert stored["setting"] is None and 0 < (stored["limit/ann"] or 0) <= 30
-    with SimulatedCluster(seed=6, groups=1, members=1, controllers=1, shards=5) as new:
+    with InspectedCluster(seed=6, groups=1, members=1, controllers=1, shards=5) as new:
         other = restore_into(new, archive, datetime(2026, 1, 1, tzinfo=UTC))
         new.run(other.lock("deploy", wait=1).acquire())
         assert new.run(other.get("limit/ann", None)) == "9"
@@ -294,10 +294,10 @@ def test_a_collection_of_redis_is_written_before_its_pages_and_its_entry_in_the_
     """A listener that sweeps during the restore would otherwise delete the pages, or forget them."""
     names = [f"redis:{number}" for number in range(10)]
     stages = [names, [name + REDIS_PAGE_MARK for name in names], [REDIS_REGISTER + name for name in names]]
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=4) as old:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=4) as old:
         old.run(old.clerk().put_many({key: "" for keys in reversed(stages) for key in keys}))
         archive = take_backup(old, tmp_path / "b")
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=1) as new:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=1) as new:
         clerk = restore_into(new, archive, datetime(2026, 1, 1, tzinfo=UTC))
         revisions = [each for keys in stages for each in sorted(new.run(clerk.entry(key)).revision for key in keys)]
     assert revisions == sorted(revisions)
@@ -316,13 +316,13 @@ def test_the_tokens_of_locks_never_go_back(tmp_path: Path) -> None:
             return token
 
     tokens: list[int] = []
-    with SimulatedCluster(seed=5, groups=2, members=1, controllers=1, shards=8) as old:
+    with InspectedCluster(seed=5, groups=2, members=1, controllers=1, shards=8) as old:
         clerk = old.clerk()
         old.run(take_lock(clerk))
         archive = take_backup(old, tmp_path / "b")
         tokens += [old.run(take_lock(clerk)) for _ in range(5)]
     for day in (2, 3):
-        with SimulatedCluster(seed=day, groups=2, members=1, controllers=1, shards=5) as new:
+        with InspectedCluster(seed=day, groups=2, members=1, controllers=1, shards=5) as new:
             clerk = restore_into(new, archive, datetime(2026, 1, day, tzinfo=UTC))
             tokens += [new.run(take_lock(clerk)) for _ in range(5)]
     assert tokens == sorted(set(tokens))
@@ -331,7 +331,7 @@ def test_the_tokens_of_locks_never_go_back(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_lock_is_still_held_after_a_merge(tmp_path: Path) -> None:
     """Its holder watches the shard, whose history ends when the revisions are raised."""
-    with SimulatedCluster(seed=5, groups=1, members=3, controllers=1, shards=3) as cluster:
+    with InspectedCluster(seed=5, groups=1, members=3, controllers=1, shards=3) as cluster:
         lock = cluster.clerk().lock("deploy", ttl=5)
         cluster.run(lock.acquire())
         cluster.pass_time(5)

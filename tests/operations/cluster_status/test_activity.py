@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from twisted.internet.defer import ensureDeferred, fail, succeed
 
+from tests.support.inspected_cluster import InspectedCluster
 from tests.web.example_reports import healthy, member
 from twisted_kv.common.status_fields import from_plain
 from twisted_kv.errors import BadRequest
@@ -13,7 +14,6 @@ from twisted_kv.operations.cluster_status.activity import collect_activity
 from twisted_kv.operations.cluster_status.member_status import group_activity
 from twisted_kv.operations.cluster_status.report import ClusterReport
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.testing import SimulatedCluster
 
 
 def test_rates_are_summed_and_a_silent_leader_is_named() -> None:
@@ -40,7 +40,7 @@ def test_rates_are_summed_and_a_silent_leader_is_named() -> None:
 
 @pytest.mark.slow
 def test_purchases_on_a_slow_network_are_reported_whole() -> None:
-    with SimulatedCluster(seed=3, groups=2, shards=16) as cluster:
+    with InspectedCluster(seed=3, groups=2, shards=16) as cluster:
         clerk = cluster.clerk()
         cluster.run(clerk.put_many({f"warm/{number}": "" for number in range(200)}))
         owners = cluster.run(clerk.configuration()).shards
@@ -58,7 +58,7 @@ def test_purchases_on_a_slow_network_are_reported_whole() -> None:
             cluster.run(clerk.transaction(buy))
             took.append(1000 * (cluster.now - began - 0.08))
             cluster.pass_time(1)
-        leaders: list[Any] = [cluster._open_cluster.running(cluster.leader(gid) or "").member for gid in cluster.groups]
+        leaders: list[Any] = [cluster.member(cluster.leader(gid) or "").server for gid in cluster.groups]
         found = [group_activity(leader, float) for leader in leaders]
         slow = [call for each in found for call in each["slow"] if call["transaction"]]
         assert sorted(call["ms"] for call in slow) == pytest.approx(sorted(took), abs=20)
@@ -68,7 +68,7 @@ def test_purchases_on_a_slow_network_are_reported_whole() -> None:
 
 @pytest.mark.slow
 def test_a_busy_queue_is_one_hot_key() -> None:
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=4) as cluster:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=4) as cluster:
         queue = cluster.clerk().queue("mail/eu")
 
         async def work() -> None:
@@ -80,5 +80,5 @@ def test_a_busy_queue_is_one_hot_key() -> None:
                     pass
 
         cluster.run(work())
-        leader: Any = cluster._open_cluster.running(cluster.leader(100) or "").member
+        leader: Any = cluster.member(cluster.leader(100) or "").server
         assert [row["key"] for row in group_activity(leader, float)["hot_keys"]] == ["queue/{mail/eu}/"]
