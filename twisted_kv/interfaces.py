@@ -10,12 +10,12 @@ from typing import Any, Protocol
 
 lazy from twisted.internet.defer import Deferred
 
-from twisted_kv.state_machine.status import MachineStatus
 lazy from twisted_kv.consensus.types import Entry, HardState, Ready, Restored, Ticket
 lazy from twisted_kv.state_machine.parted_dict import UnchangedRows
 lazy from twisted_kv.state_machine.rows import Batch, Changes, Row, RowKey, SpaceKey
 lazy from twisted_kv.state_machine.runs import Run
 lazy from twisted_kv.state_machine.slices import Work
+lazy from twisted_kv.state_machine.status import MachineStatus
 
 __all__ = [
     "CallNotAuthorized",

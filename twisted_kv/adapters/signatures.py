@@ -43,16 +43,18 @@ def copy_signature(call: F, method: Callable[..., Any], result: str = "{}") -> F
     Args:
         result: return type of ``call``, with ``{}`` for the type of a Deferred's result or an iterator's items.
     """
-    signature = inspect.signature(method, annotation_format=Format.STRING)
-    returned = signature.return_annotation
+    texts = get_annotations(method, format=Format.STRING)  # not from the signature, which Sphinx replaces
+    returned = texts["return"]
     kind, _, inner = returned.removesuffix("]").partition("[")
     returns = result.format(inner if kind in ("Deferred", "KeyIterator") else returned.replace("NewLease", "Lease"))
     call.__name__, call.__qualname__ = method.__name__, method.__qualname__
     call.__doc__ = method.__doc__ or ""
     for before, after in (*RETURNS, *(BLOCKS if "blocking" in call.__module__ else ())):
         call.__doc__ = call.__doc__.replace(before, after)
-    texts = {**get_annotations(method, format=Format.STRING), "return": returns}
+    texts["return"] = returns
     # ``get_type_hints`` looks a name up in the module of ``call`` first, and then in the Deferred client's module.
     call.__annotations__ = {name: ForwardRef(text, module=method.__module__) for name, text in texts.items()}
-    call.__signature__ = signature.replace(return_annotation=returns)  # type: ignore[attr-defined]
+    parameters = inspect.signature(method).parameters.values()
+    described = [each.replace(annotation=texts.get(each.name, each.empty)) for each in parameters]
+    call.__signature__ = inspect.Signature(described, return_annotation=returns)  # type: ignore[attr-defined]
     return call

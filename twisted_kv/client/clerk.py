@@ -33,14 +33,10 @@ from twisted_kv.client.calls.transactions import (
     encode_transaction,
     queue_prefix,
 )
-from twisted_kv.client.coordination.job_queue import Job, JobQueue
-from twisted_kv.client.coordination.live_dict import LiveDict
 from twisted_kv.client.coordination.locks import Lock, read_holders
-from twisted_kv.client.coordination.once import Once
 from twisted_kv.client.coordination.watch_requests import WatchRequests
 from twisted_kv.client.coordination.watches import KeyWatch
 from twisted_kv.client.settings import CLIENT_SETTINGS, ClientSettings
-from twisted_kv.client.typed_clerk import TypedClerk
 from twisted_kv.common.entry import Entry
 from twisted_kv.common.scheduling.tasks import Occurrence
 from twisted_kv.errors import BadRequest, KVError, WrongType, by_name
@@ -52,6 +48,10 @@ from twisted_kv.state_machine.transactions import (
     Step,
     Transaction,
 )
+lazy from twisted_kv.client.coordination.job_queue import Job, JobQueue
+lazy from twisted_kv.client.coordination.live_dict import LiveDict
+lazy from twisted_kv.client.coordination.once import Once
+lazy from twisted_kv.client.typed_clerk import TypedClerk
 
 T = TypeVar("T")
 

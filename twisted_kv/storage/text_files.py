@@ -8,9 +8,9 @@ cannot be distinguished from each other, so a file that uses one is rejected.
 import io
 import json
 import re
-import tomllib
 import unicodedata
 from typing import Any, Final
+lazy import tomllib
 
 from twisted_kv.common.constants import MIB
 from twisted_kv.storage.home_paths import expand_home

@@ -4,12 +4,18 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, Final, TypeVar, get_origin
 
-from twisted_kv.client.calls.json_libraries import converter_for, path_of_rejected, types_in
-from twisted_kv.client.calls.unknown_fields import Merge, Part, may_have_unknown, objects_in, parse
-from twisted_kv.client.calls.value_parts import changing_zones, compares_all_fields, find_difference, is_record, is_time
 from twisted_kv.errors import WrongType
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.state_machine.rows import Value
+lazy from twisted_kv.client.calls.json_libraries import converter_for, path_of_rejected, types_in
+lazy from twisted_kv.client.calls.unknown_fields import Merge, Part, may_have_unknown, objects_in, parse
+lazy from twisted_kv.client.calls.value_parts import (
+    changing_zones,
+    compares_all_fields,
+    find_difference,
+    is_record,
+    is_time,
+)
 
 V = TypeVar("V", default=Any)
 """The type of the values that a queue or live dictionary returns."""

@@ -7,8 +7,8 @@ Servers before version 0.6 do not report their time. If no server does, the comm
 
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
-from statistics import median_low
 from typing import Any, Final
+lazy from statistics import median_low
 
 from twisted.internet.defer import CancelledError, DeferredList
 from twisted.internet.interfaces import IReactorTime

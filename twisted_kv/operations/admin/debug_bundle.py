@@ -17,9 +17,9 @@ import sys
 import tarfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any, Final
+lazy from importlib.metadata import PackageNotFoundError, version
 
 import msgspec
 
