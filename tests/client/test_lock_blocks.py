@@ -7,9 +7,9 @@ from twisted.internet.defer import Deferred, ensureDeferred
 
 from tests.client.sent_requests import requests_of
 from tests.client.test_rights import plain_clerk
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import BadRequest, Delete, Enqueue, Get, Increment, Is, KVError, LeaseLost, Put
 from twisted_kv.common.scheduling.waiting import gather
-from twisted_kv.testing import SimulatedCluster
 from twisted_kv.transport.protocol import KV_WRITE
 
 NAMES = (f"lock-{number}" for number in count())
@@ -62,7 +62,7 @@ WRITES = {
 
 @pytest.fixture(scope="module")
 def cluster():
-    with SimulatedCluster(seed=6, groups=2, members=1, controllers=1, shards=4) as cluster:
+    with InspectedCluster(seed=6, groups=2, members=1, controllers=1, shards=4) as cluster:
         cluster.pass_time(1)  # the groups raise their feature level
         yield cluster
 
@@ -208,7 +208,7 @@ def test_a_task_from_a_lost_block_can_take_the_lock_again(cluster, clerk, other)
 
 @pytest.mark.slow
 def test_put_many_writes_the_keys_of_the_groups_that_are_up():
-    with SimulatedCluster(seed=6, groups=2, members=1, controllers=1, shards=4) as cluster:
+    with InspectedCluster(seed=6, groups=2, members=1, controllers=1, shards=4) as cluster:
         clerk = plain_clerk(cluster)
 
         async def main():

@@ -12,6 +12,7 @@ from tests.client.sent_requests import requests_of
 from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import KVError, NotAuthorized, Put
 from twisted_kv.client.calls import prefix_deletion
+from twisted_kv.client.settings import CLIENT_SETTINGS
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.transport.protocol import KV_SCAN, KV_WRITE
@@ -103,7 +104,9 @@ def test_a_key_that_a_committed_transaction_has_yet_to_create_is_deleted(cluster
 def test_a_slow_read_ends_when_its_group_loses_the_leader_late() -> None:
     clock, ended = Clock(), []
     leader: Any = SimpleNamespace(leader_known=True, call=lambda *_, **__: Deferred())
-    router: Any = SimpleNamespace(clock=clock, known_shards=2, caller="", cluster="", seconds_until=lambda at: at)
+    router: Any = SimpleNamespace(
+        settings=CLIENT_SETTINGS, clock=clock, known_shards=2, caller="", cluster="", seconds_until=lambda at: at
+    )
     ensureDeferred(prefix_deletion._find_occupied(router, leader, "a/", [0, 1], 10.0)).addCallback(ended.append)
     clock.pump([0.1] * 62)
     assert not ended

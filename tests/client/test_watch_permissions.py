@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from tests.client.test_rights import plain_clerk
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import NotAuthorized
 from twisted_kv.state_machine.users import Users
-from twisted_kv.testing import SimulatedCluster
 
 pytestmark = pytest.mark.slow
 KEYS = {f"app/{part}/{number}": "1" for part in "ab" for number in range(4)}
@@ -19,7 +19,7 @@ KEYS = {f"app/{part}/{number}": "1" for part in "ab" for number in range(4)}
 class Store:
     """Two groups with KEYS, and a user who may read them."""
 
-    def __init__(self, cluster: SimulatedCluster) -> None:
+    def __init__(self, cluster: InspectedCluster) -> None:
         self.cluster, self.run = cluster, cluster.run
         self.admin, self.controllers = plain_clerk(cluster), cluster.controller_clerk()
         self.run(self.admin.put_many(KEYS))
@@ -51,7 +51,7 @@ class Store:
 
 @pytest.fixture
 def store() -> Iterator[Store]:
-    with SimulatedCluster(groups=2, members=1, controllers=1, shards=4) as cluster:
+    with InspectedCluster(groups=2, members=1, controllers=1, shards=4) as cluster:
         yield Store(cluster)
 
 
@@ -157,7 +157,7 @@ def test_keys_that_were_read_under_a_passing_permission_are_read_again(store: St
 @pytest.mark.parametrize("seed", range(4))
 def test_live_dicts_end_up_current_after_rapid_changes(seed: int) -> None:
     random, choices = Random(seed), [(), ("app/",), ("app/a/",), ("app/b/", "other/"), ("app/", "other/")]
-    with SimulatedCluster(seed=seed, groups=2, members=1, controllers=1, shards=4) as cluster:
+    with InspectedCluster(seed=seed, groups=2, members=1, controllers=1, shards=4) as cluster:
         store, values = Store(cluster), dict(KEYS)
         dicts = {prefix: store.live_dict(prefix) for prefix in ("app/", "app/a/", "app/b/")}
         for step in range(1, 61):

@@ -12,6 +12,7 @@ from tests.transport.pb_testing import reactor_test
 from twisted_kv.listeners.access.broker import Authenticator
 from twisted_kv.listeners.access.control import AccessControl
 from twisted_kv.replica.handlers.relay import RelayHandlers
+from twisted_kv.replica.settings import MEMBER_SETTINGS
 from twisted_kv.settings.credentials import load_security
 from twisted_kv.state_machine.commands import WRITES, Operation, Write
 from twisted_kv.state_machine.move_commands import DROPS, Drop
@@ -34,7 +35,9 @@ async def test_the_leader_gets_a_request_with_the_rights_of_its_sender(tmp_path:
 
     try:
         echoes = dict.fromkeys((KV_WRITE, ADM_CUT, SHARD_DROP), succeed)
-        parts: Any = SimpleNamespace(node=2, peers={1: await listen(leader, echoes)}, network=follower)
+        parts: Any = SimpleNamespace(
+            node=2, peers={1: await listen(leader, echoes)}, network=follower, settings=MEMBER_SETTINGS
+        )
         endpoint = await listen(follower, RelayHandlers(parts, lambda: 1).handlers)
 
         def relay(network: PBNetwork, verb: str, body: bytes) -> Any:

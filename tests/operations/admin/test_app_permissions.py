@@ -6,15 +6,15 @@ from typing import Any
 import pytest
 
 from tests.client.test_rights import plain_clerk
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv import NotAuthorized
 from twisted_kv.mapreduce.output import JOBS_PREFIX
 from twisted_kv.operations.admin.app_permissions import MAPREDUCE, app_prefixes
-from twisted_kv.testing import SimulatedCluster
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[SimulatedCluster]:
-    with SimulatedCluster(groups=1, members=1, controllers=1, shards=4) as cluster:
+def cluster() -> Iterator[InspectedCluster]:
+    with InspectedCluster(groups=1, members=1, controllers=1, shards=4) as cluster:
         prefixes = app_prefixes("shop")
         cluster.run(cluster.controller_clerk().set_user("shop", reads=prefixes, writes=prefixes))
         cluster.pass_time(2)
@@ -35,7 +35,7 @@ async def use(clerk: Any, kind: str, name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["key", "lock", "semaphore", "election", "once", "queue"])
-def test_an_application_can_use_only_its_own_objects(cluster: SimulatedCluster, kind: str) -> None:
+def test_an_application_can_use_only_its_own_objects(cluster: InspectedCluster, kind: str) -> None:
     clerk = plain_clerk(cluster)
     clerk.router.caller, clerk.router.may_lack_permissions = "user:shop", True
     for name in ("shop", "shop/orders"):

@@ -18,6 +18,7 @@ from tests.operations.admin.test_backup_directory import written
 from tests.operations.admin.test_backup_targets import folder as folder
 from tests.operations.admin.test_backup_targets import s3 as s3
 from tests.operations.admin.test_restore import take_backup
+from tests.support.inspected_cluster import InspectedCluster
 from twisted_kv.cli.all_commands import cli
 from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin import backup_targets
@@ -25,7 +26,6 @@ from twisted_kv.operations.admin.backup_directory import MANIFEST
 from twisted_kv.operations.admin.backup_folders import GIVEN_UP, ScheduledBackup, find_backups, try_folder
 from twisted_kv.operations.admin.backup_targets import ObjectTarget, Target, parse_target
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.testing import SimulatedCluster
 
 OTHER_CLUSTER = "0dd0dd0123456789"
 SHARD = "shard-0000.jsonl.gz"
@@ -70,7 +70,7 @@ def test_the_newest_backup_is_the_one_that_was_taken_last_whatever_the_clocks_sa
 
 def test_backups_of_a_real_cluster_are_ordered_also_with_the_names_of_earlier_versions(tmp_path):
     """The changes are of a value, a time to live, a user, and the place of a shard."""
-    with SimulatedCluster(groups=2, members=1, controllers=1, shards=2) as cluster:
+    with InspectedCluster(groups=2, members=1, controllers=1, shards=2) as cluster:
         clerk, admin = cluster.clerk(), cluster.controller_clerk()
         changes = (
             lambda: clerk.put("a", "1"),
@@ -91,7 +91,7 @@ def test_backups_of_a_real_cluster_are_ordered_also_with_the_names_of_earlier_ve
 
 def test_backups_with_the_same_keys_are_ordered_after_a_move_to_a_group_with_a_shorter_log(tmp_path):
     """They can differ in their users."""
-    with SimulatedCluster(groups=2, members=1, controllers=1, shards=2) as cluster:
+    with InspectedCluster(groups=2, members=1, controllers=1, shards=2) as cluster:
         clerk, admin = cluster.clerk(), cluster.controller_clerk()
         for number in range(50):
             cluster.run(clerk.put("a", str(number)))

@@ -9,6 +9,7 @@ from twisted.internet.defer import ensureDeferred
 
 from tests.operations.admin.test_complete_backups import small_cluster
 from tests.operations.admin.test_restore import no_preparation, take_backup
+from tests.support.inspected_cluster import InspectedCluster
 from tests.support.real_processes import RealServers, run_kv
 from twisted_kv.blocking import Clerk
 from twisted_kv.cli.all_commands import cli
@@ -17,7 +18,6 @@ from twisted_kv.operations.admin.restore import restore
 from twisted_kv.operations.admin.restore_comparison import KeySelection, check_restore
 from twisted_kv.operations.admin.restore_marks import MARK_PREFIX, delete_marks, find_marks, put_marks
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.testing import SimulatedCluster
 
 SHOP = ["shop/", "queue/{orders}/", "queue/{mail}/", "shop/a"]
 
@@ -251,7 +251,7 @@ def test_a_queue_is_restored_with_its_partitions(tmp_path: Path, real_servers: R
 
 
 def test_the_search_for_marks_ends_when_a_group_is_unresponsive():
-    with SimulatedCluster(groups=2, members=1, controllers=1, shards=2) as cluster:
+    with InspectedCluster(groups=2, members=1, controllers=1, shards=2) as cluster:
         cluster.pause(cluster.leader(101))
         with pytest.raises(Unavailable, match="has not responded for 2 s"):
             cluster.run(find_marks(cluster.clerk(), 2), timeout=2.1)
