@@ -11,7 +11,7 @@ kinds of modules:
 - Logic, with the values that it stores: ``operations``, ``bulk_writes``, ``edits``, ``sessions``, ``fragments``,
   ``feature_level``, ``leader_tasks``, ``members``, ``claims``, ``users``, ``hosts`` and ``audit``.
 - Helpers: ``key_shards``, ``key_ranges``, ``key_prefixes``, ``readable_ranges``, ``shard_routes``, ``slices``,
-  ``quoting``, ``large_dict``, ``parted_dict``, ``packed_records`` and ``object_sizes``.
+  ``settings``, ``quoting``, ``large_dict``, ``parted_dict``, ``packed_records`` and ``object_sizes``.
 
 There are no Redis commands here, but some modules depend on how Redis data is stored: ``keys.database_counts``,
 ``key_prefixes``, ``quota_index``, ``controller.quota_changes``, ``group.range_sizes`` and ``group.evictions`` use the
