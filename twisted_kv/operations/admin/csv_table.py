@@ -78,7 +78,7 @@ class Header(NamedTuple):
 
     def dialect(self, has_escapes: bool | None) -> Any:
         """Return the options of the ``csv`` module for the rows below this header."""
-        quoting = csv.QUOTE_NONE if has_escapes and self.may_lack_quoting else csv.QUOTE_MINIMAL
+        quoting: Any = csv.QUOTE_NONE if has_escapes and self.may_lack_quoting else csv.QUOTE_MINIMAL
         escape = "\\" if has_escapes else None
         return csv.reader((), delimiter=self.delimiter, quoting=quoting, escapechar=escape, strict=True).dialect
 
