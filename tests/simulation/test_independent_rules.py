@@ -16,8 +16,9 @@ from twisted_kv.simulation.checkers.independent_rules import (
 from twisted_kv.state_machine.commands import Operation
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.state_machine.key_ranges import common_prefix
+from twisted_kv.state_machine.keys.permissions import keys_read
 from twisted_kv.state_machine.operations import OPERATIONS
-from twisted_kv.state_machine.transactions import TRANSACTIONS, Condition, Step, Transaction, keys_read
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Condition, Step, Transaction
 from twisted_kv.state_machine.users import User, Users
 
 KEYS = st.text("ab/{}", max_size=5)

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from twisted_kv.state_machine.bulk_writes import BULK_KEYS_MAX, BULK_WRITES, BulkWrite, check_bulk_write
 from twisted_kv.state_machine.commands import LOCKED, Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.commit_commands import LockedPart
-from twisted_kv.state_machine.group.client_requests import _keys_to_check
+from twisted_kv.state_machine.keys.permissions import _keys_to_check, keys_written
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
-from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction, keys_written
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 from twisted_kv.state_machine.users import User, Users
 
 LIMIT = 100

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from twisted_kv.simulation.checkers import independent_rules
 from twisted_kv.state_machine.commands import Done, Operation
 from twisted_kv.state_machine.edits import EDITED_BYTES_MAX, make_edit
+from twisted_kv.state_machine.keys.permissions import keys_read
 from twisted_kv.state_machine.keys.transaction_checks import check_request
 from twisted_kv.state_machine.operations import EDIT, edit
-from twisted_kv.state_machine.transactions import keys_read
 
 VALUES = st.builds(bytes.__mul__, st.binary(max_size=30), st.sampled_from([1, 20, 1000]))
 

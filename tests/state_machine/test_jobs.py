@@ -12,12 +12,13 @@ from twisted_kv.state_machine.commands import LOCKED, ErrorOutcome, Operation, S
 from twisted_kv.state_machine.commit_commands import LockedPart
 from twisted_kv.state_machine.keys.growth import GrowthLimits
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, JOB_RESULTS, FinishedJob, FinishJob, NoJob, TakeJob
+from twisted_kv.state_machine.keys.permissions import keys_read, keys_written
 from twisted_kv.state_machine.keys.transaction_checks import check_request
 from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.quotas import SetQuotaUsage
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
-from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction, keys_read, keys_written
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 
 QUEUE = "queue/{q}/"
 LIMIT = 100

@@ -8,6 +8,7 @@ from tests.support.settings import machine_settings
 from twisted_kv.common.entry import Entry
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.keys.key_table import KeyTable
+from twisted_kv.state_machine.keys.permissions import keys_read, keys_written
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
 from twisted_kv.state_machine.operations import fnv1a
 from twisted_kv.state_machine.slices import finish
@@ -18,8 +19,6 @@ from twisted_kv.state_machine.transactions import (
     Step,
     Transaction,
     TransactionResult,
-    keys_read,
-    keys_written,
 )
 
 LIMIT = 100

@@ -13,17 +13,18 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import Handler, LeaderCall
 from twisted_kv.replica.handlers.backup_pauses import BackupPauses, PauseHandlers
 from twisted_kv.replica.handlers.base import HandlerContext
+from twisted_kv.replica.handlers.batch_handlers import BatchHandlers
 from twisted_kv.replica.handlers.controller_handlers import ControllerHandlers
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
+from twisted_kv.replica.handlers.intents import Intents
 from twisted_kv.replica.handlers.load_handlers import LoadHandlers
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.move_commits import commit_move
 from twisted_kv.replica.handlers.rate_limits import RateLimits
-from twisted_kv.replica.handlers.reservations import Reservations
 from twisted_kv.replica.handlers.transaction_handlers import TransactionHandlers
 from twisted_kv.replica.handlers.turns import TurnHandlers
 from twisted_kv.replica.handlers.wait_handlers import WaitHandlers
@@ -33,12 +34,14 @@ from twisted_kv.replica.member import Member, Service
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.quota_ledger import QuotaLedger
 from twisted_kv.replica.request_meter import RequestMeter
+from twisted_kv.replica.tasks.batch_coordinator import BatchCoordinator
 from twisted_kv.replica.tasks.consistency_check import ConsistencyCheck
 from twisted_kv.replica.tasks.coordinator import Coordinator
 from twisted_kv.replica.tasks.group_tasks import GroupTasks, fetch_newest_configuration
 from twisted_kv.replica.tasks.known_controllers import KnownControllers
 from twisted_kv.replica.tasks.reconciler import Tasks
 from twisted_kv.replica.tasks.step_sender import StepSender
+from twisted_kv.replica.tasks.stepwise_coordinator import StepwiseCoordinator
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, CreateCluster
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import InitCluster
@@ -110,36 +113,28 @@ def assemble_group(
         contention = parts.settings.contention
         ages = LockAges(machine.cross_shard, contention.queue)
         pauses = BackupPauses(context.long_polls)
+        intents = Intents(parts.clock.seconds, contention.batches.intent_seconds + parts.extra_seconds)
         queue = LockQueue(
-            machine.cross_shard, ages, context.long_polls, context.is_leader, pauses.is_paused, contention.queue
+            machine.cross_shard,
+            ages,
+            intents,
+            context.long_polls,
+            context.is_leader,
+            pauses.is_paused,
+            contention.queue,
         )
         pause_handlers = PauseHandlers(context, machine, pauses, queue, ages)
         reads = FollowerReads(context, parts.peers, parts.network)
         keys = GroupHandlers(context, machine, asked_at, reads, queue, parts.memory.group_bytes, commit)
-        transactions = TransactionHandlers(context, machine, keys, queue, ages)
+        batch_handlers = BatchHandlers(context, machine, keys, queue)
+        transactions = TransactionHandlers(context, machine, keys, queue, batch_handlers)
         ask = make_leader_call(extra_seconds=parts.extra_seconds)
         fetch_newest = partial(fetch_newest_configuration, ask_controllers, parts.gid, machine)
-        coordinator = Coordinator(
-            parts.gid,
-            machine,
-            StepSender(
-                parts.gid,
-                machine,
-                transactions.take_steps,
-                ask,
-                fetch_newest,
-                parts.clock,
-                parts.extra_seconds,
-                contention.coordinator,
-            ),
-            ages,
-            keys.long_work,
-            Reservations(queue, keys),
-            context.is_leader,
-            parts.clock,
-            meter.on_voted,
-            parts.settings,
-        )
+        sender = StepSender(parts, machine, transactions.execute, ask, fetch_newest)
+        batches = keys.batches = BatchCoordinator(context, machine, sender, queue, parts.random, meter.on_voted)
+        batch_handlers.is_running = batches.is_running
+        stepwise = StepwiseCoordinator(parts, machine, sender, keys.long_work, meter.on_voted)
+        coordinator = Coordinator(context, machine, sender, ages, batches, stepwise)
         turns = TurnHandlers(context, machine, queue, ages)
         waits = WaitHandlers(context, machine, keys, queue, turns, coordinator.subscribe)
         hashes = HashHandlers(context, machine)

@@ -6,12 +6,8 @@ They affect only speed and fairness. The margins before a call's deadline are in
 from dataclasses import dataclass, field
 from typing import Final
 
-from twisted_kv.common.constants import KIB, LOCK_POLL_SECONDS, LONG_POLLS_MAX
+from twisted_kv.common.constants import KIB, LOCK_POLL_SECONDS, LONG_POLLS_MAX, MIB, VALUE_BYTES_CEILING
 from twisted_kv.common.scheduling.budget import lock_wait_seconds, turn_wait_seconds
-from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN
-from twisted_kv.state_machine.settings import MACHINE_SETTINGS
-
-OPEN_MAX: Final = MACHINE_SETTINGS.replicated.open_max
 
 
 @dataclass(frozen=True)
@@ -22,7 +18,7 @@ class QueueSettings:
         age_seconds_max: the most time for which a transaction moves ahead in the queue because it has already waited at
             its coordinator. Without this credit, a coordinator with many callers would get a key no more often than a
             coordinator with one caller.
-        lock_seconds_left: the most remaining time that is assumed for a lock or reservation. Its transaction may have
+        lock_seconds_left: the most remaining time that is assumed for a lock. Its transaction may have
             more, but a single attempt does not wait longer.
         unpolled_seconds: how long a turn delays a write whose client is too old to wait in the queue.
         turns_max: the maximum number of turns that are waiting or granted. Further requests get no turn.
@@ -47,8 +43,60 @@ class QueueSettings:
 
 
 @dataclass(frozen=True)
+class BatchSettings:
+    """The settings of batches of transactions (replica/tasks/batch_coordinator).
+
+    Attributes:
+        transactions_max, bytes_max: the size limits of a batch.
+        waiting_max, waiting_bytes_max: the limits of all transactions in a leader's memory. Others wait in their
+            Clerks.
+        intents_max: the number of transactions with different keys for which a coordinator declares intents.
+        intent_seconds: how long an intent lasts if its coordinator has gone.
+        patience_seconds, patience_factor: a batch waits for a group this long, plus this many times its usual time.
+        retry_seconds: the delay before a silent group is asked again.
+        old_group_seconds: how long stepwise commit is used for a group that has rejected a batch.
+        pause_seconds_min, pause_seconds_max: the first and the longest pause after a batch has decided nothing.
+        blocked_seconds_max: the longest time between two attempts of a transaction that is blocked.
+        unknown_seconds: how long a transaction may wait until its client has sent a deadline.
+        wait_seconds_max: how long any transaction may wait. Its Clerk then retries it.
+    """
+
+    transactions_max: int = 256
+    bytes_max: int = 512 * KIB
+    waiting_max: int = 4096
+    waiting_bytes_max: int = 8 * MIB
+    intents_max: int = 64
+    intent_seconds: float = 1.0
+    patience_seconds: float = 0.2
+    patience_factor: float = 2.0
+    retry_seconds: float = 0.05
+    old_group_seconds: float = 5.0
+    pause_seconds_min: float = 0.001
+    pause_seconds_max: float = 0.016
+    blocked_seconds_max: float = 0.25
+    unknown_seconds: float = 2.0
+    wait_seconds_max: float = 30.0
+
+    def __post_init__(self) -> None:
+        assert self.waiting_bytes_max < VALUE_BYTES_CEILING, "all waiting transactions can be aborted in one command"
+        assert self.pause_seconds_min <= self.pause_seconds_max < self.intent_seconds
+
+    def patience(self, usual_seconds: float) -> float:
+        """Return how long a batch waits for a group that has recently answered within this time."""
+        return self.patience_seconds + self.patience_factor * usual_seconds
+
+    def next_pause(self, seconds: float) -> float:
+        """Return the pause after a batch that has decided nothing, given the pause before it."""
+        return min(self.pause_seconds_max, max(self.pause_seconds_min, 2 * seconds))
+
+    def limit_wait(self, seconds: float, extra_seconds: float) -> float:
+        """Return how long a transaction may wait, given the time that its client allows, which is 0 if unknown."""
+        return min(seconds, self.wait_seconds_max) if seconds else self.unknown_seconds + extra_seconds
+
+
+@dataclass(frozen=True)
 class CoordinatorSettings:
-    """The settings of the transaction coordinator (replica/tasks/coordinator).
+    """The settings of stepwise commit and of old locks (replica/tasks/coordinator).
 
     Attributes:
         locked_bytes_per_second: the assumed speed of locking, which gives large parts more time to vote.
@@ -57,19 +105,6 @@ class CoordinatorSettings:
         first_vote_seconds: a transaction is aborted if no group has voted or reported progress after this time.
         other_votes_seconds: a transaction is also aborted if the next vote does not arrive within this time, because a
             group may be down, and a shard move can cause a deadlock.
-        unordered_votes: a transaction that has locks out of order waits for a lock for this many times the duration of
-            its votes. That is enough for another transaction to finish, unless the two are in a deadlock.
-        unordered_seconds_min: it waits as long for a group that has not answered, but at least this time.
-        contended_seconds: after a key was found locked, the transactions on it lock in order for this long.
-        in_order_seconds_max: if locking the remaining groups in order would take longer, they are asked together.
-        suspect_seconds: how long a group is suspected after it has failed to vote in time. Transactions probe a
-            suspected group before they lock keys in other groups.
-        probe_seconds: the interval between those probes.
-        suspect_waiters_max: the limit of transactions that wait for suspected groups.
-        queued_max: the limit of transactions that wait for one key.
-        active_max: how many transactions at the front of a key's queue ask for its lock.
-        hot_factor: a transaction is redirected to the shard of a key that has this many times as many writers as the
-            transaction's keys in this group.
     """
 
     locked_bytes_per_second: int = 128 * KIB
@@ -77,26 +112,10 @@ class CoordinatorSettings:
     retry_seconds: float = 0.05
     first_vote_seconds: float = 2.0
     other_votes_seconds: float = 1.0
-    unordered_votes: int = 3
-    unordered_seconds_min: float = 0.2
-    contended_seconds: float = 1.0
-    in_order_seconds_max: float = 1.5
-    suspect_seconds: float = 30.0
-    probe_seconds: float = 0.1
-    suspect_waiters_max: int = 128
-    queued_max: int = OPEN_MAX // 2
-    active_max: int = 4
-    hot_factor: int = 3
 
     def __post_init__(self) -> None:
-        assert self.check_seconds < self.unordered_seconds_min < self.other_votes_seconds <= self.first_vote_seconds
+        assert self.check_seconds < self.other_votes_seconds <= self.first_vote_seconds
         assert self.retry_seconds < lock_wait_seconds(self.other_votes_seconds, 0), "a later part must be able to wait"
-        assert self.suspect_waiters_max < OPEN_MAX and self.queued_max < OPEN_MAX, "others need capacity too"
-        assert 1 < self.active_max < OVERLOAD_MIN, "the lock must never be idle, nor overloaded by one coordinator"
-
-    def limit_unordered_wait(self, vote_seconds: float) -> float:
-        """Return how long a transaction with locks out of order may wait for another lock."""
-        return min(self.unordered_votes * vote_seconds, lock_wait_seconds(self.other_votes_seconds, 0))
 
 
 @dataclass(frozen=True)
@@ -104,6 +123,7 @@ class ContentionSettings:
     """The settings of the lock queue and of the coordinator, which are checked for consistency with each other."""
 
     queue: QueueSettings = field(default_factory=QueueSettings)
+    batches: BatchSettings = field(default_factory=BatchSettings)
     coordinator: CoordinatorSettings = field(default_factory=CoordinatorSettings)
 
     def __post_init__(self) -> None:

@@ -30,9 +30,8 @@ from twisted_kv.replica.request_contents import (
 )
 from twisted_kv.replica.slow_requests import SHARDS_SHOWN_MAX, SLOW_SECONDS, Cause, SlowRequests, TimedCall
 from twisted_kv.replica.stats import REQUEST_SECONDS, Stats
-from twisted_kv.replica.tasks.coordinator import Voted
-from twisted_kv.replica.waiting_calls import REDIRECTED, WaitingCalls, first_cause
-from twisted_kv.state_machine.abort_reasons import is_redirect
+from twisted_kv.replica.tasks.voting import Voted
+from twisted_kv.replica.waiting_calls import WaitingCalls, first_cause
 from twisted_kv.state_machine.commands import (
     LOCKED,
     Done,
@@ -68,7 +67,6 @@ _RETRIED: Final[dict[str | None, Cause]] = {
     "Overloaded": "overload",
     "LeaderChanged": "election",
     ABORTED: "group",
-    REDIRECTED: "group",
 }
 _NOT_EXECUTED: Final = frozenset({Busy, ErrorAnswer, Unsettled, Failure})
 _REDIRECTIONS: Final = frozenset({NotLeading, WrongCluster, WrongServer})
@@ -158,7 +156,7 @@ class RequestMeter:
         is_linked, error = verb == KV_WAIT or (verb == KV_WRITE and self._is_expected(body)), None
         for outcome in outcomes:
             if type(outcome) is not Done:
-                if (name := _error_of(outcome)) and name != REDIRECTED:
+                if name := _error_of(outcome):
                     error = name
                     self._stats.errors[name] = self._stats.errors.get(name, 0) + 1
                 is_linked = is_linked or type(outcome) in (WrongGroup, Undecided) or name in _RETRIED
@@ -210,8 +208,7 @@ class RequestMeter:
         self._slow.add(batch)
 
     def _on_ended(self, call: TimedCall) -> None:
-        if not call.is_redirected:
-            self._stats.latencies[call.kind].observe(call.seconds)
+        self._stats.latencies[call.kind].observe(call.seconds)
         self._slow.add(call)
 
     def _key_of(self, call: Any) -> str | None:
@@ -238,8 +235,6 @@ class RequestMeter:
 def _error_of(outcome: Any) -> str | None:
     """Return the name of the error in an outcome or answer. Servers choose it from a fixed set."""
     match outcome:
-        case ErrorOutcome() if is_redirect(outcome):
-            return REDIRECTED
         case ErrorOutcome("Unavailable", text):  # for older clients, a full group or quota has this name too
             return type(by_name("Unavailable", text)).__name__
         case ErrorOutcome() | ErrorAnswer():

@@ -30,7 +30,6 @@ class TimedCall:
         vote: the group for which its coordinator waited longest, and the key that was locked there.
         retry_id: replaces ``id`` if the transaction is aborted, since its retry has a new sequence number.
         is_unfinished: whether its final outcome is unknown to this member.
-        is_redirected: whether it continues in another group, which counts its latency.
     """
 
     id: Hashable
@@ -48,7 +47,6 @@ class TimedCall:
     retry_id: Hashable = None
     error: str | None = None
     is_unfinished: bool = False
-    is_redirected: bool = False
 
     @property
     def seconds(self) -> float:

@@ -32,8 +32,6 @@ EXPECTED_MAX: Final = 8
 IDLE_SECONDS: Final = 6.0
 """After this long without an attempt, the client has given up or gone to another server."""
 AGE_SECONDS_MAX: Final = 3600.0
-REDIRECTED: Final = "Redirected"
-"""Replaces ABORTED if the client is sent to the group of a hot key. This is routine, and not reported as an error."""
 _WAIT_CAUSES: Final[dict[str, Cause]] = {"decisions": "group", "turn": "conflict"}
 
 
@@ -107,16 +105,13 @@ class WaitingCalls:
             timed.cause = waits_for
         timed.wait_until(now)
         timed.shards = timed.shards or shards_in(call, self._shards())[:SHARDS_SHOWN_MAX]
-        timed.is_transaction, timed.error = is_transaction(call), None if error == REDIRECTED else error
+        timed.is_transaction, timed.error = is_transaction(call), error
         timed.is_unfinished = waits_for is not None and error != ABORTED
-        if error in (ABORTED, REDIRECTED):
+        if error == ABORTED:
             self._aborted[id_] = timed
             if len(self._aborted) > WAITING_MAX:
                 self._aborted.popitem(last=False)
-        if error == REDIRECTED:
-            timed.is_redirected = True
-            self._end(timed)
-        elif is_turn and error is None:
+        if is_turn and error is None:
             self._keep(id_, timed, None if waits_for else encode(call.number))
         elif waits_for is None:
             self._end(timed)

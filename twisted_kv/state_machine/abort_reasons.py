@@ -9,18 +9,17 @@ from typing import Final, NamedTuple
 from twisted_kv.state_machine.commit_commands import ABORTED
 from twisted_kv.state_machine.outcomes import ErrorOutcome
 
-REDIRECT: Final = "retry it in the shard of the hot key "
 KEY_IS_LOCKED: Final = "other transactions have locked "
 QUEUE_IS_FULL: Final = "too many transactions are waiting for "
-"""In an error text, each of the three prefixes above is followed by a key."""
+"""In an error text, each of the two prefixes above is followed by a key or a group."""
+SHARD_IS_MOVING: Final = "a shard is moving"
 TOO_MANY_OPEN: Final = " transactions of this shard wait for other groups"
 
 
 class AbortKind(Enum):
     """The reasons for aborting a transaction that a Clerk handles differently from each other."""
 
-    REDIRECT = auto()  # another shard should coordinate the transaction
-    QUEUE_FULL = auto()  # too many transactions wait for one of its keys
+    QUEUE_FULL = auto()  # too many transactions wait for its coordinator
     LOCKED = auto()  # it has waited for a lock for as long as it could
     COORDINATOR_FULL = auto()  # it was not begun, because its coordinator shard has too many open transactions
     NO_VOTE = auto()  # a group has not voted in time for this attempt
@@ -31,20 +30,21 @@ class Abort(NamedTuple):
 
     Attributes:
         text: the message for the user.
-        key: for a redirect, the contended key whose shard should coordinate the retry; otherwise "".
     """
 
     kind: AbortKind
     text: str
-    key: str = ""
+
+
+def no_vote_text(gid: int, reason: str) -> str:
+    """Return the error text for a transaction that was aborted while it waited for a group."""
+    return f"group {abs(gid)} did not lock the keys of the transaction in time: {reason}"
 
 
 def parse_abort(outcome: ErrorOutcome) -> Abort | None:
     """Return why a transaction should be retried, or None if the outcome is any other error.
 
-    >>> parse_abort(ErrorOutcome(ABORTED, REDIRECT + "sold")).key
-    'sold'
-    >>> parse_abort(ErrorOutcome(ABORTED, f"group 2 did not lock the keys in time: {KEY_IS_LOCKED}'a'")).kind.name
+    >>> parse_abort(ErrorOutcome(ABORTED, no_vote_text(2, KEY_IS_LOCKED + "a"))).kind.name
     'NO_VOTE'
     >>> parse_abort(ErrorOutcome("BadRequest", QUEUE_IS_FULL))
     """
@@ -53,13 +53,6 @@ def parse_abort(outcome: ErrorOutcome) -> Abort | None:
         return Abort(AbortKind.COORDINATOR_FULL, text)
     if outcome.error != ABORTED:
         return None
-    if text.startswith(REDIRECT):
-        return Abort(AbortKind.REDIRECT, text, text.removeprefix(REDIRECT))
     if text.startswith(QUEUE_IS_FULL):
         return Abort(AbortKind.QUEUE_FULL, text)
     return Abort(AbortKind.LOCKED if text.startswith(KEY_IS_LOCKED) else AbortKind.NO_VOTE, text)
-
-
-def is_redirect(outcome: ErrorOutcome) -> bool:
-    """Return whether an outcome asks the client to retry its transaction with another coordinator shard."""
-    return (abort := parse_abort(outcome)) is not None and abort.kind is AbortKind.REDIRECT

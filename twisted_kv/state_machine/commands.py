@@ -13,19 +13,19 @@ empty if the sender does not know the ID.
 """
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 
 from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.common.constants import COMMAND_BYTES_MAX, SHARDS_MAX
 from twisted_kv.common.entry import Entry as Entry
+from twisted_kv.state_machine.batch_commands import CommitBatch, Exchange, ResolveBatch
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.fragments import Fragment
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install
-from twisted_kv.state_machine.operations import VERBS
 from twisted_kv.state_machine.outcomes import LOCKED as LOCKED
 from twisted_kv.state_machine.outcomes import UNDECIDED as UNDECIDED
 from twisted_kv.state_machine.outcomes import Done as Done
@@ -36,8 +36,8 @@ from twisted_kv.state_machine.outcomes import Undecided as Undecided
 from twisted_kv.state_machine.outcomes import WrongGroup as WrongGroup
 from twisted_kv.state_machine.quotas import EvictKeys, SetQuotaUsage
 from twisted_kv.state_machine.revisions import RaiseRevisions
-from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.users import Users
+from twisted_kv.state_machine.write_operation import Operation as Operation
 
 OPERATIONS_PER_REQUEST_MAX: Final = 10_000
 RANGES_PER_REQUEST_MAX: Final = 1000
@@ -45,46 +45,22 @@ SCAN_BYTES_MAX: Final = 1 << 16
 LOGGED_CHARACTERS_MAX: Final = 100
 LOGGED_PREFIXES_MAX: Final = 20
 
-# ── operations on keys ─────────────────────────────────────────────────────────────────────────────
-
-if TYPE_CHECKING:
-    Verb = str
-else:
-    Verb = Literal[VERBS]
-
-
-class Operation(msgspec.Struct, frozen=True, array_like=True):
-    """One write to one key.
-
-    Attributes:
-        verb: one of ``operations.VERBS``.
-        key: 1 to KEY_BYTES_MAX bytes of UTF-8.
-        value: str or bytes; None for delete.
-        session: the client's session in the shard of the key, as returned by Open.
-        sequence: number of this operation in the session, from 1; the same in every retry.
-        floor: the lowest sequence whose result the client still needs.
-    """
-
-    verb: Verb
-    key: str
-    value: Value | None
-    session: int
-    sequence: int
-    floor: int
-
-
 # ── commands of a group ────────────────────────────────────────────────────────────────────────────
 
 
 class Write(msgspec.Struct, frozen=True, array_like=True, tag="w"):
     """Execute operations in order. Result: a tuple with one Outcome for each operation.
 
-    ``caller`` is the user whose permissions apply (state_machine/users).
+    Attributes:
+        caller: the user whose permissions apply (state_machine/users).
+        decide_in_ms: how soon the request's cross-shard transactions must be decided, or 0 if the client will say so
+            in a later request (ReadDecisions). It has no meaning in the log.
     """
 
     operations: tuple[Operation, ...]
     caller: str = ""
     cluster: str = ""
+    decide_in_ms: int = 0
 
 
 class Begin(Write, frozen=True, array_like=True, tag="b"):
@@ -266,6 +242,9 @@ GroupCommand = (
     | EvictKeys
     | Begin
     | Fragment
+    | Exchange
+    | CommitBatch
+    | ResolveBatch
 )
 
 GROUP_COMMANDS: Codec[GroupCommand] = Codec(GroupCommand, COMMAND_BYTES_MAX)

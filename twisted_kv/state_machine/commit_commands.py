@@ -1,9 +1,10 @@
-"""The commands, queries and stored rows of two-phase commit, for transactions that span several groups.
+"""The stored rows of cross-group transactions, their clients' requests, and the commands of stepwise commit.
 
 The *coordinator shard* of a transaction is the shard that stores the client's session. A *part* consists of the
 transaction's conditions and steps for some of its shards. The leader of the group that serves the coordinator shard
 asks each group to lock its part, logs the decision, and then asks each group to *finish* its part: to execute the
-chosen branch and release the locks (docs/internals/two-phase-commit.md).
+chosen branch and release the locks (docs/internals/two-phase-commit.md). Stepwise commit does this for one transaction
+at a time. Most transactions are committed in batches instead (batch_commands).
 """
 
 from typing import Annotated, Any, Final, Literal, NamedTuple
@@ -11,8 +12,9 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 import msgspec
 
 from twisted_kv.common.codec import Codec
-from twisted_kv.common.constants import COMMAND_BYTES_MAX, KIB, SHARDS_MAX
+from twisted_kv.common.constants import COMMAND_BYTES_MAX, SHARDS_MAX
 from twisted_kv.state_machine.outcomes import Done, ErrorOutcome
+from twisted_kv.state_machine.transactions import Transaction
 
 BATCH_STEPS_MAX: Final = 10_000
 TURN_KEYS_MAX: Final = 50_000
@@ -26,8 +28,6 @@ always go to a transaction that has no time left to commit."""
 OVERLOADED_TURN: Final = Done("crowded")
 """A turn was granted after a wait, and OVERLOAD_MIN others still wait. Clients before 0.4 treat it as Done(True)."""
 CONTENDED: Final = "Contended"
-SMALL_BYTES_MAX: Final = 256 * KIB
-"""A transaction above this size does not use the Conclude shortcut, and is not redirected to another coordinator."""
 
 TransactionId = tuple[int, int, int]
 """The coordinator shard, and the session and sequence number of the operation."""
@@ -113,6 +113,8 @@ class Vote(msgspec.Struct, frozen=True, array_like=True):
 class Conclude(msgspec.Struct, frozen=True, array_like=True, tag="c"):
     """Execute the last part of an open transaction without locking it, and decide the transaction.
 
+    Only leaders of version 0.5 and older log this step (state_machine/replay/old_commits).
+
     Outcome: Done(whether it was open), or WrongGroup if a shard is not served here or a key is locked.
 
     Attributes:
@@ -152,8 +154,7 @@ class CommitSteps(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
 
     Attributes:
         seconds: how long the leader may delay its response to LockParts while none of them can be locked.
-        is_probe: if true, the LockParts take no locks. Each outcome is Done(None), or LOCKED if an old lock is in the
-            way. A server that does not support this field takes the locks.
+        is_probe: unused.
         explains: whether the sender accepts the more detailed outcome ``contended`` instead of LOCKED.
         age: how long the transactions of the LockParts have already waited at their coordinator shard.
         seconds_left: the time until the first of these transactions must be decided, or 0 if that is not known.
@@ -216,18 +217,48 @@ class Decided(msgspec.Struct, frozen=True, array_like=True, tag="decided", gc=Fa
     branch: Branch
 
 
-class LockedPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The stored record of the lock that a transaction holds in one shard.
+class DecidedBatch(msgspec.Struct, frozen=True, array_like=True, tag="batch", gc=False):
+    """The record of a batch that has committed, stored in its home shard until all its locks are released.
 
     Attributes:
-        part: an encoded Transaction with the conditions and steps of this shard.
+        branches: the branch of each transaction that has taken effect, by its position in the batch.
+    """
+
+    tokens: Tokens
+    branches: dict[int, Branch]
+
+
+class Fence(msgspec.Struct, frozen=True, array_like=True, tag="fence", gc=False):
+    """The number that a batch's ID must contain for the batch to commit in this shard. It is 0 until it is stored."""
+
+    number: int
+
+
+CoordinatorRow = Begun | Decided | DecidedBatch | Fence
+
+
+class ShardPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The conditions and steps that one transaction of a batch has in one shard. ``caller`` is as in LockPart."""
+
+    position: int
+    transaction: Transaction
+    caller: str
+
+
+class LockedPart(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """The stored record of the lock that a transaction or a batch holds in one shard.
+
+    Attributes:
+        part: an encoded Transaction with the conditions and steps of this shard. It is empty for a batch.
         leases: the leases that the keys had when they were locked.
+        parts: for a batch, its transactions in order.
     """
 
     token: int
     part: bytes
     caller: str
     leases: tuple[int, ...]
+    parts: tuple[ShardPart, ...] = ()
 
 
 # ── requests of clients ────────────────────────────────────────────────────────────────────────────

@@ -26,6 +26,8 @@ LEVEL_MIN: Final = 5
 """The level of the oldest version whose servers can run beside this one."""
 SAFE_DEFAULTS_LEVEL: Final = 6
 """The keys of an existing job may grow a little in a full store, and only Redis keys have pages."""
+BATCH_LEVEL: Final = 6
+"""Cross-group transactions are committed in batches (batch_commands)."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

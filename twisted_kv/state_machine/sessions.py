@@ -231,6 +231,13 @@ class Sessions:
         if session is not None and sequence >= session.floor and sequence not in session.results:
             self.record(number, sequence, digest, outcome)
 
+    def awaits(self, number: int, sequence: int, caller: str) -> bool:
+        """Return whether this caller's session exists, and still needs a result for a write. This is not a use."""
+        session = self._sessions.get(number)
+        if session is None or session.owner != caller.encode():
+            return False
+        return sequence >= session.floor and sequence not in session.results
+
     def stored_outcome(self, number: int, sequence: int, caller: str) -> Done | ErrorOutcome | None:
         """Return the stored outcome of a write of this caller, or None. This does not count as a use."""
         session = self._sessions.get(number)

@@ -8,21 +8,15 @@ A condition or a step can be about a range of keys, and a step can be a transact
 has keys of several shards (state_machine/group/cross_shard_transactions).
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
 from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.common.constants import COMMAND_BYTES_MAX, VALUE_BYTES_CEILING
-from twisted_kv.state_machine.bulk_writes import BULK_WRITES
-from twisted_kv.state_machine.commands import Operation
-from twisted_kv.state_machine.key_ranges import common_prefix
 from twisted_kv.state_machine.operations import (
-    CHANGE_JOB,
     DELETE,
-    RULES,
-    WRITE_BULK,
 )
 from twisted_kv.state_machine.operations import TRANSACT as TRANSACT
 from twisted_kv.state_machine.operations import TRANSACT_CROSS_SHARD as TRANSACT_CROSS_SHARD
@@ -38,10 +32,6 @@ PARTS_MAX: Final = 4 * STEPS_MAX
 """The limit on all conditions and steps together, including the contents of nested transactions."""
 DEPTH_MAX: Final = 8
 
-_TELLING_VERBS: Final = frozenset(
-    [READ_STEP, CHANGE_JOB, *[verb for verb, rules in RULES.items() if rules.reveals in ("value", "computed")]]
-)
-"""The verbs whose results require read permission."""
 READ_VERBS: Final = frozenset({READ_STEP, READ_LEASE})
 
 
@@ -146,6 +136,11 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     then: _Steps = ()
     otherwise: _Steps = ()
 
+    @property
+    def outer_parts(self) -> tuple[Condition | Step, ...]:
+        """The conditions and steps. For a cross-shard transaction, which cannot nest, this is a faster ``parts``."""
+        return self.when + self.then + self.otherwise
+
     def parts(self) -> Iterator[Condition | Step]:
         """Yield all conditions and steps, including the contents of nested transactions."""
         yield from self.when
@@ -176,20 +171,17 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
 _EMPTY_LIST: Final = msgspec.Raw(b"\x90")
 
 
-class Hints(msgspec.Struct, frozen=True, array_like=True):
-    """An encoded Transaction with extra fields for the leader. Decoding it as a Transaction ignores them.
+class _InTurn(msgspec.Struct, frozen=True, array_like=True):
+    """An encoded Transaction with an extra field for the leader. Decoding it as a Transaction ignores the field.
 
     Attributes:
         turn: the ID of the turn that reserves the transaction's keys (replica/handlers/turns), or 0 if it has none.
-        follows_redirect: whether the client would retry the transaction with another coordinator shard if asked to.
-            None if the client supports neither redirects nor backing off from a full queue (client/batching/aborts).
     """
 
     when: msgspec.Raw = _EMPTY_LIST
     then: msgspec.Raw = _EMPTY_LIST
     otherwise: msgspec.Raw = _EMPTY_LIST
     turn: int = 0
-    follows_redirect: bool | None = None
 
 
 class TransactionResult(msgspec.Struct, frozen=True, array_like=True):
@@ -219,7 +211,7 @@ class LeaseFacts(msgspec.Struct, frozen=True, array_like=True):
 
 TRANSACTIONS: Codec[Transaction] = Codec(Transaction, COMMAND_BYTES_MAX)
 TRANSACTION_RESULTS: Codec[TransactionResult] = Codec(TransactionResult, 2 * VALUE_BYTES_CEILING)
-_HINTS: Final[Codec[Any]] = Codec(Hints, COMMAND_BYTES_MAX)
+_IN_TURN: Final[Codec[Any]] = Codec(_InTurn, COMMAND_BYTES_MAX)
 
 
 def encode_in_turn(transaction: Transaction, turn: int) -> bytes:
@@ -233,26 +225,16 @@ def encode_in_turn(transaction: Transaction, turn: int) -> bytes:
     """
     if not turn:
         return TRANSACTIONS.encode(transaction)
-    return _HINTS.encode((transaction.when, transaction.then, transaction.otherwise, turn))
+    return _IN_TURN.encode((transaction.when, transaction.then, transaction.otherwise, turn))
 
 
 def turn_of(encoded: Any) -> int:
     """Return the number of the turn of a valid encoded transaction; 0 if it has none."""
-    return hints_of(encoded).turn
-
-
-def hints_of(encoded: Any) -> Hints:
-    """Return the hints in a valid encoded transaction, or the default hints if they cannot be decoded."""
     try:
-        hints: Hints = _HINTS.decode(encoded)
+        turn: int = _IN_TURN.decode(encoded).turn
     except Malformed:
-        return Hints()
-    return hints
-
-
-def with_redirects(encoded: bytes, follows_redirect: bool) -> bytes:
-    """Return an encoded transaction with its ``follows_redirect`` hint set."""
-    return _HINTS.encode(msgspec.structs.replace(_HINTS.decode(encoded), follows_redirect=follows_redirect))
+        return 0
+    return turn
 
 
 class _Outline(msgspec.Struct, frozen=True, array_like=True):
@@ -312,39 +294,3 @@ def count_parts(encoded: bytes) -> Work[int]:
                 if count > PARTS_MAX:
                     return count
     return count
-
-
-def keys_read(operation: Operation) -> Iterable[str]:
-    """Return the keys whose values or metadata a write's result can reveal, and which therefore need read permission.
-
-    A range is represented by the common prefix of its keys.
-    """
-    if operation.verb not in TRANSACTION_VERBS:
-        return [operation.key] if operation.verb in _TELLING_VERBS else []
-    return keys_told(TRANSACTIONS.decode(operation.value))
-
-
-def keys_told(transaction: Transaction) -> Iterable[str]:
-    """Return the keys whose values or metadata a transaction's result can reveal.
-
-    A range is represented by the common prefix of its keys.
-    """
-    return [
-        _covered(part)
-        for part in transaction.parts()
-        if isinstance(part, Condition) or part.verb in _TELLING_VERBS or part.tells_old
-    ]
-
-
-def keys_written(operation: Operation) -> Iterable[str]:
-    """Return the keys that a write can change. A range is represented by the common prefix of its keys."""
-    if operation.verb == WRITE_BULK:
-        return BULK_WRITES.decode(operation.value).values
-    if operation.verb not in TRANSACTION_VERBS:
-        return [operation.key]
-    parts = TRANSACTIONS.decode(operation.value).parts()
-    return [_covered(part) for part in parts if isinstance(part, Step) and part.verb not in READ_VERBS]
-
-
-def _covered(part: Condition | Step) -> str:
-    return part.key if part.end is None else common_prefix(part.key, part.end)

@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Sequence
-from math import inf
+from math import ceil, inf
 from typing import Any, Final, cast
 
 from twisted.internet.interfaces import IReactorTime
@@ -44,13 +44,13 @@ from twisted_kv.state_machine.commit_commands import (
     ReadDecisions,
 )
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
+from twisted_kv.state_machine.operations import TRANSACT_CROSS_SHARD
 from twisted_kv.state_machine.outcomes import TOO_MANY_THROTTLED
 from twisted_kv.state_machine.quoting import quote
 from twisted_kv.transport.protocol import KV_OPEN, KV_WRITE, ErrorAnswer
 
 SESSION_FULL_RETRY_SECONDS: Final = 0.1
-SERIAL_CALLS_MAX: Final = 16
-"""Transactions that are decided one at a time wait in small requests, because each decision resends a whole request."""
+DECIDE_SECONDS_MAX: Final = 3600.0
 THROTTLED_BYTES_MAX: Final = 1 * MIB
 """While this much waits at the leader for the user's rate limit, further writes are deferred. Each long poll resends
 its calls, so a long backlog would otherwise flood the leader."""
@@ -160,12 +160,20 @@ class WriteBatcher(Batcher):
             for call in calls
             if (session := call.session) is not None
         ]
-        return GROUP_COMMANDS.encode(Write(tuple(operations), self._router.caller, self._router.cluster))
+        seconds = inf
+        for call in calls:
+            if call.verb == TRANSACT_CROSS_SHARD:
+                seconds = min(seconds, self._seconds_to_decide(call), DECIDE_SECONDS_MAX)
+        decide_in_ms = 0 if seconds == inf else ceil(seconds * 1000)
+        return GROUP_COMMANDS.encode(Write(tuple(operations), self._router.caller, self._router.cluster, decide_in_ms))
+
+    def _seconds_to_decide(self, call: Call) -> float:
+        """Return how soon a transaction must be decided for the result to arrive before its deadline."""
+        return max(call.budget.latest_answer(self.request_time.seconds) - self._clock.seconds(), 1e-3)
 
     def _encode_ids(self, calls: list[Call]) -> bytes:
         ids = [(call.shard, session.number, call.sequence) for call in calls if (session := call.session) is not None]
-        now, write_seconds = self._clock.seconds(), self.request_time.seconds
-        seconds = [max(call.budget.latest_answer(write_seconds) - now, 1e-3) for call in calls]
+        seconds = [self._seconds_to_decide(call) for call in calls]
         return DECISION_READS.encode(
             ReadDecisions(tuple(ids), self._router.caller, self._router.cluster, tuple(seconds))
         )
@@ -211,10 +219,7 @@ class WriteBatcher(Batcher):
         if throttled:
             self._wait_for_rate_limit(throttled)
         if undecided:
-            size = SERIAL_CALLS_MAX if executed == 1 and undecided[0].has_waited else len(undecided)
-            for first in range(0, len(undecided), size):
-                some = undecided[first : first + size]
-                self._long_poll(some, "the transaction waits for other groups", "decisions", self._encode_ids)
+            self._long_poll(undecided, "the transaction waits for other groups", "decisions", self._encode_ids)
 
     def _on_error(self, call: Call, outcome: ErrorOutcome) -> None:
         """Retry a call that was aborted or met an overloaded shard. Otherwise fail it."""

@@ -415,7 +415,7 @@ class Attempts:
         attempt = Attempt(self._clock.seconds())
         turn = attempt.turn = self._new_turn(delays_locks=True)
         try:
-            await self._take(attempt, turn, last.wanted(self._router.aborts.find_coordinator_key(last.written)))
+            await self._take(attempt, turn, last.wanted(self._router.coordinator_keys.hottest(last.written)))
             if turn.is_refused:
                 self.timeout()
                 pause = CONFLICT.delay(self._conflicts, None)

@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 from twisted.internet.defer import Deferred, DeferredList, TimeoutError, ensureDeferred, fail
 
 from twisted_kv.client.batching.key_router import KeyRouter
+from twisted_kv.client.calls.coordinator_keys import CoordinatorKeys
 from twisted_kv.client.calls.due_jobs import DueJobs
 from twisted_kv.client.calls.follower_pages import FollowerPages
 from twisted_kv.client.calls.key_scans import PageRequest
@@ -29,7 +30,7 @@ from twisted_kv.client.calls.transactions import (
 from twisted_kv.client.calls.turns import HotKeys, Turn
 from twisted_kv.errors import KVError, OutcomeUnknown, Unavailable, by_name
 from twisted_kv.state_machine.commands import PageAt, RangePage, ReadAt, RestoreReport, Usage
-from twisted_kv.state_machine.commit_commands import SMALL_BYTES_MAX, TakeTurn
+from twisted_kv.state_machine.commit_commands import TakeTurn
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.jobs import (
     JOB_CHANGES,
@@ -53,7 +54,6 @@ from twisted_kv.state_machine.transactions import (
     Condition,
     Transaction,
     TransactionResult,
-    with_redirects,
 )
 
 T = TypeVar("T")
@@ -95,6 +95,7 @@ class Router(KeyRouter):
         self._followers = FollowerPages(self.network, self.clock)
         self.reader = RangeReader(self, self.clock, self._followers)
         self.hot_keys = HotKeys(self.clock)
+        self.coordinator_keys = CoordinatorKeys()
         self.due_jobs = DueJobs(self.read_steps, self.execute, self.clock, self.settings)
         self.bulk_window: BulkWindow | None = None
         self.may_lack_permissions = bool(self.caller)
@@ -203,9 +204,8 @@ class Router(KeyRouter):
             return self.begin(TRANSACT, key, encoded, None, timeout)
         if refused := finish(check_cross_shard_limits(transaction, len(encoded), self.known_shards)):
             return fail(by_name(refused.error, refused.text))
-        if len(encoded) < SMALL_BYTES_MAX:
-            key, encoded = self.aborts.find_coordinator_key(keys) or key, with_redirects(encoded, True)
-        return self.begin(TRANSACT_CROSS_SHARD, key, encoded, None, timeout)
+        self.coordinator_keys.count(keys)
+        return self.begin(TRANSACT_CROSS_SHARD, self.coordinator_keys.hottest(keys) or key, encoded, None, timeout)
 
     async def _send_when_configured(
         self, key: str, transaction: Transaction, encoded: bytes, timeout: float | None

@@ -12,7 +12,6 @@ from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprin
 
 COPIED_NAMES_MAX: Final = 100
 """The keys of a larger call are indexed once, instead of in every pass through the queue."""
-_NO_KEYS: Final = Footprint()
 
 
 class CallKind(IntEnum):
@@ -20,18 +19,16 @@ class CallKind(IntEnum):
 
     READ = auto()
     WRITE = auto()
-    RESERVATION = auto()  # a coordinator's own part of a transaction (replica/handlers/reservations)
-    LOCK = auto()  # any other part of a transaction
+    LOCK = auto()  # a group's part of a cross-group transaction
     TURN = auto()  # a function's turn on all its keys, which it takes in the order of the groups, like locks
     HOT_TURN = auto()  # a turn on a hot key, taken out of order. If locks waited for it, the two could deadlock
 
 
-_CHANGING: Final = frozenset({CallKind.WRITE, CallKind.RESERVATION, CallKind.LOCK, CallKind.TURN, CallKind.HOT_TURN})
+_CHANGING: Final = frozenset({CallKind.WRITE, CallKind.LOCK, CallKind.TURN, CallKind.HOT_TURN})
 WAITS_FOR: Final[Mapping[CallKind, frozenset[CallKind]]] = {
     CallKind.READ: frozenset({CallKind.LOCK}),
     CallKind.WRITE: frozenset({CallKind.LOCK, CallKind.TURN, CallKind.HOT_TURN}),
-    CallKind.RESERVATION: frozenset({CallKind.LOCK, CallKind.TURN}),
-    CallKind.LOCK: frozenset({CallKind.READ, CallKind.WRITE, CallKind.RESERVATION, CallKind.LOCK, CallKind.TURN}),
+    CallKind.LOCK: frozenset({CallKind.READ, CallKind.WRITE, CallKind.LOCK, CallKind.TURN}),
     CallKind.TURN: _CHANGING,
     CallKind.HOT_TURN: _CHANGING,
 }
@@ -50,7 +47,6 @@ class QueuedCall:
 
     Attributes:
         locks_for: the transaction for which a LOCK is taken.
-        blind: the ``blind_writes`` of a lock or a reservation.
         turn: the number of the function's attempt to which the call belongs, or 0.
         age: how long the call has already waited elsewhere.
         since: its position in the queue, which is its arrival time minus some credit for its age.
@@ -63,7 +59,6 @@ class QueuedCall:
     access: Access
     shards: Collection[int] = ()
     locks_for: TransactionId | None = None
-    blind: Footprint = _NO_KEYS
     turn: int = 0
     age: float = 0.0
     since: float = 0.0
@@ -97,11 +92,7 @@ class CallSet:
         if len(call.access.used.names) <= COPIED_NAMES_MAX:
             self._sets_of(call.kind)[0].add(call.access)
         else:
-            self.add_keys(call.kind, call.keys)
-
-    def add_keys(self, kind: CallKind, keys: AccessSet) -> None:
-        """Add the accesses of some calls of one kind, without copying them."""
-        self._sets_of(kind).append(keys)
+            self._sets_of(call.kind).append(call.keys)
 
     def delays(self, call: QueuedCall) -> bool:
         """Return whether a call must wait for one of these."""

@@ -10,7 +10,7 @@ large one.
 """
 
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from math import ceil
 from typing import Any, Final
@@ -31,8 +31,7 @@ from twisted_kv.replica.handlers.deletion_counts import (
 from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.state_machine.bulk_writes import BulkWrite
 from twisted_kv.state_machine.commands import LOGGED_CHARACTERS_MAX, Done, Outcome, RestoreReport, Undecided, Write
-from twisted_kv.state_machine.commit_commands import ReadDecisions, TransactionId
-from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
+from twisted_kv.state_machine.commit_commands import TransactionId
 from twisted_kv.state_machine.key_prefixes import next_level
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.operations import DELETE
@@ -103,15 +102,17 @@ class DeletionLog:
         outcomes: Iterable[Outcome],
         requested_at: float,
         shards: int,
-        cross_shard: CrossShardTransactions,
+        read_decision: Callable[[TransactionId, str], Outcome],
     ) -> None:
         """Count the deletions in a batch. ``decoded`` has the operations that may delete many keys, by their index."""
         caller = command.caller
 
         async def count_transaction(id_: TransactionId, transaction: Transaction, outcome: Outcome) -> None:
             if type(outcome) is Undecided:
-                await self._long_polls.wait_until(lambda: not cross_shard.are_open([id_]), DECISION_SECONDS_MAX)
-                (outcome,) = cross_shard.read_decisions(ReadDecisions((id_,), caller))
+                await self._long_polls.wait_until(
+                    lambda: type(read_decision(id_, caller)) is not Undecided, DECISION_SECONDS_MAX
+                )
+                outcome = read_decision(id_, caller)
             if type(outcome) is Done and self._is_new(id_):
                 for keys in await run_in_slices(
                     deleted_by_transaction(transaction, outcome.value), self._clock, self._settings.machine

@@ -46,7 +46,7 @@ from twisted_kv.state_machine.commands import (
 )
 from twisted_kv.state_machine.configuration import NO_GROUP, ShardOwner, shard_of
 from twisted_kv.state_machine.controller_commands import CommitMove
-from twisted_kv.state_machine.feature_level import LEVEL_MIN
+from twisted_kv.state_machine.feature_level import BATCH_LEVEL, LEVEL_MIN
 from twisted_kv.state_machine.group.extents import count_many_steps, extent_of
 from twisted_kv.state_machine.group.used_shards import used_shards
 from twisted_kv.state_machine.key_shards import shards_of
@@ -370,7 +370,18 @@ class GroupHandlers(GroupWrites):
             return Busy(self._node, NOT_READY_SECONDS)
         if not replica.is_leader and not self._machine.is_frozen(query.shard, query.num):
             return NotLeading(self._node, replica.soft_state.leader)
+        if query.bytes_max and query.level < BATCH_LEVEL and self._may_have_batch_rows(query):
+            text = f"group {query.destination} is below feature level {BATCH_LEVEL}: upgrade its servers"
+            return ErrorAnswer(self._node, "BadRequest", text)
         return (yield from replica.query_in_slices(query))
+
+    def _may_have_batch_rows(self, query: PullRows) -> bool:
+        """Return whether a shard has rows of batches, or can still get some. Older servers cannot read them."""
+        machine = self._machine
+        can_change = machine.level >= BATCH_LEVEL and not machine.is_frozen(query.shard, query.num)
+        return machine.has_batch_rows(query.shard, query.num) or (
+            can_change and machine.destination_of(query.shard, query.num) is not None
+        )
 
     def drop(self, body: bytes) -> Deferred[Any]:
         """Handle SHARD_DROP."""

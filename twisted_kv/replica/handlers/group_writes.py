@@ -5,10 +5,11 @@ A write is validated and then appended to the log unchanged. Permissions are che
 
 ``write_plan`` classifies each operation as *short* or *long*, where long means that it has many keys or many bytes.
 ``GroupWrites._execute`` then carries out the plan. A long operation first gets a *permit*, which limits how much long
-work runs at once (long_work). The operation then waits for its keys (lock_queue), and is logged.
+work runs at once (long_work). The operation then waits for its keys (lock_queue), and is logged. A short transaction
+across groups is not logged here, but joins a batch (replica/tasks/batch_coordinator).
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import compress, takewhile
@@ -31,6 +32,7 @@ from twisted_kv.replica.handlers.deletion_counts import DeletedKeys, Deletion, m
 from twisted_kv.replica.handlers.deletion_log import DeletionLog
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.long_work import Lane, LongWork, WaitBudget
+from twisted_kv.replica.handlers.waiting_transactions import FirstAttempts, WaitingTransaction
 from twisted_kv.replica.handlers.write_plan import SHORT, WritePlan, WriteSize, fit_together, plan_write
 from twisted_kv.replica.log.fair_queue import WAIT_SECONDS
 from twisted_kv.replica.log.pending import ReadAbandoned
@@ -40,6 +42,7 @@ from twisted_kv.state_machine.bulk_writes import check_bulk_write
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     LOCKED,
+    UNDECIDED,
     Begin,
     Done,
     ErrorOutcome,
@@ -61,11 +64,18 @@ from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
 from twisted_kv.state_machine.keys.transaction_checks import check_request, check_steps
 from twisted_kv.state_machine.operations import CHANGE_JOB, DELETE, PUT, WRITE_BULK, size_of
 from twisted_kv.state_machine.slices import KEY_WORK, Work, finish, one_slice
-from twisted_kv.state_machine.transactions import TRANSACT, TRANSACT_CROSS_SHARD, TRANSACTION_VERBS, turn_of
+from twisted_kv.state_machine.transactions import (
+    TRANSACT,
+    TRANSACT_CROSS_SHARD,
+    TRANSACTION_VERBS,
+    Transaction,
+    turn_of,
+)
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import (
     ErrorAnswer,
     Outcomes,
+    Unsettled,
 )
 
 CHECKED_AT_ONCE_BYTES: Final = 32 * KIB
@@ -84,6 +94,7 @@ class CheckedWrite(NamedTuple):
             omitted.
         deletions: for each operation that may delete many keys, by index, its decoded value or its lease's key count.
         has_delete: whether the batch may contain the deletion of a single key.
+        cross_shard: the decoded cross-shard transactions, by index.
     """
 
     command: Write
@@ -92,17 +103,24 @@ class CheckedWrite(NamedTuple):
     caller: Caller | None
     deletions: dict[int, Deletion]
     has_delete: bool
+    cross_shard: dict[int, Transaction]
 
     def keys_of(self, index: int) -> int:
         """Return the number of keys that an operation visits, as far as they have been counted."""
         return self.extents[index].keys if index in self.extents else 0
 
     def part(self, is_kept: Iterable[bool]) -> CheckedWrite:
-        """Return a batch of the operations for which ``is_kept`` is true, without ``extents`` or ``deletions``."""
-        command = replace(self.command, operations=tuple(compress(self.command.operations, is_kept)))
+        """Return a batch of the operations for which ``is_kept`` is true."""
+        kept = [*compress(range(len(self.command.operations)), is_kept)]
+
+        def renumber(facts: Mapping[int, Any]) -> dict[int, Any]:
+            return {new: facts[old] for new, old in enumerate(kept) if old in facts} if facts else {}
+
+        command = replace(self.command, operations=tuple([self.command.operations[index] for index in kept]))
         is_whole = len(command.operations) == len(self.command.operations)
         body = self.body if is_whole else GROUP_COMMANDS.encode(command)
-        return CheckedWrite(command, body, {}, self.caller, {}, self.has_delete)
+        extents, deletions, cross_shard = renumber(self.extents), renumber(self.deletions), renumber(self.cross_shard)
+        return CheckedWrite(command, body, extents, self.caller, deletions, self.has_delete, cross_shard)
 
 
 class IGroupMachine(Protocol):
@@ -127,6 +145,8 @@ class IGroupMachine(Protocol):
 
     def is_frozen(self, shard: int, num: int) -> bool: ...
 
+    def has_batch_rows(self, shard: int, num: int) -> bool: ...
+
     def destination_of(self, shard: int, num: int) -> ShardOwner | None: ...
 
     def sort_some(self, shards: Iterable[int]) -> bool: ...
@@ -147,6 +167,22 @@ class IGroupMachine(Protocol):
     def cross_shard(self) -> CrossShardTransactions: ...
 
 
+class IBatches(Protocol):
+    """The methods of replica/tasks/batch_coordinator that requests use."""
+
+    def add(
+        self,
+        operation: Operation,
+        transaction: Transaction,
+        keys: int,
+        caller: str,
+        seconds: float,
+        attempts: FirstAttempts,
+    ) -> WaitingTransaction | Outcome | None: ...
+
+    def read_decision(self, id_: TransactionId, caller: str) -> Outcome: ...
+
+
 class GroupWrites(Handlers):
     """The writes of one member of a group. GroupHandlers adds the other requests.
 
@@ -155,6 +191,7 @@ class GroupWrites(Handlers):
 
     Attributes:
         long_work: grants permits to long client requests.
+        batches: commits short cross-group transactions. Without it, all use stepwise commit.
     """
 
     def __init__(self, context: HandlerContext, machine: IGroupMachine, queue: LockQueue | None) -> None:
@@ -162,6 +199,7 @@ class GroupWrites(Handlers):
         self._machine = machine
         self._queue = queue
         self._deletion_log = DeletionLog(context)
+        self.batches: IBatches | None = None
         self.long_work = LongWork(self._long_polls, self._is_leader, context.settings)
 
     def write(self, body: bytes) -> Deferred[Any]:
@@ -192,7 +230,7 @@ class GroupWrites(Handlers):
             if operation.verb != PUT:
                 is_composite = is_composite or operation.verb in _COMPOSITE_VERBS
                 has_delete = has_delete or operation.verb == DELETE
-        write = CheckedWrite(command, body, {}, CALLER.get(), {}, has_delete)
+        write = CheckedWrite(command, body, {}, CALLER.get(), {}, has_delete, {})
         if poll is None and not is_composite and len(body) <= self._settings.large_bytes:
             return self._log_short(write)
         # A large request waits in its first attempt too, since its client would have to send it again.
@@ -207,11 +245,8 @@ class GroupWrites(Handlers):
             write = batch if all(is_short) else batch.part(is_short)
             if (invalid := await self._check(write)) is not None:
                 return await self.refuse(invalid)
-            with ExitStack() as stack:
-                calls, admission = self._enter_queue(write, budget, stack)
-                await admission
-                await self.prepare(write.extents.values())
-                answer = await (self._refer_to_leader() or self._log_short(write, calls))
+            is_cross_group = write.cross_shard and len(self._machine.serving) < self._limits()[1]
+            answer = await (self._execute_with_batches if is_cross_group else self._execute_short)(write, budget)
             # An oversized answer is truncated, so a missing outcome may belong to an executed operation.
             if type(answer) is not Outcomes or answer.outcomes.count(LOCKED) < len(write.command.operations):
                 return answer if write is batch else _answer_with_locked(answer, is_short)
@@ -226,6 +261,55 @@ class GroupWrites(Handlers):
         except Overloaded as error:
             return ErrorAnswer(self._node, "Overloaded", error.text)
         return _answer_with_locked(answer, is_chosen)
+
+    async def _execute_short(self, write: CheckedWrite, budget: WaitBudget) -> Any:
+        with ExitStack() as stack:
+            calls, admission = self._enter_queue(write, budget, stack)
+            await admission
+            await self.prepare(write.extents.values())
+            return await (self._refer_to_leader() or self._log_short(write, calls))
+
+    async def _execute_with_batches(self, write: CheckedWrite, budget: WaitBudget) -> Any:
+        """Pass a request's cross-group transactions to the batch coordinator, and log its other operations.
+
+        A request with nothing else waits for the transactions' first attempt, provided that it has a deadline.
+        """
+        await self.prepare(write.extents.values())
+        if refused := self._refer_to_leader() or self._refuse_if_overloaded(0):
+            return await refused
+        command, attempts, seconds = write.command, FirstAttempts(), write.command.decide_in_ms / 1000
+        added: dict[int, WaitingTransaction | Outcome] = {}
+        for index, transaction in write.cross_shard.items():
+            if self.batches is not None and not self._settings.machine.is_long(keys := write.keys_of(index)):
+                each = self.batches.add(command.operations[index], transaction, keys, command.caller, seconds, attempts)
+                if each is not None:
+                    added[index] = each
+        if not added:
+            return await self._execute_short(write, budget)
+        is_logged, began = [index not in added for index in range(len(command.operations))], self._clock.seconds()
+        logged: Sequence[Outcome] = ()
+        if any(is_logged):
+            answer = await self._execute_short(write.part(is_logged), budget._replace(until=0.0))
+            if isinstance(answer, Unsettled):
+                return answer
+            # Any other refusal would tell the client that the transactions have no effect either.
+            logged = answer.outcomes if isinstance(answer, Outcomes) else (LOCKED,) * sum(is_logged)
+        elif seconds and attempts.left:
+            await attempts.done
+        outcomes = [*with_locked(logged, is_logged, UNDECIDED)]
+        for index, each in added.items():
+            outcome = each.outcome if isinstance(each, WaitingTransaction) else each
+            if index < len(outcomes):
+                outcomes[index] = outcome
+            if index in write.deletions:
+                self._count_deleted(write.part([each == index for each in range(len(is_logged))]), (outcome,), began)
+        return self._outcomes(tuple(outcomes))
+
+    def read_decision(self, id_: TransactionId, caller: str) -> Outcome:
+        """Return a transaction's outcome as in ReadDecisions."""
+        if self.batches is None:
+            return self._machine.cross_shard.read_decision(id_, caller)
+        return self.batches.read_decision(id_, caller)
 
     def _size_of(self, operation: Operation, caller: Caller | None) -> WriteSize:
         """Measure an operation without decoding it, because a client resends a long one repeatedly while it waits."""
@@ -311,7 +395,7 @@ class GroupWrites(Handlers):
         if not calls or self._queue is None:
             return True
         self._queue.admit()
-        return calls[0].is_admitted or (plan.keys > 0 and not self._queue.is_stuck(calls[0]))
+        return calls[0].is_admitted or (plan.keys > 0 and not self._queue.is_stuck(calls[0].access))
 
     def _end_permit_when_decided(self, id_: TransactionId) -> None:
         """End the permit of a write that has been answered. An open transaction keeps it until its decision."""
@@ -371,6 +455,8 @@ class GroupWrites(Handlers):
                 if isinstance(checked, ErrorOutcome):
                     return checked
                 write.extents[index] = extent_of(checked, key)
+                if key is None:
+                    write.cross_shard[index] = checked
                 if may_delete_many(checked, write.extents[index]):
                     write.deletions[index] = checked
         return None
@@ -464,12 +550,14 @@ class GroupWrites(Handlers):
 
         def count(answer: Any, requested_at: float) -> Any:
             if type(answer) is Outcomes:
-                shards, cross_shard = self._limits()[1] or 1, self._machine.cross_shard
-                outcomes = answer.outcomes
-                self._deletion_log.count(write.command, write.deletions, outcomes, requested_at, shards, cross_shard)
+                self._count_deleted(write, answer.outcomes, requested_at)
             return answer
 
         return done.addCallback(count, self._clock.seconds()) if write.has_delete or write.deletions else done
+
+    def _count_deleted(self, write: CheckedWrite, outcomes: Sequence[Outcome], requested_at: float) -> None:
+        shards = self._limits()[1] or 1
+        self._deletion_log.count(write.command, write.deletions, outcomes, requested_at, shards, self.read_decision)
 
     def _limits(self) -> tuple[int, int]:
         """Return the value size limit and the number of shards, which is 0 until the group has a configuration."""

@@ -5,7 +5,7 @@ free, all reads and writes that wait for it go first. Then the lock or turn that
 reads and writes that have arrived since. A call that waits for an old lock delays no other call, because it may wait
 for as long as a group is down.
 
-A reservation waits in line with the locks. When it is admitted, the other reservations of its keys join it.
+The parts of batches do not wait here. They are refused while an earlier call waits (part_gate).
 
 The queue provides fairness, and lets a backup pause locks. Correctness does not depend on it: the state machine checks
 the locks itself, and every commit checks what its function has read.
@@ -26,13 +26,13 @@ from twisted_kv.common.scheduling.deadlines import Deadlines
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.replica.contention_settings import QueueSettings
 from twisted_kv.replica.handlers.conflicts import COPIED_NAMES_MAX, EXCLUSIVE, WAITS_FOR, CallKind, CallSet, QueuedCall
+from twisted_kv.replica.handlers.intents import Intents
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.turn_index import QueuedTurn, TurnIndex
-from twisted_kv.state_machine.commit_commands import contended
 from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
-from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet
-from twisted_kv.state_machine.outcomes import LOCKED, Outcome
+from twisted_kv.state_machine.key_shards import shards_of
+from twisted_kv.state_machine.keys.footprints import Access, Footprint
 
 Request = Deferred[Any]
 _Line = list[tuple[Request, QueuedCall]]
@@ -51,12 +51,14 @@ class LockQueue:
 
     Attributes:
         turns: the waiting and the admitted turns.
+        batch_count: the number of batches whose locks or decisions are on their way into the log.
     """
 
     def __init__(
         self,
         cross_shard: CrossShardTransactions,
         ages: LockAges,
+        intents: Intents,
         long_polls: LongPolls,
         is_leader: Callable[[], bool],
         is_paused: Callable[[], bool],
@@ -68,7 +70,9 @@ class LockQueue:
         self._long_polls = long_polls
         self._clock = long_polls.clock
         self._is_leader = is_leader
-        self._is_paused = is_paused
+        self.is_paused = is_paused
+        self.intents = intents
+        self.batch_count = 0
         # The requests that a pass examines, and the subset that wants locks or turns.
         self._requests: dict[Request, Sequence[QueuedCall]] = {}
         self._exclusive: dict[Request, None] = {}
@@ -77,9 +81,6 @@ class LockQueue:
         self._next_pass = Timer(self._clock)
         self._ready: OrderedDict[Request, None] = OrderedDict()
         self._is_starting = False
-        self._reserved = AccessSet()
-        self._reserved_blind = FootprintSet()
-        self._reservations = 0
         self.turns = TurnIndex()
         self._serials = count()
         self._waiting_turns: dict[Request, QueuedTurn] = {}
@@ -139,27 +140,35 @@ class LockQueue:
         request = self.enter(calls, seconds, seconds_left)
         return request.addCallback(lambda _: execute()).addBoth(leave)
 
-    def explain(self, call: QueuedCall) -> Outcome:
-        """Return the outcome of a call that was not admitted, which names the most contended of its first keys."""
-        others = [other for other in self._exclusive_calls() if other is not call]
-        contenders: dict[str, int] = {}
-        for key in [each for each in islice(call.access.used.names, COPIED_NAMES_MAX) if isinstance(each, str)]:
-            alone = Footprint((key,))
-            access = Access.exclusive(alone) if key in call.access.written.names else Access(alone)
-            writers = [each for each in others if key in each.access.written.names]
-            if writers or self._reserved.excludes(access) or self._cross_shard.is_locked(access, call.shards):
-                blind_count = self._reserved_blind.count(key) + sum([key in each.blind.names for each in writers])
-                contenders[key] = 1 + blind_count
-        hottest = max(contenders, key=contenders.__getitem__, default=None)
-        return LOCKED if hottest is None else contended(hottest, contenders[hottest])
+    def wanted_key(self, access: Access) -> str:
+        """Return one of a refused call's first keys for its error text, preferably a locked one, or ""."""
+        keys = [each for each in islice(access.used.names, COPIED_NAMES_MAX) if isinstance(each, str)]
+        keys += [start for start, _ in access.used.ranges]
+        if len(keys) > 1:
+            shards = shards_of(keys, len(self._cross_shard.group_state.applied.configuration.shards))
+            for key, shard in zip(keys, shards, strict=True):
+                alone = Footprint((key,))
+                wanted = Access.exclusive(alone) if key in access.written.names else Access(alone)
+                if self._cross_shard.is_locked(wanted, (shard,)) or self.turns.keys.excludes(wanted):
+                    return key
+        return keys[0] if keys else ""
+
+    def calls_in_line(self) -> list[QueuedCall]:
+        """Return the calls that later calls must wait for, apart from admitted turns."""
+        calls = [call for some in self._requests.values() for call in some]
+        return [
+            call
+            for call in calls
+            if (not isinstance(call, QueuedTurn) if call.is_admitted else self._keeps_position(call))
+        ]
 
     def is_locking(self) -> bool:
-        """Return whether a lock is on its way into the log, or a part is reserved."""
-        return self._reservations > 0 or any(call.is_admitted and call.locks_for for call in self._exclusive_calls())
+        """Return whether a lock or a batch is on its way into the log."""
+        return self.batch_count > 0 or any(call.is_admitted and call.locks_for for call in self._exclusive_calls())
 
-    def is_stuck(self, call: QueuedCall) -> bool:
+    def is_stuck(self, access: Access) -> bool:
         """Return whether a call probably waits for a group that is down."""
-        return self._ages.has_silent_coordinator() and self._ages.is_behind_old_lock(call.access)
+        return self._ages.has_silent_coordinator() and self._ages.is_behind_old_lock(access)
 
     def _exclusive_calls(self) -> list[QueuedCall]:
         return [call for request in self._exclusive for call in self._requests[request]]
@@ -183,27 +192,6 @@ class LockQueue:
             del self._request_of[turn]
             if not turn.is_admitted:
                 self._line_up_turns(self.turns.remove(turn))
-
-    # ── reservations ───────────────────────────────────────────────────────────────────────────────
-
-    def admit_if_free(self, call: QueuedCall) -> bool:
-        """Admit a reservation if nothing conflicts with it. This costs much less than ``run``."""
-        is_wanted = any(call.keys.excludes(other.access) for other in self._exclusive_calls())
-        call.is_admitted = not is_wanted and self._is_free(call, CallSet())
-        return call.is_admitted
-
-    def reserve(self, call: QueuedCall) -> None:
-        """Keep locks and turns away from the keys of an admitted reservation."""
-        self._reserved.add(call.access)
-        self._reserved_blind.add(call.blind)
-        self._reservations += 1
-
-    def release(self, call: QueuedCall) -> None:
-        """Undo ``reserve``."""
-        self._reserved.remove(call.access)
-        self._reserved_blind.remove(call.blind)
-        self._reservations -= 1
-        self._admit_soon()
 
     # ── turns ──────────────────────────────────────────────────────────────────────────────────────
 
@@ -299,7 +287,6 @@ class LockQueue:
             if call.is_admitted and call.kind is CallKind.LOCK:
                 locking.add(call)
         ready = self._admit_shared(line, locking)
-        shared.add_keys(CallKind.RESERVATION, self._reserved)
         for _, call in line:
             if call.is_admitted and call.kind not in EXCLUSIVE:
                 shared.add(call)
@@ -329,24 +316,17 @@ class LockQueue:
         return not self._ages.is_behind_old_lock(call.access)
 
     def _admit_shared(self, line: _Line, locking: CallSet) -> dict[Request, None]:
-        """Admit the reads, writes and reservations that can begin now, and return their requests."""
+        """Admit the reads and writes that can begin now, and return their requests."""
         ready: dict[Request, None] = {}
-        next_calls, older, nobody, reserving = CallSet(), CallSet(), CallSet(), AccessSet()
-        has_reservations = any(call.kind is CallKind.RESERVATION for _, call in line)
+        next_calls, nobody = CallSet(), CallSet()
         for request, call in line:
             if call.is_admitted:
                 continue
             if call.kind in EXCLUSIVE:
-                if (call.is_next or has_reservations) and self._may_begin(call, locking, nobody):
-                    (next_calls if call.is_next else older).add(call)
-                continue
-            is_reservation = call.kind is CallKind.RESERVATION
-            if is_reservation and not call.turn and older.is_delayed_by(call) and not reserving.excludes(call.access):
-                continue
-            if not next_calls.is_delayed_by(call) and self._is_free(call, locking):
+                if call.is_next and self._may_begin(call, locking, nobody):
+                    next_calls.add(call)
+            elif not next_calls.is_delayed_by(call) and self._is_free(call, locking):
                 call.is_admitted, ready[request] = True, None
-                if is_reservation:
-                    reserving.add(call.access)
         return ready
 
     def _admit_exclusive(self, call: QueuedCall, locking: CallSet) -> None:
@@ -365,7 +345,7 @@ class LockQueue:
                 return self._cross_shard.shard_table.held.isdisjoint(call.shards)
             if self._cross_shard.has_lock(call.locks_for, call.shards):
                 return self._is_free(call, locking)  # the waiting calls may be waiting for the locks that it has
-            if self._is_paused():
+            if self.is_paused() or (not call.turn and self.intents.precede(call)):
                 return False
         # Likewise, an attempt that has a turn passes the waiting calls.
         has_turn = call.turn != 0
@@ -375,7 +355,7 @@ class LockQueue:
 
     def _is_free(self, call: QueuedCall, locking: CallSet) -> bool:
         """Return whether no lock or turn is in a call's way."""
-        if locking.delays(call) or (call.kind is CallKind.RESERVATION and self._is_paused()):
+        if locking.delays(call):
             return False
         if self.turns.heads and CallKind.TURN in WAITS_FOR[call.kind] and any(self.turns.delaying(call)):
             return False

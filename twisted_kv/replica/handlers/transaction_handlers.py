@@ -1,4 +1,4 @@
-"""Handles the steps of two-phase commit (docs/internals/two-phase-commit.md)."""
+"""Handles other groups' requests about transactions, and stepwise commit (docs/internals/two-phase-commit.md)."""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -9,37 +9,48 @@ from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers.base import AnswerFunction, HandlerContext, Handlers
+from twisted_kv.replica.handlers.batch_handlers import BatchHandlers
 from twisted_kv.replica.handlers.conflicts import CallKind, QueuedCall, shards_used
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers
-from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue, limit_poll
 from twisted_kv.replica.handlers.long_parts import CheckedPart, LongParts
 from twisted_kv.replica.log.work_queue import never, run_in_slices
+from twisted_kv.state_machine.batch_commands import GROUP_REQUESTS, Exchange, GroupRequest, ResolveBatch, is_batch
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     LOCKED,
-    Done,
     ErrorOutcome,
     Outcome,
 )
 from twisted_kv.state_machine.commit_commands import (
-    COMMIT_STEPS,
     AskHome,
     CommitSteps,
     Decide,
     FinishPart,
     LockPart,
+    contended,
 )
 from twisted_kv.state_machine.group.extents import may_be_long
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.keys.footprints import access_of, blind_writes
+from twisted_kv.state_machine.keys.footprints import access_of
 from twisted_kv.state_machine.keys.transaction_checks import check_steps
 from twisted_kv.state_machine.slices import PASS_WORK, Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction, turn_of
 from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
-STEP_VERBS: Final[Mapping[type, str]] = {LockPart: SHARD_LOCK, FinishPart: SHARD_FINISH, AskHome: SHARD_ASK}
-"""The steps that other groups may send. Only the coordinator shard's own leader logs the others."""
+VERBS: Final[Mapping[type, str]] = {
+    Exchange: SHARD_LOCK,
+    ResolveBatch: SHARD_ASK,
+    LockPart: SHARD_LOCK,
+    FinishPart: SHARD_FINISH,
+    AskHome: SHARD_ASK,
+}
+"""The requests and steps that other groups may send. Only the coordinator shard's own leader logs the others."""
+
+
+def kind_of(request: GroupRequest) -> type:
+    """Return the type of a request, or of its steps."""
+    return type(request.steps[0] if isinstance(request, CommitSteps) else request)
 
 
 class TransactionHandlers(Handlers):
@@ -55,39 +66,46 @@ class TransactionHandlers(Handlers):
         machine: GroupMachine,
         keys: GroupHandlers,
         queue: LockQueue,
-        ages: LockAges,
+        batches: BatchHandlers,
     ) -> None:
         super().__init__(context)
         self._machine = machine
         self._keys = keys
         self._queue = queue
-        self._ages = ages
+        self._batches = batches
         self._long_parts = LongParts(context, machine, keys)
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
         """The request handlers, by verb."""
         answers: dict[str, AnswerFunction] = {
-            verb: self._checked(COMMIT_STEPS, partial(self._steps, kind), needs_leader=True)
-            for kind, verb in STEP_VERBS.items()
+            verb: self._checked(GROUP_REQUESTS, partial(self._check_verb, verb), needs_leader=True)
+            for verb in dict.fromkeys(VERBS.values())
         }
         return {verb: self._handler(verb, answering) for verb, answering in answers.items()}
 
     def _group_facts(self) -> tuple[int, int]:
         return self._machine.servers_num, self._machine.level
 
-    def _steps(self, kind: type, command: CommitSteps) -> Deferred[Any]:
+    def _check_verb(self, verb: str, request: GroupRequest) -> Deferred[Any]:
         """Handle SHARD_LOCK, SHARD_FINISH or SHARD_ASK."""
-        configuration = self._machine.configuration
-        for step in command.steps:
+        if VERBS.get(kind := kind_of(request)) != verb:
+            return self._reject(f"{verb} cannot contain {kind.__name__}")
+        for step in request.steps if isinstance(request, CommitSteps) else ():
             if type(step) is not kind:
                 return self._reject(f"the request can contain only {kind.__name__}")
-            if not 0 <= step.id[0] < len(configuration.shards):
+            if not 0 <= step.id[0] < len(self._machine.configuration.shards):
                 return self._reject(f"there is no shard {step.id[0]}")
-        return self.take_steps(command, is_own=False)
+            if is_batch(step.id):
+                return self._reject(f"{step.id} is not a transaction")
+        return self.execute(request, is_own=False)
 
-    def take_steps(self, command: CommitSteps, is_own: bool = True) -> Deferred[Any]:
-        """Execute steps of one kind, sent by this group or another. Fires with Outcomes or a rejection."""
+    def execute(self, command: GroupRequest, is_own: bool = True) -> Deferred[Any]:
+        """Execute a request of this group or another. Fires with Outcomes or a rejection."""
+        if isinstance(command, Exchange):
+            return ensureDeferred(self._batches.exchange(command))
+        if isinstance(command, ResolveBatch):
+            return self._batches.resolve(command)
         steps: Sequence[Any] = command.steps
         if type(steps[0]) is AskHome:
             # A deposed leader may be missing an open transaction's row, and would wrongly abort its locks.
@@ -124,8 +142,6 @@ class TransactionHandlers(Handlers):
             access = access_of(parts)
             shards = shards_used(access.used, len(configuration.shards))
             call = QueuedCall(CallKind.LOCK, access, shards, turn=turn_of(step.part))
-            if len(parts) <= self._settings.machine.piece_keys:
-                call.blind = blind_writes(part)
             yield len(parts) * PASS_WORK
             checked.append(CheckedPart(step, part, call))
         return checked
@@ -133,15 +149,7 @@ class TransactionHandlers(Handlers):
     def _lock_call(self, part: CheckedPart, age: float) -> QueuedCall:
         """Return a new queue entry for a part, which may have been in the queue in an earlier request."""
         call = part.call
-        return QueuedCall(CallKind.LOCK, call.access, call.shards, part.step.id, call.blind, call.turn, age)
-
-    def _probe(self, call: QueuedCall) -> Outcome:
-        """Return LOCKED if a long-lived lock blocks a call, and otherwise Done(None).
-
-        LockAges can still list locks that were released, so the state machine is checked too.
-        """
-        is_behind = self._ages.is_behind_old_lock(call.access)
-        return LOCKED if is_behind and self._machine.cross_shard.is_locked(call.access, call.shards) else Done(None)
+        return QueuedCall(CallKind.LOCK, call.access, call.shards, part.step.id, call.turn, age)
 
     async def _lock(self, command: CommitSteps, is_own: bool) -> Any:
         """Wait until at least one part can be locked, log the locks that are possible, and answer with the votes."""
@@ -149,15 +157,15 @@ class TransactionHandlers(Handlers):
         checked = await run_in_slices(self._check_parts(steps, is_own), self._clock, self._settings.machine)
         if isinstance(checked, ErrorOutcome):
             return await self._keys.refuse(checked)
-        if command.is_probe:
-            return self._outcomes(tuple([self._probe(part.call) for part in checked]))
         extents = [part.extent for part in checked]
         await self._keys.prepare(extents)
         cross_shard = self._machine.cross_shard
         calls = [self._lock_call(part, command.age) for part in checked]
 
         refused: dict[int, Outcome] = {}
-        explain = self._queue.explain if command.explains else lambda _: LOCKED
+
+        def explain(call: QueuedCall) -> Outcome:
+            return contended(self._queue.wanted_key(call.access), 1) if command.explains else LOCKED
 
         def vote() -> Work[Any]:
             votes: list[Outcome] = []

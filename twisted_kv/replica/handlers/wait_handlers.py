@@ -100,7 +100,7 @@ class WaitHandlers(Handlers):
         call = QueuedCall(
             CallKind.READ, Access(_footprint_of_scan(scan)), range(len(self._machine.configuration.shards))
         )
-        if has_permit and self._queue.is_stuck(call):
+        if has_permit and self._queue.is_stuck(call.access):
             return self._answer(LOCKED)  # waiting here would tie up its permit
         return self._queue.run([call], until - self._clock.seconds(), partial(self._keys.read_part, scan, has_permit))
 
@@ -109,13 +109,13 @@ class WaitHandlers(Handlers):
         return QueuedCall(CallKind.READ, Access(used), shards_used(used, len(self._machine.configuration.shards)))
 
     def _wait_for_decision(self, query: ReadDecisions, seconds: float) -> Deferred[Any]:
-        cross_shard, polls = self._machine.cross_shard, self._long_polls
+        read, polls = self._keys.read_decision, self._long_polls
 
         def is_ready() -> bool:
-            return not self._is_leader() or not cross_shard.are_open(query.ids)
+            return not self._is_leader() or any(read(id_, query.caller) is not UNDECIDED for id_ in query.ids)
 
         def answer(_: bool) -> Any:
-            outcomes = cross_shard.read_decisions(query)
+            outcomes = tuple([read(id_, query.caller) for id_ in query.ids])
             is_useless = all(outcome is UNDECIDED for outcome in outcomes)
             return (is_useless and self._refer_to_leader()) or self._outcomes(outcomes)
 

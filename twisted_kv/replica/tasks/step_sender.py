@@ -1,4 +1,4 @@
-"""Sends two-phase commit steps to the groups that serve their shards, this group included.
+"""Sends the requests and steps of two-phase commit to the groups that serve their shards, this group included.
 
 Steps of the same kind for the same group share a request if they are sent in the same reactor iteration.
 """
@@ -8,19 +8,19 @@ from contextlib import suppress
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IDelayedCall
 
 from twisted_kv.common.constants import ENTRY_BYTES_MAX, LOCK_POLL_SECONDS
 from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.common.scheduling.twisted_internals import FastDeferred
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
-from twisted_kv.replica.contention_settings import CoordinatorSettings
-from twisted_kv.replica.handlers.transaction_handlers import STEP_VERBS
+from twisted_kv.replica.handlers.transaction_handlers import VERBS, kind_of
+from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
+from twisted_kv.state_machine.batch_commands import GROUP_REQUESTS, GroupRequest
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
-    COMMIT_STEPS,
     NO_WAIT,
     AskHome,
     CommitStep,
@@ -42,8 +42,10 @@ FORGET_SECONDS: Final = 0.1
 """Nothing waits for a Forget, so it is delayed to let many share a log entry."""
 REFRESH_SECONDS: Final = 0.2
 """The controllers are asked for the newest configuration at most this often."""
+NO_ANSWER: Final = "it has not answered"
+_TRUNCATED: Final = ErrorOutcome("Unavailable", NO_ANSWER)
 
-_Batch = list[tuple[CommitStep, "Deferred[Outcome]", int]]
+_Steps = list[tuple[CommitStep, Deferred[Outcome]]]
 
 
 class StepSender:
@@ -53,10 +55,9 @@ class StepSender:
     gid.
 
     Args:
-        take_steps: executes steps in this group (replica/handlers/transaction_handlers).
+        take_steps: executes requests in this group (replica/handlers/transaction_handlers).
         ask: sends a request to the leader among the given endpoints.
         newest: fetches the newest configuration. The applied one can be out of date while a move blocks the next one.
-        extra_seconds: as in MemberParts.
 
     Attributes:
         silent: the groups that have given no usable response to their last request.
@@ -64,29 +65,26 @@ class StepSender:
 
     def __init__(
         self,
-        gid: int,
+        parts: MemberParts,
         machine: GroupMachine,
-        take_steps: Callable[[CommitSteps], Deferred[Any]],
+        take_steps: Callable[[GroupRequest], Deferred[Any]],
         ask: LeaderCall,
         newest: Callable[[], Awaitable[Configuration]],
-        clock: IReactorTime,
-        extra_seconds: float,
-        settings: CoordinatorSettings,
     ) -> None:
-        self._bytes_per_second = settings.locked_bytes_per_second
-        self._gid = gid
+        self._bytes_per_second = parts.settings.contention.coordinator.locked_bytes_per_second
+        self._gid = parts.gid
         self._machine = machine
         self._take_steps = take_steps
         self._ask = ask
         self._newest = newest
-        self._clock = clock
-        self._extra_seconds = extra_seconds
+        self._clock = parts.clock
+        self._extra_seconds = parts.extra_seconds
         self._fetched = Configuration()
         self._fetched_at = -REFRESH_SECONDS
         # For each shard, the group that a redirect named, and the configuration number that was known at the time.
         self._hints: dict[int, tuple[int, int]] = {}
         self._former: dict[int, Address] = {}
-        self._batches: dict[tuple[int, type, bool], tuple[_Batch, IDelayedCall]] = {}
+        self._unsent: dict[tuple[int, type], tuple[_Steps, IDelayedCall]] = {}
         self._requests = RunningTasks()
         self._asked_sources: set[int] = set()
         self.silent: set[int] = set()
@@ -103,37 +101,45 @@ class StepSender:
         gid, num = self._hints.get(shard, (0, -1))
         return gid if num == configuration.num else configuration.shards[shard]
 
-    def send(
-        self,
-        gid: int,
-        step: CommitStep,
-        wait: LockWait = NO_WAIT,
-        is_probe: bool = False,
-        weight: int = 0,
-    ) -> Deferred[Outcome]:
+    def send(self, gid: int, step: CommitStep, wait: LockWait = NO_WAIT) -> Deferred[Outcome]:
         """Send a step once. Fires with its outcome, or with an ErrorOutcome that says why there is none.
 
         Args:
             wait: how a LockPart waits in the leader's queue. A step that may wait gets its own request.
-            is_probe: as in CommitSteps.
-            weight: the number of bytes that a Conclude counts for in a batch.
         """
         outcome: Deferred[Outcome] = FastDeferred()
         kind = type(step)
         if wait.seconds:
-            self._requests.start(self._request(gid, [(step, outcome, weight)], wait))
-        elif (gid, kind, is_probe) in self._batches:
-            self._batches[gid, kind, is_probe][0].append((step, outcome, weight))
+            self._requests.start(self._send_steps(gid, [(step, outcome)], wait))
+        elif (gid, kind) in self._unsent:
+            self._unsent[gid, kind][0].append((step, outcome))
         else:
-            timer = self._clock.callLater(FORGET_SECONDS if kind is Forget else 0, self._flush, gid, kind, is_probe)
-            self._batches[gid, kind, is_probe] = ([(step, outcome, weight)], timer)
+            timer = self._clock.callLater(FORGET_SECONDS if kind is Forget else 0, self._flush, gid, kind)
+            self._unsent[gid, kind] = ([(step, outcome)], timer)
         return outcome
 
+    async def request(self, gid: int, request: GroupRequest) -> Sequence[Outcome] | ErrorOutcome:
+        """Send a request once. Return its outcomes, or why there are none: BadRequest if the group has rejected it."""
+        answer = await self._call(gid, request)
+        outcomes = answer.outcomes if isinstance(answer, Outcomes) else ()
+        if all(type(each) is WrongGroup and each.num == 0 for each in outcomes):
+            # A group without a configuration does not even know the number of shards.
+            self.silent.add(gid)
+            self._hints = {shard: hint for shard, hint in self._hints.items() if hint[0] != gid}
+            self._refresh()
+            text = answer.text if isinstance(answer, ErrorAnswer | KVError) else NO_ANSWER
+            return ErrorOutcome("BadRequest" if isinstance(answer, ErrorAnswer) else "Unavailable", text)
+        self.silent.discard(gid)
+        for outcome in outcomes:
+            if type(outcome) is WrongGroup and not outcome.is_locked:
+                self._follow(gid, outcome)
+        return outcomes
+
     def cancel(self) -> None:
-        """Cancel all requests. Their steps get no outcome."""
-        for _, timer in self._batches.values():
+        """Cancel all steps. They get no outcome."""
+        for _, timer in self._unsent.values():
             timer.cancel()
-        self._batches.clear()
+        self._unsent.clear()
         self._requests.cancel()
 
     @property
@@ -141,43 +147,32 @@ class StepSender:
         applied = self._machine.configuration
         return self._fetched if self._fetched.num > applied.num else applied
 
-    def _flush(self, gid: int, kind: type, is_probe: bool) -> None:
-        batch: _Batch = []
+    def _flush(self, gid: int, kind: type) -> None:
+        steps: _Steps = []
         size = 0
-        for step, outcome, weight in self._batches.pop((gid, kind, is_probe))[0]:
-            more = len(step.part) if type(step) is LockPart else len(step.result) if type(step) is Decide else weight
-            if batch and (size + more > ENTRY_BYTES_MAX or len(batch) == REQUEST_STEPS_MAX):
-                self._requests.start(self._request(gid, batch, is_probe=is_probe))
-                batch, size = [], 0
-            batch.append((step, outcome, weight))
+        for step, outcome in self._unsent.pop((gid, kind))[0]:
+            more = len(step.part) if type(step) is LockPart else len(step.result) if type(step) is Decide else 0
+            if steps and (size + more > ENTRY_BYTES_MAX or len(steps) == REQUEST_STEPS_MAX):
+                self._requests.start(self._send_steps(gid, steps))
+                steps, size = [], 0
+            steps.append((step, outcome))
             size += more
-        self._requests.start(self._request(gid, batch, is_probe=is_probe))
+        self._requests.start(self._send_steps(gid, steps))
 
-    async def _request(self, gid: int, batch: _Batch, wait: LockWait = NO_WAIT, is_probe: bool = False) -> None:
-        steps = tuple([step for step, _, _ in batch])
-        command = CommitSteps(steps, self._machine.cluster, wait.seconds, is_probe, True, wait.age, wait.seconds_left)
-        answer = await self._call(gid, command)
-        outcomes = answer.outcomes if isinstance(answer, Outcomes) else ()
-        if all(type(each) is WrongGroup and each.num == 0 for each in outcomes):
-            outcomes = ()  # a group without a configuration does not even know the number of shards
-        self.silent.discard(gid)
-        if not outcomes:
-            self.silent.add(gid)
-            self._hints = {shard: hint for shard, hint in self._hints.items() if hint[0] != gid}
-            self._refresh()
-        text = answer.text if isinstance(answer, ErrorAnswer | KVError) else "it has not answered"
-        for index, (_, waiting, _) in enumerate(batch):
-            outcome = outcomes[index] if index < len(outcomes) else ErrorOutcome("Unavailable", text)
-            if type(outcome) is WrongGroup and not outcome.is_locked:
-                self._follow(gid, outcome)
+    async def _send_steps(self, gid: int, steps: _Steps, wait: LockWait = NO_WAIT) -> None:
+        cluster, sent = self._machine.cluster, tuple([step for step, _ in steps])
+        answer = await self.request(
+            gid, CommitSteps(sent, cluster, wait.seconds, False, True, wait.age, wait.seconds_left)
+        )
+        outcomes, missing = ((), answer) if isinstance(answer, ErrorOutcome) else (answer, _TRUNCATED)
+        for index, (_, waiting) in enumerate(steps):
             if not waiting.called:
-                waiting.callback(outcome)
+                waiting.callback(outcomes[index] if index < len(outcomes) else missing)
 
-    async def _call(self, gid: int, command: CommitSteps) -> Any:
+    async def _call(self, gid: int, request: GroupRequest) -> Any:
         if gid == self._gid:
-            return await self._take_steps(command)
-        address, verb = self._address_of(gid), STEP_VERBS[type(command.steps[0])]
-        body = COMMIT_STEPS.encode(command)
+            return await self._take_steps(request)
+        address, verb, body = self._address_of(gid), VERBS[kind_of(request)], GROUP_REQUESTS.encode(request)
         try:
             return await self._ask(
                 address[1] if address else (), verb, body, REQUEST_SECONDS + self.seconds_for(len(body))

@@ -11,7 +11,7 @@ from twisted_kv.simulation.checkers.checkers import LogPosition
 from twisted_kv.simulation.checkers.independent_rules import is_refused_as_full, may_execute
 from twisted_kv.simulation.world.disk import method_name
 from twisted_kv.simulation.world.world import World
-from twisted_kv.state_machine.abort_reasons import REDIRECT
+from twisted_kv.state_machine.batch_commands import CommitBatch, Exchange, fence_id
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptUsers,
@@ -28,13 +28,13 @@ from twisted_kv.state_machine.commit_commands import (
     ABORTED,
     CommitStep,
     CommitSteps,
-    Conclude,
     Decide,
     LockPart,
     TransactionId,
 )
 from twisted_kv.state_machine.configuration import Configuration, shard_of
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, AdminCommand, Configured, EndEpoch
+from twisted_kv.state_machine.group.batches import Committed
 from twisted_kv.state_machine.members import parse_membership
 from twisted_kv.state_machine.move_commands import Drop, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.runs import decode_run
@@ -219,6 +219,13 @@ class _GroupCoverage:
             case CommitSteps(steps=steps):
                 self._on_steps(steps, reply)
                 return
+            case Exchange():
+                if reply.parts and value.batch in self._coverage.decided:
+                    self._coverage.reach("lock taken after the decision")
+                return
+            case CommitBatch():
+                self._on_commit(value, reply)
+                return
             case SetFull(limit_bytes=0):
                 self._coverage.reach("group has room again")
             case SetFull(has_reserve=False):
@@ -277,22 +284,27 @@ class _GroupCoverage:
             if isinstance(step, Decide) and outcome == Done(True):
                 decided.add(step.id)
                 if step.refusal is not None and step.refusal.error == ABORTED:
-                    is_redirect = step.refusal.text.startswith(REDIRECT)
-                    self._coverage.reach("transaction redirected" if is_redirect else "transaction aborted")
+                    self._coverage.reach("transaction aborted")
                 elif is_refused_as_full(step.refusal):
-                    self._coverage.reach("vote refused by a full group")
-            elif isinstance(step, Conclude) and outcome == Done(True):
-                decided.add(step.id)
-                self._coverage.reach("transaction concluded")
-                if any(is_refused_as_full(vote.then.refusal) for vote in step.votes):
                     self._coverage.reach("vote refused by a full group")
             elif isinstance(step, LockPart) and isinstance(outcome, Done) and step.id in decided:
                 self._coverage.reach("lock taken after the decision")
 
+    def _on_commit(self, command: CommitBatch, committed: Committed) -> None:
+        self._coverage.decided.add(command.batch)
+        for candidate, outcome in zip(command.candidates, committed.outcomes, strict=True):
+            votes = [group.votes[candidate.position] for group in command.groups if candidate.position in group.votes]
+            if any(vote.after for vote in votes):
+                self._coverage.reach("vote assumed wrongly" if outcome is None else "vote assumed rightly")
+            if candidate.refusal is not None and outcome == candidate.refusal:
+                self._coverage.reach("transaction aborted")
+            elif is_refused_as_full(outcome) and any(is_refused_as_full(vote.then.refusal) for vote in votes):
+                self._coverage.reach("vote refused by a full group")
+
     def _on_arrival(self, shard: int, machine: Any) -> None:
         if any(lock.shard == shard for lock in machine.cross_shard.locks()):
             self._coverage.reach("lock moved with its shard")
-        if any(coordinator == shard for (coordinator, _, _), _ in machine.cross_shard.coordinated()):
+        if any(id_[0] == shard and id_ != fence_id(shard) for id_, _ in machine.cross_shard.coordinated()):
             self._coverage.reach("transaction moved with its home")
 
     def _on_user_write(self, command: bytes, outcomes: Any) -> None:

@@ -23,6 +23,7 @@ from twisted_kv.simulation.checkers.checkers import (
 )
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.checkers.reference_model import ReferenceModel
+from twisted_kv.state_machine.batch_commands import CommitBatch, Exchange
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -196,6 +197,10 @@ class MigrationChecker:
                     group.writes += [(index, *pair) for pair in values.items()]
             case CommitSteps():
                 self.model.check_steps(value, reply, machine, name)
+            case Exchange():
+                self.model.check_exchange(value, reply, machine, name)
+            case CommitBatch():
+                self.model.check_commit(value, reply, machine, name)
             case Open():
                 self.model.check_open(value, reply, machine, name)
             case CloseSessions():

@@ -6,7 +6,8 @@ Comparing the copy with the original shows what the command changed.
 """
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -71,12 +72,16 @@ class ModelLease(NamedTuple):
 
 
 class ModelLock(NamedTuple):
-    """A cross-group transaction's lock, with its part in this shard and the leases that it uses."""
+    """A cross-group transaction's lock, with its part in this shard and the leases that it uses.
+
+    For a batch, ``part`` has the conditions and steps of all its transactions, and ``positions`` has each one's lock.
+    """
 
     token: int
     part: Transaction
     caller: str
     leases: frozenset[int]
+    positions: Mapping[int, ModelLock] = {}
 
 
 _ABSENT: Final = ModelKey(None, 0, 0, 0)
@@ -239,6 +244,20 @@ class ModelKeys:
             steps = {"then": lock.part.then, "otherwise": lock.part.otherwise, "abort": ()}[branch]
             self.execute("t", "", TRANSACTIONS.encode(Transaction((), steps)), value_bytes_max, lock.caller)
             self._expire()
+
+    def finish_batch(self, batch: Any, branches: Mapping[int, str], value_bytes_max: int) -> None:
+        """Execute the branches of a batch's transactions in order, release its lock, and delete expired items."""
+        for position, lock in sorted(self.locks.pop(batch).positions.items()):
+            if position in branches:
+                steps = Transaction((), getattr(lock.part, branches[position]))
+                self.execute("t", "", TRANSACTIONS.encode(steps), value_bytes_max, lock.caller)
+        self._expire()
+
+    def scratch_copy(self) -> ModelKeys:
+        """Return a copy on which transactions can be tried."""
+        copied = copy(self)
+        copied.history = ModelHistory(self._limits)
+        return copied
 
     # ── operations ─────────────────────────────────────────────────────────────────────────────────
 

@@ -4,14 +4,14 @@ A decision must contain the result that the whole transaction would have at that
 That moment is its place in the serial order.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from twisted_kv.simulation.checkers.independent_rules import is_refused_as_full
 from twisted_kv.simulation.checkers.model_keys import FULL, ModelKeys, ModelLock
 from twisted_kv.simulation.checkers.model_quotas import NO_QUOTAS, ExhaustedQuotas
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, SetFull
-from twisted_kv.state_machine.commit_commands import ABORTED, Conclude, Decide, ReadDecisions
+from twisted_kv.state_machine.commit_commands import ABORTED, Decide
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, Transaction
 
 KeysOf = Callable[[str], ModelKeys]
@@ -85,45 +85,9 @@ def wrong_decision(
     return None if is_right else f"expected: {expected}"
 
 
-def conclude(
-    step: Conclude,
-    transaction: Transaction,
-    last: Mapping[ModelKeys, Transaction],
-    keys_of: KeysOf,
-    value_bytes_max: int,
-    caller: str,
-    machine: Any,
-) -> tuple[Done | ErrorOutcome, str | None]:
-    """Execute the last part of a transaction in the model.
-
-    Returns the result to store in its session, and a description of any error in the real machine, or None.
-    """
-    tokens = sorted(token for vote in step.votes for token in vote.tokens)
-    others = [keys for keys in shards_used(transaction, keys_of) if keys not in last]
-    held = sorted(keys.locks[step.id].token for keys in others if step.id in keys.locks)
-    expected = execute_together(transaction, keys_of, value_bytes_max, caller, is_kept=False)
-    if len(held) < len(others) or held != sorted(token for _, token in tokens):
-        return expected, f"its {len(others)} other shards have the locks {held}"
-    branch = (
-        "abort" if isinstance(expected, ErrorOutcome) else "then" if _comparable(expected.value)[0] else "otherwise"
-    )
-    if branch != "abort":
-        steps = Transaction((), tuple([each for part in last.values() for each in getattr(part, branch)]))
-        is_full = any(is_refused_as_full(getattr(vote, branch).refusal) for vote in step.votes)
-        quotas = ExhaustedQuotas(machine)
-        if is_full or execute_together(steps, keys_of, value_bytes_max, caller, True, machine.full, quotas) == FULL:
-            expected, branch = FULL, "abort"
-    row = machine.cross_shard.row_of(step.id)
-    if (row and (row.branch, [*row.tokens])) != ((branch, tokens) if tokens else None):
-        return expected, f"its row is {row}, but the branch is {branch}"
-    [stored] = machine.cross_shard.read_decisions(ReadDecisions((step.id,), caller))
-    if isinstance(stored, Done):
-        is_right = isinstance(expected, Done) and _comparable(stored.value) == _comparable(expected.value)
-    elif isinstance(stored, ErrorOutcome):
-        is_right = isinstance(expected, ErrorOutcome) and (stored.error == expected.error or is_refused_as_full(stored))
-    else:  # its client no longer waits for the result
-        return expected, None
-    return stored, None if is_right else f"it stores {stored}; expected: {expected}"
+def is_same_result(one: Done, other: Done) -> bool:
+    """Return whether two results of a transaction are equal."""
+    return _comparable(one.value) == _comparable(other.value)
 
 
 def _comparable(encoded: bytes) -> tuple[bool, list[Any]]:

@@ -10,7 +10,7 @@ one.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from typing import Any, Final
@@ -25,16 +25,17 @@ from twisted_kv.simulation.checkers.checkers import (
     ReportViolation,
 )
 from twisted_kv.simulation.checkers.independent_rules import is_permitted, may_execute, shard_of_key
+from twisted_kv.simulation.checkers.model_batches import CommittingBatch, lock_parts, locks_of
 from twisted_kv.simulation.checkers.model_history import ModelHistory, wrong_changes
 from twisted_kv.simulation.checkers.model_keys import ModelKeys
 from twisted_kv.simulation.checkers.model_quotas import NO_QUOTAS, ExhaustedQuotas, wrong_eviction
 from twisted_kv.simulation.checkers.model_transactions import (
-    conclude,
     execute_together,
     new_locks,
     shards_used,
     wrong_decision,
 )
+from twisted_kv.state_machine.batch_commands import Candidate, CommitBatch, Exchange
 from twisted_kv.state_machine.commands import (
     LOCKED,
     UNDECIDED,
@@ -58,8 +59,9 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
-from twisted_kv.state_machine.commit_commands import CommitSteps, Conclude, Decide, FinishPart, LockPart, TransactionId
+from twisted_kv.state_machine.commit_commands import CommitSteps, Decide, FinishPart, LockPart, TransactionId
 from twisted_kv.state_machine.feature_level import SAFE_DEFAULTS_LEVEL
+from twisted_kv.state_machine.group.batches import Committed, LockedBatch
 from twisted_kv.state_machine.quotas import EvictKeys
 from twisted_kv.state_machine.settings import MACHINE_SETTINGS, ReplicatedLimits
 from twisted_kv.state_machine.transactions import READ_LEASE, STEPS_MAX, TRANSACTIONS, Step, Transaction
@@ -96,6 +98,9 @@ class ReferenceModel:
         self._report = report
         self._frozen: dict[tuple[int, int], ModelKeys] = {}
         self._decided: set[TransactionId] = set()
+        # For each batch and shard, the token that the votes have named, and the branches that were committed.
+        self._batch_locks: dict[tuple[TransactionId, int], tuple[int, Mapping[int, str]]] = {}
+        self._finished_locks: set[tuple[TransactionId, int]] = set()
         self._shards: dict[int, _ShardModel] = {}
         self._forgotten: set[int] = set()
 
@@ -220,7 +225,7 @@ class ReferenceModel:
         """Check steps of two-phase commit at the first replica that applies them."""
         finished: set[int] = set()
         for step, outcome in zip(command.steps, outcomes, strict=True):
-            if isinstance(step, Decide | Conclude) and outcome == Done(True) and not self._forgotten:
+            if isinstance(step, Decide) and outcome == Done(True) and not self._forgotten:
                 if step.id in self._decided:
                     self._report(DECIDED_ONCE, f"{name} decides transaction {step.id} again")
                 self._decided.add(step.id)
@@ -229,8 +234,6 @@ class ReferenceModel:
                 self._check_lock(step, outcome, machine, name)
             elif isinstance(step, Decide) and step.id[0] in machine.serving:
                 self._check_decision(step, outcome, machine, name)
-            elif isinstance(step, Conclude) and self._check_conclusion(step, outcome, machine, name):
-                finished.update(step.shards)
             if isinstance(step, FinishPart) or (
                 isinstance(step, Decide) and outcome == Done(True) and not step.finishes_later
             ):
@@ -275,34 +278,91 @@ class ReferenceModel:
             if wrong := wrong_decision(step, transaction, partial(self._keys_of, machine), limit, caller):
                 self._report(MATCHES_MODEL, f"{name} applies {step} to {transaction}; {wrong}")
 
-    def _check_conclusion(self, step: Conclude, outcome: Outcome, machine: Any, name: str) -> bool:
-        """Check that a Conclude step has the combined effect of a lock and a decision. Return whether it decided."""
-        own, tokens = {step.id[0], *step.shards}, [token for vote in step.votes for token in vote.tokens]
-        if not own <= machine.serving:
-            self._compare(isinstance(outcome, WrongGroup), step, outcome, "WrongGroup", name)
-            return False
-        if self._forgotten & {*own, *dict(tokens)}:
-            self.forget(own)
-            return False
-        coordinator, keys_of = self._shard(step.id[0]), partial(self._keys_of, machine)
-        if (begun := coordinator.begun.get(step.id[1:])) is None:
-            self._compare(outcome == Done(False), step, outcome, "not open", name)
-            return False
-        self._follow_level(own, machine)
-        (request, caller), limit = begun, machine.configuration.value_bytes_max
-        transaction = TRANSACTIONS.decode(request[2])
-        parts = shards_used(transaction, keys_of)
-        last = {keys: parts[keys] for keys in [self._shard(shard).keys for shard in step.shards]}
-        expected = LOCKED if any(keys.must_wait(part.parts()) for keys, part in last.items()) else Done(True)
-        self._compare(outcome == expected, step, outcome, expected, name)
-        if outcome != Done(True):
-            return False
-        del coordinator.begun[step.id[1:]]
-        answer, wrong = conclude(step, transaction, last, keys_of, limit, caller, machine)
-        coordinator.store_answer(*step.id[1:], request, answer)
-        if wrong:
-            self._report(MATCHES_MODEL, f"{name} applies {step} to {transaction}; {wrong}")
-        return True
+    def check_exchange(self, command: Exchange, result: LockedBatch, machine: Any, name: str) -> None:
+        """Check the finishes and the locks of a batch at the first replica that applies them."""
+        serving, limit = machine.serving, machine.configuration.value_bytes_max
+        keys_of, finished = partial(self._keys_of, machine), set()
+        for finish in command.finishes:
+            for shard, token in finish.tokens:
+                keys = self._shard(shard).keys
+                if shard in serving and shard not in self._forgotten and finish.batch in keys.locks:
+                    branches = finish.branches if keys.locks[finish.batch].token == token else {}
+                    self._check_branches(finish.batch, shard, branches, name)
+                    keys.finish_batch(finish.batch, branches, limit)
+                    finished.add(shard)
+        locked = [part for part, _ in result.parts]
+        for part in command.parts:
+            shards = {shard_of_key(each.key, len(machine.configuration.shards)) for each in part.transaction.parts()}
+            if not shards & self._forgotten:
+                self._follow_level(shards & serving, machine)
+                locks = locks_of(part, keys_of).items()
+                is_free = all(command.batch not in keys.locks and keys.can_lock(lock) for keys, lock in locks)
+                if (is_free and shards <= serving) != (part in locked):
+                    self._report(MATCHES_MODEL, f"{name} {'locks' if part in locked else 'does not lock'} {part}")
+        lock_parts(command.batch, locked, keys_of)
+        for shard in sorted(finished):
+            self._compare_keys(shard, sorted(self._shard(shard).keys.present), machine, name)
+
+    def _check_branches(self, batch: TransactionId, shard: int, branches: Mapping[int, str], name: str) -> None:
+        """Check that a lock executes exactly the steps that its batch has committed, and only once."""
+        lock = self._shard(shard).keys.locks[batch]
+        token, decided = self._batch_locks.get((batch, shard), (0, {}))
+
+        def steps_of(chosen: Mapping[int, str]) -> list[Any]:
+            return [getattr(each.part, chosen[at]) if at in chosen else () for at, each in lock.positions.items()]
+
+        # A lock with the same token can be taken again if its steps have changed nothing.
+        is_repeated = (batch, shard) in self._finished_locks and token == lock.token
+        expected = steps_of(decided if token == lock.token else {})
+        if steps_of(branches) != expected and not (is_repeated or self._forgotten or self.rolled_back):
+            self._report(MATCHES_MODEL, f"{name} finishes {lock} of batch {batch} with {branches}, not {decided}")
+        self._finished_locks.add((batch, shard))
+
+    def check_commit(self, command: CommitBatch, result: Committed, machine: Any, name: str) -> None:
+        """Check the decisions of a batch at the first replica that applies them."""
+        count, serving = len(machine.configuration.shards), machine.serving
+        tokens = {shard: token for group in command.groups for shard, token in group.tokens}
+        remote = {self._shard(shard).keys: token for shard, token in tokens.items()}
+        batch, used = CommittingBatch(command, partial(self._keys_of, machine), remote, machine), set[int]()
+        is_unknown = False
+        for candidate, outcome in zip(command.candidates, result.outcomes, strict=True):
+            operation, caller = candidate.operation, candidate.caller
+            home = shard_of_key(operation.key, count)
+            shards = {home, *[shard_of_key(part.key, count) for part in TRANSACTIONS.decode(operation.value).parts()]}
+            if home not in serving:
+                self._compare(isinstance(outcome, WrongGroup), candidate, outcome, "WrongGroup", name)
+            elif shards & self._forgotten:
+                self.forget(shards)  # what the transaction writes to its other shards is unknown
+                is_unknown = True
+            elif outcome is UNDECIDED:
+                is_begun = machine.cross_shard.row_of((home, operation.session, operation.sequence)) is not None
+                self._compare(is_begun, candidate, outcome, "a result", name)
+            else:
+                self._follow_level(shards & serving, machine)
+                own = {self._shard(shard).keys for shard in shards & serving}
+                run = partial(self._run_candidate, batch, candidate, outcome, own)
+                allowed = candidate.refusal is not None or may_execute(machine.users, caller, operation)
+                expected = self._shard(home).execute(operation, 0, caller, allowed, run)
+                self._compare(_is_equal(expected, outcome or LOCKED), candidate, outcome, expected, name)
+                used |= shards & serving
+            if batch.errors:
+                self._report(MATCHES_MODEL, f"{name} answers {candidate} with {outcome}; {batch.errors.pop()}")
+        if result.branches != batch.branches and not is_unknown:
+            self._report(MATCHES_MODEL, f"{name} decides {command} as {result.branches}, not {batch.branches}")
+        if result.branches and command.groups:
+            self._shard(command.batch[0]).has_decided = True
+        for shard, token in tokens.items():
+            self._batch_locks[command.batch, shard] = token, result.branches
+        for shard in sorted(used - self._forgotten):
+            self._compare_keys(shard, sorted(self._shard(shard).keys.present), machine, name)
+
+    @staticmethod
+    def _run_candidate(batch: CommittingBatch, candidate: Candidate, outcome: Any, own: set[ModelKeys]) -> Outcome:
+        """Execute a transaction that is not a retry, if the real machine has. LOCKED stands for no decision."""
+        if candidate.refusal is not None or not isinstance(outcome, Done | ErrorOutcome):
+            return candidate.refusal or LOCKED
+        batch.execute(candidate, outcome, own)
+        return outcome
 
     def _keys_of(self, machine: Any, key: str) -> ModelKeys:
         return self._shard(shard_of_key(key, len(machine.configuration.shards))).keys
@@ -492,7 +552,7 @@ class ReferenceModel:
             self._shards[shard] = _ShardModel(self.limits)
         return self._shards[shard]
 
-    def _compare(self, is_right: bool, request: object, outcome: Outcome, expected: object, name: str) -> None:
+    def _compare(self, is_right: bool, request: object, outcome: object, expected: object, name: str) -> None:
         if not is_right:
             self._report(MATCHES_MODEL, f"{name} answers {request} with {outcome}; expected: {expected}")
 

@@ -19,7 +19,7 @@ from twisted_kv.interfaces import INetwork
 from twisted_kv.simulation.checkers.history import CallHistory, RecordedCall, Verb
 from twisted_kv.simulation.checkers.linearizability import findings
 from twisted_kv.state_machine.commands import Operation
-from twisted_kv.state_machine.transactions import keys_written
+from twisted_kv.state_machine.keys.permissions import keys_written
 
 Value = str | bytes
 

@@ -145,8 +145,8 @@ MISTAKE_EVENTS: Final[Mapping[str, str]] = {
 TRANSACTION_EVENTS: Final[Mapping[str, str]] = {
     "write met a lock": "A write was not executed, because a transaction had locked its key.",
     "transaction aborted": "A transaction was aborted, because a group did not vote in time.",
-    "transaction concluded": "The home's group executed its part of a transaction in the decision.",
-    "transaction redirected": "A coordinator had a transaction retried in the shard of a hot key.",
+    "vote assumed rightly": "A transaction was decided with a vote that had assumed an earlier one's writes.",
+    "vote assumed wrongly": "A transaction needed another batch, although its votes had assumed earlier writes.",
     "lock moved with its shard": "A shard arrived at its new group with a lock.",
     "backup during transactions": "A backup was completed while clients made transactions over several groups.",
 }

@@ -24,7 +24,6 @@ from twisted_kv.state_machine.commands import (
     EvictSessions,
     KeyRange,
     Open,
-    Operation,
     OtherRange,
     Outcome,
     PageAt,
@@ -41,6 +40,7 @@ from twisted_kv.state_machine.commands import (
     Write,
     WrongGroup,
 )
+from twisted_kv.state_machine.group.batches import Batches
 from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.group.extents import Extent
 from twisted_kv.state_machine.group.group_state import GroupState
@@ -52,10 +52,11 @@ from twisted_kv.state_machine.keys.footprints import Footprint, footprint_of
 from twisted_kv.state_machine.keys.history import History
 from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE
+from twisted_kv.state_machine.keys.permissions import check_permissions, keys_told
 from twisted_kv.state_machine.keys.recorded_ranges import ranges_by_shard
 from twisted_kv.state_machine.keys.records import entry_of
 from twisted_kv.state_machine.keys.transaction_execution import execute_transaction
-from twisted_kv.state_machine.operations import OPERATION_NAMES, OPERATIONS, PUT, WRITE_BULK
+from twisted_kv.state_machine.operations import PUT
 from twisted_kv.state_machine.readable_ranges import fingerprint
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard_table import ShardTable
@@ -66,21 +67,12 @@ from twisted_kv.state_machine.transactions import (
     TRANSACT_CROSS_SHARD,
     TRANSACTION_VERBS,
     TRANSACTIONS,
-    keys_read,
-    keys_told,
-    keys_written,
 )
 from twisted_kv.state_machine.users import missing_right_text
 
 _DONE: Final = Done()
 _PUTS_AT_ONCE: Final = 100
 """Plain puts are so short that a yield for each would slow them down."""
-_NEEDS_TO_READ: Final = {
-    verb: f"read this key, and {OPERATION_NAMES[verb]} tells what it held"
-    for verb, rules in OPERATIONS.items()
-    if rules.reveals == "value"
-}
-"""The error text for each verb that reveals the old value. It is replicated state, so it must never change."""
 
 
 class ClientRequests:
@@ -96,7 +88,7 @@ class ClientRequests:
     Attributes:
         writes, reads: operations applied and answered since this object was created; not part of the state.
         transactions, lease_changes: how many of the writes were transactions and lease changes.
-        cross_shard: executes the transactions with keys of several shards.
+        cross_shard, batches: execute the transactions with keys of several shards.
     """
 
     def __init__(
@@ -112,17 +104,18 @@ class ClientRequests:
         self._on_event = on_event
         self.writes = self.reads = self.transactions = self.lease_changes = 0
         self.cross_shard = CrossShardTransactions(shard_table, group_state, self._wrong_group)
+        self.batches = Batches(shard_table, group_state, self._wrong_group)
 
     @property
     def operations(self) -> MachineStatus:
         """The operation counters."""
         return MachineStatus(
-            writes=self.writes,
+            writes=self.writes + self.batches.decided,
             reads=self.reads,
-            transactions=self.transactions,
+            transactions=self.transactions + self.batches.decided,
             lease_changes=self.lease_changes,
-            two_phase_commits=self.cross_shard.begun,
-            aborts=self.cross_shard.aborted,
+            two_phase_commits=self.cross_shard.begun + self.batches.decided,
+            aborts=self.cross_shard.aborted + self.batches.aborted,
         )
 
     def write(self, command: Write) -> Work[tuple[Outcome, ...]]:
@@ -163,7 +156,7 @@ class ClientRequests:
                 self.lease_changes += 1
             refused: ErrorOutcome | None = None
             if caller:
-                refused = yield from self._check_permissions(operation, caller)
+                refused = yield from check_permissions(self.group_state.users, operation, caller)
             if operation.verb == TRANSACT_CROSS_SHARD:
                 outcome = yield from self.cross_shard.execute(operation, shard, refused, caller, type(command) is Begin)
             else:
@@ -416,19 +409,6 @@ class ClientRequests:
             return self._wrong_group(shard)
         return Done(copy.contents.sessions.open(command.nonce, command.caller))
 
-    def _check_permissions(self, operation: Operation, caller: str) -> Work[ErrorOutcome | None]:
-        users = self.group_state.users
-        for key in _keys_to_check(users.may_write, caller, keys_written, operation):
-            if not users.may_write(caller, key):
-                return ErrorOutcome("NotAuthorized", missing_right_text(caller, "write this key"))
-            yield KEY_WORK
-        for key in _keys_to_check(users.may_read, caller, keys_read, operation):
-            if not users.may_read(caller, key):
-                needs = _NEEDS_TO_READ.get(operation.verb, "read this key")
-                return ErrorOutcome("NotAuthorized", missing_right_text(caller, needs))
-            yield KEY_WORK
-        return None
-
     def _wrong_group(self, shard: int) -> WrongGroup:
         configuration = self.group_state.applied.configuration
         copy = self.shard_table.current(shard)
@@ -442,16 +422,6 @@ class ClientRequests:
         # the claim, it must also try the next address, because this group may have taken over only one of their
         # addresses.
         return WrongGroup(configuration.num if self.group_state.applied.mine else 0, 0)
-
-
-def _keys_to_check(
-    may: Callable[[str, str], bool], caller: str, keys_of: Callable[[Operation], Iterable[str]], operation: Operation
-) -> Iterable[str]:
-    """Return the operation's keys that need a permission check: none, if one permitted prefix covers them all."""
-    if operation.verb not in TRANSACTION_VERBS and operation.verb != WRITE_BULK:
-        return keys_of(operation)
-    keys = [] if may(caller, "") else [*keys_of(operation)]
-    return () if not keys or may(caller, common_prefix(min(keys), max(keys) + "\0")) else keys
 
 
 def _is_watched(query: ReadChanges, key: str, is_visible: Callable[[str], bool] | None) -> bool:

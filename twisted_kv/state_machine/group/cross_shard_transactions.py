@@ -1,7 +1,8 @@
-"""Executes transactions over several shards: in one log entry if the group serves all of them, or by two-phase commit.
+"""Executes transactions over several shards: in one log entry if the group serves all of them, or by stepwise commit.
 
-Every step of two-phase commit can be repeated or delayed (docs/internals/two-phase-commit.md). The leader derives the
-next step from the stored state (replica/tasks/coordinator).
+Short transactions across groups are committed in batches instead (batches). Every step of stepwise commit can be
+repeated or delayed (docs/internals/two-phase-commit.md). The leader derives the next step from the stored state
+(replica/tasks/coordinator).
 
 The shard that stores the client's session is the *coordinator shard*, and keeps a record (a row) of the transaction.
 The record is *open* once the operation is applied, becomes *decided* with Decide, and is deleted by Forget.
@@ -12,13 +13,12 @@ lock. It must give the lock's *token*, which is the shard's revision when the lo
 these two steps therefore cannot execute a part twice, because the first FinishPart has raised the revision.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final
 
-from msgspec.structs import replace
-
 from twisted_kv.common.constants import KIB
-from twisted_kv.state_machine.abort_reasons import TOO_MANY_OPEN, is_redirect
+from twisted_kv.state_machine.abort_reasons import TOO_MANY_OPEN
 from twisted_kv.state_machine.commands import (
     LOCKED,
     UNCHANGED,
@@ -35,16 +35,15 @@ from twisted_kv.state_machine.commit_commands import (
     AskHome,
     Begun,
     Branch,
-    BranchResults,
     CommitSteps,
     Conclude,
+    CoordinatorRow,
     Decide,
     Decided,
     FinishPart,
     Forget,
     LockedPart,
     LockPart,
-    ReadDecisions,
     Tokens,
     TransactionId,
     Vote,
@@ -52,15 +51,12 @@ from twisted_kv.state_machine.commit_commands import (
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.group.extents import Extent, extent_of
 from twisted_kv.state_machine.group.group_state import GroupState
-from twisted_kv.state_machine.group.votes import decision
-from twisted_kv.state_machine.key_shards import shard_of, shards_of
-from twisted_kv.state_machine.keys.footprints import Access, Footprint, access_of
+from twisted_kv.state_machine.group.served_shards import ServedShards, is_blocked
+from twisted_kv.state_machine.keys.footprints import Access
 from twisted_kv.state_machine.keys.key_table import KeyTable
-from twisted_kv.state_machine.keys.leases import End
-from twisted_kv.state_machine.keys.transaction_execution import Effect, execute_cross_shard, execute_last_part, try_part
-from twisted_kv.state_machine.large_dict import with_room
-from twisted_kv.state_machine.replay.old_levels import limits_open_bytes, open_transactions_max, shares_locks
-from twisted_kv.state_machine.rows import Value
+from twisted_kv.state_machine.keys.transaction_execution import Effect, execute_cross_shard
+from twisted_kv.state_machine.replay.old_commits import conclude
+from twisted_kv.state_machine.replay.old_levels import limits_open_bytes, open_transactions_max
 from twisted_kv.state_machine.sessions import request_digest
 from twisted_kv.state_machine.shards.migration import Pulling
 from twisted_kv.state_machine.shards.shard import TOO_MANY_RESULTS, Shard
@@ -69,22 +65,18 @@ from twisted_kv.state_machine.slices import KEY_WORK, PASS_WORK, STEP_WORK, Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
 
 _LARGE_BYTES: Final = 16 * KIB
-_HASHED_AT_ONCE: Final = 2000
 
 _DONE: Final = Done()
 _TOO_LARGE_OPEN: Final = ErrorOutcome("Overloaded", "too many large transactions of this group wait for other groups")
 
 
-class CrossShardTransactions:
+class CrossShardTransactions(ServedShards):
     """Handlers for the commands and queries of transactions over several shards.
-
-    Args:
-        wrong_group: returns the outcome for a shard that is not served here.
 
     Attributes:
         begun, aborted: the numbers of two-phase commits begun and aborted since this object was created. They are not
             replicated.
-        locked: the number of locks taken, plus the parts that Conclude executed without a lock, since this object was
+        locked: the number of locks taken since this object was
             created. Backups compare this count to detect cross-shard activity.
         changed: the transactions that have begun or been decided since the coordinator last emptied this list.
         is_deciding: whether a command that contains decisions is only partly applied. The coordinator waits until the
@@ -92,14 +84,12 @@ class CrossShardTransactions:
     """
 
     def __init__(self, shard_table: ShardTable, group_state: GroupState, wrong_group: Callable[[int], WrongGroup]):
-        self.shard_table = shard_table
-        self.group_state = group_state
-        self._not_served = wrong_group
+        super().__init__(shard_table, group_state, wrong_group)
         self._steps: Mapping[type, Callable[[Any], Work[Outcome]]] = {
             LockPart: self._lock,
             FinishPart: self._finish,
             Decide: self._decide,
-            Conclude: self._conclude,
+            Conclude: partial(conclude, self, self._decide),
             Forget: lambda step: returning(self._forget(step)),
             AskHome: lambda step: returning(self.answer(step)),
         }
@@ -132,26 +122,26 @@ class CrossShardTransactions:
         if is_long:
             return self._begin(coordinator, id_, Begun(operation.value, caller, digest))
         transaction = TRANSACTIONS.decode(operation.value)
-        tables = yield from self._tables_of(transaction)
+        tables = yield from self.tables_of(transaction)
         if isinstance(tables, WrongGroup):
             return self._begin(coordinator, id_, Begun(operation.value, caller, digest))
-        if (yield from _is_blocked(transaction, tables, self._level)):
+        if (yield from is_blocked(transaction, tables, self.level)):
             return LOCKED
-        effect = yield from execute_cross_shard(transaction, tables, self._value_bytes_max, caller, self._level)
-        if refusal := self._refuse_growth(transaction, effect, tables):
+        effect = yield from execute_cross_shard(transaction, tables, self.value_bytes_max, caller, self.level)
+        if refusal := self.refuse_growth(transaction.then + transaction.otherwise, effect.changed, tables):
             effect = Effect({}, {}, refusal)
         if type(effect.outcome) is Done and not coordinator.sessions.has_room_for(id_[1], len(effect.outcome.value)):
             return TOO_MANY_RESULTS
-        yield from self._store(effect)
+        yield from self.store(effect)
         coordinator.sessions.record(operation.session, operation.sequence, digest, effect.outcome)
         return effect.outcome
 
     def _begin(self, coordinator: Shard, id_: TransactionId, begun: Begun) -> Outcome:
         rows, open_max = coordinator.keys.coordinated.rows, self.shard_table.settings.replicated.open_max
-        limit = open_transactions_max(self._level, open_max)
+        limit = open_transactions_max(self.level, open_max)
         if len(rows) >= limit and [*map(type, rows.values())].count(Begun) >= limit:
             return ErrorOutcome("Overloaded", f"{limit}{TOO_MANY_OPEN}")
-        if len(begun.transaction) > _LARGE_BYTES and limits_open_bytes(self._level) and self._is_full_of_open():
+        if len(begun.transaction) > _LARGE_BYTES and limits_open_bytes(self.level) and self._is_full_of_open():
             return _TOO_LARGE_OPEN
         coordinator.keys.coordinated.set(id_, begun)
         self.begun += 1
@@ -169,27 +159,24 @@ class CrossShardTransactions:
 
         ``known`` is ``ReadSteps.versions``.
         """
-        tables = yield from self._tables_of(transaction)
+        tables = yield from self.tables_of(transaction)
         if isinstance(tables, WrongGroup):
             return tables
-        if (yield from _is_blocked(transaction, tables, FEATURE_LEVEL)):  # reads have never waited for readers
+        if (yield from is_blocked(transaction, tables, FEATURE_LEVEL)):  # reads have never waited for readers
             return LOCKED
         versions = None if known is None else (yield from _versions_of(transaction, tables))
         if versions is not None and versions == known:
             return UNCHANGED
-        effect = yield from execute_cross_shard(transaction, tables, self._value_bytes_max, caller, self._level)
+        effect = yield from execute_cross_shard(transaction, tables, self.value_bytes_max, caller, self.level)
         if versions is None or type(effect.outcome) is not Done:
             return effect.outcome
         return Done((versions, effect.outcome.value))
 
-    def read_decisions(self, query: ReadDecisions) -> tuple[Outcome, ...]:
-        """Return the results of transactions. A stored result is final, so this needs no quorum."""
-        return tuple([self._decision(id_, query.caller) for id_ in query.ids])
-
-    def _decision(self, id_: TransactionId, caller: str) -> Outcome:
-        coordinator = self._served_unchecked(id_[0])
+    def read_decision(self, id_: TransactionId, caller: str) -> Outcome:
+        """Return a transaction's outcome as in ReadDecisions. A stored result is final, so this needs no quorum."""
+        coordinator = self.served_unchecked(id_[0])
         if coordinator is None:
-            return self._wrong_group(id_[0])
+            return self.wrong_group(id_[0])
         if type(coordinator.keys.coordinated.rows.get(id_)) is Begun:
             return UNDECIDED
         return coordinator.sessions.stored_outcome(id_[1], id_[2], caller) or LOCKED
@@ -213,24 +200,16 @@ class CrossShardTransactions:
         parts = whole.split(shards)
         locks: list[tuple[KeyTable, LockedPart, int]] = []
         for shard, part in parts.items():
-            contents = self._served(shard)
+            contents = self.served(shard)
             if contents is None:
-                return self._wrong_group(shard)
-            keys, steps = contents.keys, part.when + part.then + part.otherwise
+                return self.wrong_group(shard)
+            keys = contents.keys
             if step.id in keys.locks.rows:
                 continue
-            yield 2 * len(steps) * PASS_WORK
-            access = access_of(steps)
-            if keys.locks.blocks(access, self._level):
-                return LOCKED
-            leases = yield from _leases_of(keys, access.used)
-            if not shares_locks(self._level):
-                if keys.locks.locked.overlaps(Footprint(leases)):
-                    return LOCKED
-            elif (yield from _prolongs_overdue(keys, access.used, leases)):
+            if (leases := (yield from self.leases_to_lock(keys, part))) is None:
                 return LOCKED
             encoded = step.part if len(parts) == 1 else TRANSACTIONS.encode(part)
-            locks.append((keys, LockedPart(keys.revision, encoded, step.caller, leases), len(steps)))
+            locks.append((keys, LockedPart(keys.revision, encoded, step.caller, leases), len(part.outer_parts)))
         for keys, lock, count in locks:
             yield 3 * count * PASS_WORK
             keys.locks.set(step.id, lock)
@@ -243,7 +222,7 @@ class CrossShardTransactions:
         Return Done(encoded Vote), WrongGroup if a shard is not served here, or None if one of ``shards`` lacks the
         lock. Locked keys do not change, so only the leader computes the vote, at any time after the lock was taken.
         """
-        tables = yield from self._tables_of(part)
+        tables = yield from self.tables_of(part)
         if isinstance(tables, WrongGroup):
             return tables
         tokens = []
@@ -252,26 +231,13 @@ class CrossShardTransactions:
             if lock is None:
                 return None
             tokens.append((shard, lock.token))
-        holds, results = yield from try_part(part, tables, self._value_bytes_max, step.caller, self._level)
-        if self.group_state.limits is not None:  # a part can be rejected only now: a decided transaction must finish
-            for index, steps in enumerate((part.then, part.otherwise)):
-                branch = Transaction((), steps)
-                effect = yield from execute_cross_shard(branch, tables, self._value_bytes_max, step.caller, self._level)
-                if refusal := self._refuse_growth(branch, effect, tables):
-                    results[index] = BranchResults((), refusal)
-        return Done(VOTES.encode(Vote(tuple(tokens), holds, *results)))
-
-    def _refuse_growth(
-        self, transaction: Transaction, effect: Effect, tables: Mapping[str, KeyTable]
-    ) -> ErrorOutcome | None:
-        if (limits := self.group_state.limits) is None:
-            return None
-        return limits.refuse_changes(transaction, effect.changed, lambda key: tables[key].record(key), self._level)
+        trial = yield from self.try_part(part, tables, step.caller)
+        return Done(VOTES.encode(Vote(tuple(tokens), trial.holds, *trial.branches)))
 
     def _decide(self, step: Decide) -> Work[Outcome]:
-        coordinator = self._served(step.id[0])
+        coordinator = self.served(step.id[0])
         if coordinator is None:
-            return self._wrong_group(step.id[0])
+            return self.wrong_group(step.id[0])
         row = coordinator.keys.coordinated.rows.get(step.id)
         if type(row) is not Begun:
             return Done(False)
@@ -281,43 +247,13 @@ class CrossShardTransactions:
             left = yield from self._finish_served(step.id, step.tokens, step.branch)
         coordinator.keys.coordinated.set(step.id, Decided(left, step.branch) if left else None)
         self.changed.append(step.id)
-        if step.refusal is not None and step.refusal.error == ABORTED and not is_redirect(step.refusal):
+        if step.refusal is not None and step.refusal.error == ABORTED:
             self.aborted += 1
         return Done(True)
 
-    def _conclude(self, step: Conclude) -> Work[Outcome]:
-        for shard in (step.id[0], *step.shards):
-            if self._served(shard) is None:
-                return self._wrong_group(shard)
-        begun = self.row_of(step.id)
-        if not isinstance(begun, Begun):
-            return Done(False)
-        whole, serving = TRANSACTIONS.decode(begun.transaction), self.shard_table.serving
-        shards = yield from self.shards_of(whole)
-        votes = {shard: vote for vote in step.votes for shard, _ in vote.tokens}
-        tables = {key: serving[shard].contents.keys for key, shard in shards.items() if shard not in votes}
-        last = whole.split(dict.fromkeys(tables, 0))[0]
-        if (yield from _is_blocked(last, tables, self._level)):
-            return LOCKED
-        others_hold = all(each.holds for each in step.votes)
-        holds, results, effect = yield from execute_last_part(
-            last, others_hold, tables, self._value_bytes_max, begun.caller, self._level
-        )
-        branch = Transaction((), last.then if holds else last.otherwise)
-        if results.refusal is None and (refusal := self._refuse_growth(branch, effect, tables)):
-            results = BranchResults((), refusal)
-        votes.update(dict.fromkeys(step.shards, Vote((), holds, results, results)))
-        locks = tuple(sorted([token for vote in step.votes for token in vote.tokens]))
-        decided = yield from decision(step.id, whole, shards, votes, locks, self._level)
-        if decided.refusal is None:
-            self.locked += 1
-            yield from self._store(effect)
-        outcome = yield from self._decide(replace(decided, finishes_later=True))
-        return outcome
-
     def _finish(self, step: FinishPart) -> Work[Outcome]:
         left = yield from self._finish_served(step.id, step.tokens, step.branch)
-        return self._wrong_group(left[0][0]) if left else _DONE
+        return self.wrong_group(left[0][0]) if left else _DONE
 
     def _finish_served(self, id_: TransactionId, tokens: Tokens, branch: Branch) -> Work[Tokens]:
         """Execute ``branch`` and release the lock in each served shard whose lock matches its token.
@@ -326,17 +262,17 @@ class CrossShardTransactions:
         """
         left = []
         for shard, token in tokens:
-            contents = self._served(shard)
+            contents = self.served(shard)
             if contents is None:
                 left.append((shard, token))
             elif (lock := contents.keys.locks.rows.get(id_)) is not None and lock.token == token:
-                yield from contents.finish(id_, branch, self._value_bytes_max)
+                yield from contents.finish(id_, {0: branch}, self.value_bytes_max)
         return tuple(left)
 
     def _forget(self, step: Forget) -> Outcome:
-        coordinator = self._served(step.id[0])
+        coordinator = self.served(step.id[0])
         if coordinator is None:
-            return self._wrong_group(step.id[0])
+            return self.wrong_group(step.id[0])
         if type(coordinator.keys.coordinated.rows.get(step.id)) is Decided:
             coordinator.keys.coordinated.set(step.id, None)
         return _DONE
@@ -347,9 +283,9 @@ class CrossShardTransactions:
         A transaction's record exists from before its first lock until all the locks in its decision are released. A
         lock that no record refers to must therefore have been taken by a delayed request, and is aborted.
         """
-        coordinator = self._served_unchecked(step.id[0])
+        coordinator = self.served_unchecked(step.id[0])
         if coordinator is None:
-            return self._wrong_group(step.id[0])
+            return self.wrong_group(step.id[0])
         row = coordinator.keys.coordinated.rows.get(step.id)
         if type(row) is Begun:
             return Done(None)
@@ -383,14 +319,14 @@ class CrossShardTransactions:
 
     def extent_of_lock(self, id_: TransactionId, shard: int) -> Extent:
         """Return the work needed to execute a transaction's locked part in a shard. It is 0 if there is no lock."""
-        contents = self._served_unchecked(shard)
+        contents = self.served_unchecked(shard)
         if contents is None or id_ not in contents.keys.locks.rows:
             return Extent(0, [])
-        return extent_of(contents.keys.locks.part_of(id_)[0])
+        return extent_of(contents.keys.locks.parts_of(id_)[0].transaction)
 
     def access_of(self, lock: AskHome) -> Access:
         """Return the keys that a lock covers. ``lock`` is one of the values that ``locks`` yields."""
-        return self.shard_table.serving[lock.shard].unchecked.keys.locks.part_of(lock.id)[1]
+        return self.shard_table.serving[lock.shard].unchecked.keys.locks.access_of(lock.id)
 
     def are_open(self, ids: Iterable[TransactionId]) -> bool:
         """Return whether all these transactions are open, in a coordinator shard that is served here."""
@@ -398,19 +334,19 @@ class CrossShardTransactions:
 
     def has_begun(self, id_: TransactionId, caller: str) -> bool:
         """Return whether an operation of any kind has a stored result, or is an open transaction."""
-        return type(self._decision(id_, caller)) is not WrongGroup
+        return type(self.read_decision(id_, caller)) is not WrongGroup
 
     def has_lock(self, id_: TransactionId, shards: Iterable[int]) -> bool:
         """Return whether a transaction has a lock in one of these shards."""
-        served = map(self._served_unchecked, shards)
+        served = map(self.served_unchecked, shards)
         return any(id_ in contents.keys.locks.rows for contents in served if contents is not None)
 
-    def row_of(self, id_: TransactionId) -> Begun | Decided | None:
+    def row_of(self, id_: TransactionId) -> CoordinatorRow | None:
         """Return a transaction's record, or None if it has none or its coordinator shard is not served here."""
-        coordinator = self._served_unchecked(id_[0])
+        coordinator = self.served_unchecked(id_[0])
         return None if coordinator is None else coordinator.keys.coordinated.rows.get(id_)
 
-    def coordinated(self) -> list[tuple[TransactionId, Begun | Decided]]:
+    def coordinated(self) -> list[tuple[TransactionId, CoordinatorRow]]:
         """Return the transactions whose coordinator shard is served here, with their rows."""
         return [
             item for copy in self.shard_table.serving.values() for item in copy.unchecked.keys.coordinated.rows.items()
@@ -427,80 +363,6 @@ class CrossShardTransactions:
         """Whether any fully received shard has a lock, including shards that are no longer served."""
         return any(copy.unchecked.keys.locks.rows for copy in self.shard_table if not isinstance(copy.state, Pulling))
 
-    # ── shards ─────────────────────────────────────────────────────────────────────────────────────
-
-    @property
-    def _value_bytes_max(self) -> int:
-        return self.group_state.applied.configuration.value_bytes_max
-
-    @property
-    def _level(self) -> int:
-        return self.group_state.levels.level
-
-    def shards_of(self, transaction: Transaction) -> Work[dict[str, int]]:
-        """Return the shard of each key of a cross-shard transaction."""
-        parts = transaction.when + transaction.then + transaction.otherwise
-        shards: dict[str, int] = {}
-        for first in range(0, len(parts), _HASHED_AT_ONCE):
-            keys = [part.key for part in parts[first : first + _HASHED_AT_ONCE]]
-            shards.update(zip(keys, shards_of(keys, len(self.group_state.applied.configuration.shards)), strict=True))
-            yield len(keys) * PASS_WORK
-        return shards
-
-    def _wrong_group(self, shard: int) -> WrongGroup:
-        return replace(self._not_served(shard), shard=shard)
-
-    def _served(self, shard: int) -> Shard | None:
-        copy = self.shard_table.serving.get(shard)
-        return None if copy is None else copy.contents
-
-    def _served_unchecked(self, shard: int) -> Shard | None:
-        """Return a served shard's contents, or None, even while a long-running command has reserved the shard.
-
-        Use this only to read locks, open transactions and stored results.
-        """
-        copy = self.shard_table.serving.get(shard)
-        return None if copy is None else copy.unchecked
-
-    def _tables_of(self, transaction: Transaction) -> Work[dict[str, KeyTable] | WrongGroup]:
-        """Return the table of each key of a transaction, or the outcome for a shard that is not served here."""
-        shards = yield from self.shards_of(transaction)
-        serving = self.shard_table.serving
-        tables: dict[str, KeyTable] = {}
-        for key, shard in shards.items():
-            if shard not in serving:
-                return self._wrong_group(shard)
-            tables[key] = serving[shard].contents.keys
-        return tables
-
-    def _store(self, effect: Effect) -> Work[None]:
-        """Store a transaction's changes. All the changes within one shard get the same revision."""
-        count, large_keys = len(self.group_state.applied.configuration.shards), self.shard_table.settings.large_keys
-        changed: dict[int, MutableMapping[str, Value | None]] = {}
-        ends: dict[int, MutableMapping[str, End]] = {}
-        for key, record in effect.changed.items():
-            shard = shard_of(key, count)
-            if shard not in changed:
-                changed[shard], ends[shard] = {}, {}
-            changed[shard] = with_room(changed[shard], 1, large_keys)
-            ends[shard] = with_room(ends[shard], 1, large_keys)
-            changed[shard][key] = record
-            if key in effect.ends:
-                ends[shard][key] = effect.ends[key]
-            yield 2 * KEY_WORK
-        for shard, records in changed.items():
-            yield from self.shard_table.serving[shard].contents.change_keys(records, ends[shard])
-
-
-def _is_blocked(transaction: Transaction, tables: Mapping[str, KeyTable], level: int) -> Work[bool]:
-    if locks := {key: keys.locks for key, keys in tables.items() if keys.locks.rows}:
-        for table, part in transaction.split(locks).items():
-            steps = part.when + part.then + part.otherwise
-            yield 2 * len(steps) * PASS_WORK
-            if table.blocks(access_of(steps), level):
-                return True
-    return False
-
 
 def _versions_of(transaction: Transaction, tables: Mapping[str, KeyTable]) -> Work[tuple[int, ...]]:
     """Return a number for each shard that changes whenever something that a transaction reads there changes.
@@ -514,25 +376,3 @@ def _versions_of(transaction: Transaction, tables: Mapping[str, KeyTable]) -> Wo
         versions[id(keys)] = max(version, versions.get(id(keys), 0))
         yield KEY_WORK
     return tuple(versions.values())
-
-
-def _prolongs_overdue(keys: KeyTable, footprint: Footprint, leases: Iterable[int]) -> Work[bool]:
-    """Return whether a new shared lock would delay the expiry of a key or lease that is already overdue.
-
-    An overdue key or lease expires as soon as it is unlocked. Without this check, overlapping readers could keep it
-    alive forever.
-    """
-    locked = keys.locks.locked
-    if not keys.locks.rows or not keys.expiries.entries:
-        return False
-    if any(lease in locked and keys.leases.is_overdue(str(lease)) for lease in leases):
-        return True
-    return bool((yield from keys.find_expiring(footprint, lambda key: keys.expiries.is_overdue(key) and key in locked)))
-
-
-def _leases_of(keys: KeyTable, footprint: Footprint) -> Work[tuple[int, ...]]:
-    """Return the leases of the keys being locked. They are locked too, because ending a lease deletes its keys."""
-    if not keys.leases.entries:
-        return ()
-    leases = yield from keys.find_expiring(footprint, keys.expiries.lease_of)
-    return tuple(sorted(set(leases)))

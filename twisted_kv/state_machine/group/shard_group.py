@@ -7,6 +7,7 @@ import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from twisted_kv.state_machine.batch_commands import CommitBatch, Exchange, ResolveBatch, fence_id, is_batch
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptControllers,
@@ -95,6 +96,7 @@ class GroupMachine:
     Attributes:
         content_hashes: hashes of all keys, to compare replicas.
         cross_shard: the transactions with keys of several shards, and their locks.
+        batches: the commands that commit such transactions in batches.
     """
 
     def __init__(
@@ -110,6 +112,7 @@ class GroupMachine:
         self._moves = ShardMoves(gid, self.shard_table, self.group_state, on_event)
         self.content_hashes = ContentHashes(self.shard_table)
         self.cross_shard = self._client_requests.cross_shard
+        self.batches = self._client_requests.batches
         # The handlers by type of command or query: first the ones that work in slices, then the ones that are always
         # short.
         self._long_handlers: Mapping[type, Callable[[Any], Work[Any]]] = {
@@ -121,6 +124,8 @@ class GroupMachine:
             KeepHistory: self._keep_history,
             EvictKeys: lambda command: evict_keys(command, self.shard_table, self.quotas, self.level),
             CommitSteps: self.cross_shard.take_steps,
+            Exchange: self.batches.exchange,
+            CommitBatch: self.batches.commit,
             Read: self._client_requests.read,
             ReadRange: self._client_requests.read_range,
             ReadAt: self._client_requests.read_at,
@@ -143,6 +148,7 @@ class GroupMachine:
             RaiseLevel: self._raise_level,
             SetFull: self._set_full,
             SetQuotaUsage: self._set_quota_usage,
+            ResolveBatch: self.batches.resolve,
             PullRows: self._moves.export_rows,
         }
         self._old_commands = OldGroupCommands(self.shard_table, self.group_state, self._moves, self._handle)
@@ -155,8 +161,9 @@ class GroupMachine:
 
         Returns:
             a tuple of Outcomes for Write, Open and CommitSteps; Done(number of deleted sessions) for CloseSessions; and
-            the command itself for SetMembers. Other commands return Done(True) if the state is now as they request,
-            Done(False) if they were ignored, or an ErrorOutcome if they contradict the state.
+            the command itself for SetMembers. The commands of batches describe their results. Other commands return
+            Done(True) if the state is now as they request, Done(False) if they were ignored, or an ErrorOutcome if they
+            contradict the state.
 
         Raises:
             Malformed: this is not a group command. The request handlers check this first, so it indicates a bug or
@@ -462,6 +469,13 @@ class GroupMachine:
         """Return whether the group stores the shard copy (shard, num), and that copy will never change again."""
         copy = self.shard_table.find(shard, num)
         return copy is not None and is_frozen(copy.state)
+
+    def has_batch_rows(self, shard: int, num: int) -> bool:
+        """Return whether the shard copy (shard, num) has rows that a group below BATCH_LEVEL cannot read."""
+        if (copy := self.shard_table.find(shard, num)) is None:
+            return False
+        keys = copy.unchecked.keys
+        return any(is_batch(id_) or id_ == fence_id(shard) for id_ in (*keys.locks.rows, *keys.coordinated.rows))
 
     def destination_of(self, shard: int, num: int) -> ShardOwner | None:
         """Return the group to which the shard copy (shard, num) is moving, or None if it is absent or not outgoing."""

@@ -10,6 +10,7 @@ from twisted_kv.state_machine.commands import KeyRange, Operation
 from twisted_kv.state_machine.key_ranges import merge_ranges, range_of
 from twisted_kv.state_machine.keys.jobs import JOB_CHANGES, FinishJob, job_keys
 from twisted_kv.state_machine.keys.leases import CHANGE_LEASE, LEASE_CHANGES
+from twisted_kv.state_machine.keys.permissions import keys_written
 from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK
 from twisted_kv.state_machine.transactions import (
     READ_LEASE,
@@ -18,8 +19,6 @@ from twisted_kv.state_machine.transactions import (
     TRANSACTIONS,
     Condition,
     Step,
-    Transaction,
-    keys_written,
 )
 
 
@@ -69,16 +68,6 @@ def access_of(parts: Sequence[Condition | Step], leases: Collection[int] = ()) -
     return Access(used, used if len(writes) == len(parts) else footprint_of(writes, leases))
 
 
-def blind_writes(transaction: Transaction) -> Footprint:
-    """Return the keys that a transaction writes without having an equality condition on them.
-
-    Two transactions that write a key in this way do not make each other fail.
-    """
-    read = {each.key for each in transaction.when if each.relation == "="}
-    keys = [step.key for step in transaction.then if step.verb not in READ_VERBS and step.key not in read]
-    return Footprint(dict.fromkeys(keys))
-
-
 def access_of_write(operation: Operation) -> Access:
     """Return what an operation uses and writes.
 
@@ -123,10 +112,6 @@ class FootprintSet:
                 self._names[name] = count
         if footprint.ranges:
             self._ranges.remove((footprint.ranges, merge_ranges(footprint.ranges)))
-
-    def count(self, name: str | int) -> int:
-        """Return how many footprints name a key or a lease."""
-        return self._names.get(name, 0)
 
     def __contains__(self, name: str | int) -> bool:
         if name in self._names:

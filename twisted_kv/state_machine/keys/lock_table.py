@@ -4,24 +4,24 @@ Both tables are stored and move with the shard (state_machine/commit_commands).
 """
 
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from twisted_kv.common.codec import Codec
-from twisted_kv.state_machine.commit_commands import Begun, Decided, LockedPart, TransactionId
+from twisted_kv.state_machine.commit_commands import CoordinatorRow, LockedPart, ShardPart, TransactionId
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, access_of
 from twisted_kv.state_machine.replay.old_levels import shares_locks
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction
+from twisted_kv.state_machine.transactions import TRANSACTIONS
 
 LOCK_SPACE: Final = "lock"
 COORDINATOR_SPACE: Final = "transaction"
-COORDINATOR_ROWS: Final[Codec[Begun | Decided]] = Codec(Begun | Decided)
+COORDINATOR_ROWS: Final[Codec[CoordinatorRow]] = Codec(CoordinatorRow)
 _LOCK_ROWS: Final[Codec[LockedPart]] = Codec(LockedPart)
 
 
 class TransactionRows[R]:
-    """A StoredTable with one row for each transaction.
+    """A StoredTable with one row for each transaction or batch.
 
     Attributes:
         rows: the row of each transaction. Only this class may change it.
@@ -98,7 +98,7 @@ class LockTable(TransactionRows[LockedPart]):
         self._accesses = AccessSet()
         self.locked = self._accesses.used
         self.written = self._accesses.written
-        self._decoded: dict[TransactionId, tuple[Transaction, Access]] = {}
+        self._decoded: dict[TransactionId, tuple[Sequence[ShardPart], Access]] = {}
 
     def blocks_read(self, footprint: Footprint) -> bool:
         """Return whether a read with this footprint must wait."""
@@ -110,18 +110,22 @@ class LockTable(TransactionRows[LockedPart]):
             return self.locked.overlaps(access.used)
         return bool(self.rows) and self._accesses.excludes(access)
 
-    def part_of(self, id_: TransactionId) -> tuple[Transaction, Access]:
-        """Return the conditions and steps for which a transaction holds its lock, and the keys that the lock covers."""
-        return self._decoded[id_]
+    def parts_of(self, id_: TransactionId) -> Sequence[ShardPart]:
+        """Return the conditions and steps for which a lock is held. A single transaction has position 0."""
+        return self._decoded[id_][0]
+
+    def access_of(self, id_: TransactionId) -> Access:
+        """Return the keys that a lock covers."""
+        return self._decoded[id_][1]
 
     def _replace(self, id_: TransactionId, row: LockedPart | None) -> None:
         super()._replace(id_, row)
         if id_ in self._decoded:
             self._accesses.remove(self._decoded.pop(id_)[1])
         if row is not None:
-            part = TRANSACTIONS.decode(row.part)
-            access = access_of(part.when + part.then + part.otherwise, row.leases)
-            self._decoded[id_] = (part, access)
+            parts = row.parts or (ShardPart(0, TRANSACTIONS.decode(row.part), row.caller),)
+            access = access_of([each for part in parts for each in part.transaction.outer_parts], row.leases)
+            self._decoded[id_] = (parts, access)
             self._accesses.add(access)
 
 

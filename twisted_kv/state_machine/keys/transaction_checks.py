@@ -46,6 +46,7 @@ from twisted_kv.state_machine.transactions import (
 TAGS_ADVICE: Final = "a transaction needs keys with the same tag, such as {42}/stock and {42}/cart"
 _ONLY_READS: Final = ErrorOutcome("BadRequest", "this call can only read")
 CROSS_SHARD: Final = "a transaction with keys of several shards"
+_EMPTY: Final = ErrorOutcome("BadRequest", "a transaction needs at least one condition or step")
 _TOO_DEEP: Final = ErrorOutcome("BadRequest", f"at most {DEPTH_MAX} transactions can stand within each other")
 _TOO_MANY: Final = ErrorOutcome("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
 _DECODED_AT_ONCE_BYTES: Final = 256 * KIB
@@ -104,15 +105,13 @@ def check_cross_shard_limits(transaction: Transaction, size: int, shards: int) -
     """
     parts = transaction.when + transaction.then + transaction.otherwise
     if not parts:
-        return ErrorOutcome("BadRequest", "a transaction needs at least one condition or step")
+        return _EMPTY
     if size > (limit := VALUE_BYTES_CEILING):
         return ErrorOutcome("ValueTooLarge", f"{CROSS_SHARD} has at most {limit} bytes; this one has {size}")
     for part in parts:
-        if isinstance(part, Step) and (part.steps is not None or part.verb == READ_LEASE):
-            return ErrorOutcome("BadRequest", f"{CROSS_SHARD} cannot contain another transaction, or read a lease")
+        if refused := _check_cross_shard_part(part, shards):
+            return refused
         if part.end is not None:
-            if refused := _check_range(part, shards):
-                return refused
             yield STEP_WORK
     for steps in (transaction.then, transaction.otherwise):
         if len(steps) > 1 and any(step.verb == READ_STEP or step.tells_old for step in steps):
@@ -135,6 +134,23 @@ def _check_order(steps: tuple[Step, ...]) -> Work[ErrorOutcome | None]:
             ranges += step.end is not None
         yield STEP_WORK + (ranges if step.end is None else number) * KEY_WORK
     return None
+
+
+def check_batch_parts(transactions: Sequence[Transaction], value_bytes_max: int, shards: int) -> ErrorOutcome | None:
+    """Return why one of the short parts that another group has sent must not be locked, or None."""
+    for transaction in transactions:
+        if not (parts := transaction.outer_parts):
+            return _EMPTY
+        for part in parts:
+            if refused := check_part(part, value_bytes_max) or _check_cross_shard_part(part, shards):
+                return refused
+    return None
+
+
+def _check_cross_shard_part(part: Condition | Step, shards: int) -> ErrorOutcome | None:
+    if isinstance(part, Step) and (part.steps is not None or part.verb == READ_LEASE):
+        return ErrorOutcome("BadRequest", f"{CROSS_SHARD} cannot contain another transaction, or read a lease")
+    return None if part.end is None else _check_range(part, shards)
 
 
 def check_parts(transaction: Transaction, value_bytes_max: int) -> ErrorOutcome | None:

@@ -38,6 +38,8 @@ from twisted_kv.state_machine.transactions import (
 _RELATIONS: Final = {"=": eq, "!=": ne, "<": lt, ">": gt}
 _pack: Final = msgspec.msgpack.Encoder().encode
 _NO_NUMBERS: Final = (0, 0, 0)
+_NO_RESULTS: Final = BranchResults()
+NO_CHANGES: Final[Mapping[str, Value | None]] = {}
 ENCODING_BYTES: Final = 32 * KIB
 """An encoded result may exceed ``result_bytes`` by this much.
 
@@ -57,6 +59,22 @@ class Effect(NamedTuple):
     changed: Mapping[str, Value | None]
     ends: Mapping[str, End]
     outcome: Done | ErrorOutcome
+
+
+class Trial(NamedTuple):
+    """What one group's part of a transaction would do.
+
+    Attributes:
+        holds: whether its conditions hold.
+        branches: the results of ``then`` and of ``otherwise``.
+        changes: the records that each branch would store.
+        size: the bytes of all results.
+    """
+
+    holds: bool
+    branches: list[BranchResults]
+    changes: list[Mapping[str, Value | None]]
+    size: int
 
 
 class _Branch(NamedTuple):
@@ -135,24 +153,40 @@ def execute_cross_shard(
 
 
 def try_part(
-    part: Transaction, tables: Mapping[str, KeyTable], value_bytes_max: int, caller: str, level: int
-) -> Work[tuple[bool, list[BranchResults]]]:
+    part: Transaction,
+    tables: Mapping[str, KeyTable],
+    value_bytes_max: int,
+    caller: str,
+    level: int,
+    assumed: Mapping[str, Value | None] = NO_CHANGES,
+) -> Work[Trial]:
     """Evaluate one group's part of a transaction for its vote, without changing anything.
 
-    Return whether the part's conditions hold, and the results that each branch would have if it were chosen. One
-    response carries the results of both branches, so they share the size limit.
+    One response carries the results of both branches, so they share the size limit.
+
+    Args:
+        assumed: records that replace the stored ones. The part must not depend on their leases or times to live, or
+            cover them with a range.
     """
-    keys = next(iter(tables.values()))
-    holds = yield from _Execution(keys, value_bytes_max, caller, level).hold_in(tables, part.when)
-    branches, bytes_left = [], keys.settings.replicated.result_bytes
+    keys, holds = next(iter(tables.values())), True
+    if part.when:
+        holds = yield from _Execution(keys, value_bytes_max, caller, level, assumed).hold_in(tables, part.when)
+    branches: list[BranchResults] = []
+    changes: list[Mapping[str, Value | None]] = []
+    total = 0
     for steps in (part.then if holds else (), part.otherwise):
-        results, refusal = yield from _Execution(keys, value_bytes_max, caller, level).execute_in(tables, steps)
-        size = len(_pack(results)) if results else 0
-        if size > min(bytes_left, cross_shard_bytes_max(level)):
-            results, refusal, size = [], cross_shard_too_large(level), 0
-        bytes_left -= size
-        branches.append(BranchResults(tuple(results), refusal))
-    return holds, branches
+        branch, changed = _NO_RESULTS, NO_CHANGES
+        if steps:
+            execution = _Execution(keys, value_bytes_max, caller, level, assumed)
+            results, refusal = yield from execution.execute_in(tables, steps)
+            size = len(_pack(results)) if results else 0
+            if size > min(keys.settings.replicated.result_bytes - total, cross_shard_bytes_max(level)):
+                results, refusal, size = [], cross_shard_too_large(level), 0
+            total += size
+            branch, changed = BranchResults(tuple(results), refusal), NO_CHANGES if refusal else execution.changed
+        branches.append(branch)
+        changes.append(changed)
+    return Trial(holds, branches, changes, total)
 
 
 def execute_last_part(
@@ -163,8 +197,8 @@ def execute_last_part(
     Return whether the whole transaction's conditions hold, and this part's results and changes in the chosen branch.
     """
     execution = _Execution(next(iter(tables.values())), value_bytes_max, caller, level)
-    holds = False
-    if others_hold:
+    holds = others_hold
+    if others_hold and part.when:
         holds = yield from execution.hold_in(tables, part.when)
     results, refusal = yield from execution.execute_in(tables, part.then if holds else part.otherwise)
     return holds, BranchResults(tuple(results), refusal), Effect(execution.changed, execution.ends, Done())
@@ -185,12 +219,23 @@ def cross_shard_too_large(level: int) -> ErrorOutcome:
 class _Execution:
     """A transaction in progress: a view of a shard's keys that includes the transaction's changes so far.
 
+    Args:
+        assumed: as in ``try_part``.
+
     Attributes:
         changed, ends: as in Effect.
     """
 
-    def __init__(self, keys: KeyTable, value_bytes_max: int, caller: str, level: int) -> None:
+    def __init__(
+        self,
+        keys: KeyTable,
+        value_bytes_max: int,
+        caller: str,
+        level: int,
+        assumed: Mapping[str, Value | None] = NO_CHANGES,
+    ) -> None:
         self._keys = keys
+        self._assumed = assumed
         self._level = level
         self._value_bytes_max = value_bytes_max
         self._caller = caller
@@ -344,7 +389,9 @@ class _Execution:
         return outcome.value
 
     def _record(self, key: str) -> Value | None:
-        return self.changed[key] if key in self.changed else self._keys.record(key)
+        if key in self.changed:
+            return self.changed[key]
+        return self._assumed[key] if key in self._assumed else self._keys.record(key)
 
     def _entry(self, key: str, lacks_value: bool = False) -> Entry | None:
         record = self._record(key)
@@ -441,7 +488,7 @@ class _Execution:
             if not count:
                 return self._compare(condition, None, 0)
         for key in keys:
-            record = self._keys.record(key)
+            record = self._record(key)
             yield 2 * KEY_WORK + (len(record) if record is not None and condition.fact in ("value", "bytes") else 0)
             if not self._compare(condition, record, self._keys.expiries.lease_of(key)):
                 return False

@@ -228,18 +228,19 @@ class Shard:
             return Expired()
         return self.sessions.recall(operation.session, operation.sequence, operation.floor, digest)
 
-    def finish(self, id_: TransactionId, branch: Branch, value_bytes_max: int) -> Work[None]:
-        """Execute the chosen branch of a transaction's locked steps in this shard, and release the lock.
+    def finish(self, id_: TransactionId, branches: Mapping[int, Branch], value_bytes_max: int) -> Work[None]:
+        """Execute the chosen branches of a lock's transactions, which are given by position, and release the lock.
 
         Then delete the keys and leases that expired while they were locked, unless another transaction still locks
         them.
         """
         keys = self.keys
-        part, (footprint, _) = keys.locks.part_of(id_)
-        if branch != "abort":
-            steps = Transaction((), part.then if branch == "then" else part.otherwise)
-            effect = yield from execute_transaction(steps, keys, value_bytes_max, keys.locks.rows[id_].caller)
-            yield from self.change_keys(effect.changed, effect.ends)
+        footprint = keys.locks.access_of(id_).used
+        for part in keys.locks.parts_of(id_):
+            if (branch := branches.get(part.position, "abort")) != "abort":
+                steps = Transaction((), part.transaction.then if branch == "then" else part.transaction.otherwise)
+                effect = yield from execute_transaction(steps, keys, value_bytes_max, part.caller)
+                yield from self.change_keys(effect.changed, effect.ends)
         keys.locks.set(id_, None)
         if keys.expiries.entries or keys.leases.entries:
             locked = keys.locks.locked

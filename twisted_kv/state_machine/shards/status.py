@@ -5,6 +5,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from twisted_kv.state_machine.batch_commands import fence_id
 from twisted_kv.state_machine.shards.migration import Handing, Leaving, Parked, Pulling, Serving, State
 from twisted_kv.state_machine.shards.shard_table import LocalShard, ShardTable
 from twisted_kv.state_machine.status import ArrivingShard, MachineStatus, PendingShard
@@ -97,7 +98,9 @@ def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) 
         expiring=sum(len(copy.unchecked.keys.expiries) for copy in copies),
         leases=sum(len(copy.unchecked.keys.leases) for copy in copies),
         locks=sum(len(copy.unchecked.keys.locks) for copy in copies),
-        open_transactions=sum(len(copy.unchecked.keys.coordinated) for copy in copies),
+        open_transactions=sum(
+            id_ != fence_id(copy.shard) for copy in copies for id_ in copy.unchecked.keys.coordinated.rows
+        ),
         history_bytes=sum(copy.unchecked.keys.history.bytes for copy in copies),
     )
 

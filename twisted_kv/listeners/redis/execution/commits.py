@@ -15,7 +15,6 @@ from twisted_kv.listeners.redis.execution.jobs import spend
 from twisted_kv.listeners.redis.execution.pages import PAGE_WORK, PageChanges
 from twisted_kv.listeners.redis.execution.view import Version, View
 from twisted_kv.listeners.redis.settings import REDIS_SETTINGS, RedisSettings
-from twisted_kv.state_machine.commit_commands import SMALL_BYTES_MAX
 from twisted_kv.state_machine.edits import make_edit
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.growth import from_reserve
@@ -32,7 +31,6 @@ from twisted_kv.state_machine.transactions import (
     Step,
     Transaction,
     encode_in_turn,
-    with_redirects,
 )
 
 
@@ -78,8 +76,6 @@ class Commit:
         conditions = tuple([_condition(key, version) for key, version in versions.items()])
         self._verb = TRANSACT_CROSS_SHARD if self.is_cross_shard else TRANSACT
         self._argument = encoded = encode_in_turn(Transaction(conditions, tuple(steps)), turn)
-        if self.is_cross_shard and len(encoded) < SMALL_BYTES_MAX:
-            self._argument = with_redirects(encoded, True)
         if len(encoded) > (bytes_max := settings.written_bytes_max):
             raise ValueTooLarge(f"this would write {len(encoded)} bytes; a transaction can write {bytes_max}")
 

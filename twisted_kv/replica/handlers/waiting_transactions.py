@@ -1,0 +1,99 @@
+"""The transactions that wait in a leader's memory for a batch (replica/tasks/batch_coordinator).
+
+Nothing about them is stored. If the leader changes, their Clerks send them again.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from twisted.internet.defer import Deferred
+
+from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED, QUEUE_IS_FULL, no_vote_text
+from twisted_kv.state_machine.commands import UNDECIDED, ErrorOutcome, Operation, Outcome
+from twisted_kv.state_machine.commit_commands import ABORTED, TransactionId
+from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.transactions import Transaction
+
+RETRY_SHARE: Final = 1 / 4
+"""A transaction that is blocked is tried again after this share of the time that it has already waited."""
+
+
+@dataclass(slots=True, eq=False)
+class FirstAttempts:
+    """The transactions of one request. ``done`` fires when each has ended, or has been found unable to commit yet."""
+
+    left: int = 0
+    done: Deferred[None] = field(default_factory=Deferred)
+
+
+@dataclass(slots=True, eq=False)
+class WaitingTransaction:
+    """A transaction that has no result yet.
+
+    Attributes:
+        shards: the shard of each key.
+        size: the bytes of its request.
+        keys: the number of keys that it is known to visit.
+        is_plain: whether it has neither ranges nor leases, so that only locks on its keys can delay it.
+        birth, turn: as in Part.
+        deadline: when it is aborted, so that its client learns the outcome in time.
+        attempts: the request that waits for its first attempt.
+        retry_at: the time before which it joins no batch.
+        has_intents: whether it has lost to other calls, so that it declares intents.
+        is_long: whether a group has found it to be too long for a batch.
+        is_leaving: whether it is being aborted or passed on to stepwise commit.
+        gid, reason, locked_key: the last group that it had to wait for, and either the reason or the key.
+        outcome: its result once it has ended.
+        on_end: the functions that respond to the requests for its result.
+    """
+
+    id: TransactionId
+    operation: Operation
+    caller: str
+    transaction: Transaction
+    shards: dict[str, int]
+    size: int
+    keys: int
+    is_plain: bool
+    birth: int
+    turn: int
+    began: float
+    deadline: float
+    attempts: FirstAttempts | None = None
+    retry_at: float = 0.0
+    has_intents: bool = False
+    is_long: bool = False
+    is_leaving: bool = False
+    gid: int | None = None
+    reason: str = ""
+    locked_key: str | None = None
+    outcome: Outcome = UNDECIDED
+    on_end: tuple[Callable[[], None], ...] = ()
+
+    def note_delay(self, gid: int, reason: str = "", locked_key: str | None = None) -> None:
+        """Record why the transaction could not commit."""
+        self.gid, self.reason, self.locked_key = gid, reason, locked_key
+
+    def back_off(self, now: float, seconds_min: float, seconds_max: float) -> None:
+        """Keep a blocked transaction out of the next batches. It must not delay others meanwhile."""
+        self.has_intents = False
+        self.retry_at = now + max(
+            seconds_min, min(seconds_max, RETRY_SHARE * min(now - self.began, self.deadline - now))
+        )
+
+    def end_first_attempt(self) -> None:
+        """Let the transaction's request be answered, as far as this transaction is concerned."""
+        if (attempts := self.attempts) is not None:
+            self.attempts = None
+            attempts.left -= 1
+            if not attempts.left:
+                attempts.done.callback(None)
+
+    def abort_outcome(self, own_gid: int) -> ErrorOutcome:
+        """Return the result of the transaction if it is aborted now."""
+        if self.gid is None:
+            return ErrorOutcome(ABORTED, f"{QUEUE_IS_FULL}group {own_gid}")
+        if self.locked_key is not None:
+            return ErrorOutcome(ABORTED, KEY_IS_LOCKED + quote(self.locked_key))
+        return ErrorOutcome(ABORTED, no_vote_text(self.gid, self.reason))
