@@ -10,6 +10,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.replica.contention_settings import QueueSettings
 from twisted_kv.replica.handlers.conflicts import WAITS_FOR, CallKind, QueuedCall
+from twisted_kv.replica.handlers.intents import Intents
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.long_poll import LongPolls
@@ -43,6 +44,7 @@ class Key:
         self.queue = LockQueue(
             cross_shard,
             LockAges(cross_shard, SETTINGS),
+            Intents(self.clock.seconds, 1.0),
             LongPolls(self.clock),
             lambda: True,
             lambda: self.is_paused,

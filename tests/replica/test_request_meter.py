@@ -21,9 +21,8 @@ from twisted_kv.replica.request_contents import KEYS_MAX, contents_of, keys_in
 from twisted_kv.replica.request_meter import RequestMeter
 from twisted_kv.replica.slow_requests import KEPT_MAX, KEPT_PER_SECOND, SLOW_SECONDS
 from twisted_kv.replica.stats import Stats
-from twisted_kv.replica.tasks.coordinator import Voted
+from twisted_kv.replica.tasks.voting import Voted
 from twisted_kv.replica.waiting_calls import IDLE_SECONDS, WAITING_MAX
-from twisted_kv.state_machine.abort_reasons import REDIRECT
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES, BulkWrite
 from twisted_kv.state_machine.commands import (
     LOCKED,
@@ -307,21 +306,6 @@ def test_equal_aborted_transactions_are_all_counted(env: Env) -> None:
         env.ask(KV_WAIT, decision(sequence), 1, [ErrorOutcome(ABORTED, "")])
     env.clock.advance(IDLE_SECONDS + 1)
     assert len(env.slow()) == 3 and env.latency("write") == (3, 6.0)
-
-
-@pytest.mark.parametrize("is_long_poll", [False, True])
-@pytest.mark.parametrize(("seconds", "slow"), [(0.01, []), (1.0, [("sold", "lock", False, True)])])
-def test_a_redirect_is_neither_an_error_nor_a_completed_call(
-    env: Env, is_long_poll: bool, seconds: float, slow: list[Any]
-) -> None:
-    env.ask(KV_WRITE, transact(), 0, [UNDECIDED])
-    env.clock.advance(seconds)
-    verb, body = (KV_WAIT, decision()) if is_long_poll else (KV_WRITE, transact())
-    env.ask(verb, body, 0, [ErrorOutcome(ABORTED, REDIRECT + "sold")])
-    env.meter.on_voted(Voted(PURCHASE_ID, ANN, seconds, 200, "sold"))
-    env.clock.advance(IDLE_SECONDS + 1)
-    assert env.slow("key", "waited_for", "failed", "unfinished") == slow
-    assert not any(env.stats.errors.values()) and env.latency("write") == (0, 0)
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,8 @@ from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS
 from twisted_kv.state_machine.key_shards import shard_of
 
 SHARDS = 6
+STEPWISE = {"batch_bytes": 0}
+"""The knobs with which no transaction fits into a batch."""
 
 
 class Bank:
@@ -43,6 +45,9 @@ class Bank:
 
     def state_of(self, gid):
         return self.cluster.leading_member(gid).machine.cross_shard
+
+    def count_aborts(self):
+        return sum(self.cluster.leading_member(gid).machine.operations.aborts for gid in self.cluster.groups)
 
     def is_locked(self, gid):
         return self.state_of(gid).has_locks

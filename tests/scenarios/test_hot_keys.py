@@ -7,10 +7,9 @@ from twisted.internet.defer import DeferredList, gatherResults
 
 from tests.scenarios.bank_cluster import opened_bank
 from twisted_kv import Enqueue, Increment, Is, Put
-from twisted_kv.client.calls import router
 from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, KVError
-from twisted_kv.replica.contention_settings import ContentionSettings, CoordinatorSettings
+from twisted_kv.replica.contention_settings import BatchSettings, ContentionSettings
 from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN
 from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
@@ -53,10 +52,6 @@ def purchase(bank, counter, number, place=1):
     return bank.clerk.transact((), steps).addCallback(lambda done: done.results[place])
 
 
-def count_aborts(bank):
-    return sum(bank.state_of(gid).aborted for gid in bank.cluster.groups)
-
-
 @pytest.mark.parametrize(("gid", "place"), [(100, 0), (100, 2), (102, 1)])
 def test_a_shared_counter_does_not_slow_purchases(bank, gid, place):
     apart, _ = run_callers(bank, lambda n: purchase(bank, bank.key_in(gid, f"sold{n}-"), n, place), 16, 0.4)
@@ -64,14 +59,11 @@ def test_a_shared_counter_does_not_slow_purchases(bank, gid, place):
     assert len(shared) > 0.7 * len(apart) > 30 and not errors
 
 
-@pytest.mark.parametrize("follows_redirects", [True, False])
-def test_the_returned_sums_are_exact(monkeypatch, follows_redirects):
-    if not follows_redirects:
-        monkeypatch.setattr(router, "with_redirects", lambda encoded, _: encoded)
-    with opened_bank() as bank:
-        sums = bank.cluster.run(gatherResults([purchase(bank, bank.ann, number) for number in range(30)]))
-        assert sorted(sums) == [*range(11, 41)] and bank.balances() == [40, 10, 10]
-        assert bank.clerk.router.aborts.find_coordinator_key([bank.ann]) == (bank.ann if follows_redirects else None)
+@pytest.mark.parametrize("place", [0, 1], ids=["at the coordinator", "in another group"])
+def test_the_returned_sums_are_exact(bank, place):
+    bank.clerk.router.coordinator_keys.hottest = lambda _: None
+    sums = bank.cluster.run(gatherResults([purchase(bank, bank.ann, number, place) for number in range(30)]))
+    assert sorted(sums) == [*range(11, 41)] and bank.balances() == [40, 10, 10]
 
 
 def test_only_the_purchases_that_overflow_the_counter_fail(bank):
@@ -81,14 +73,13 @@ def test_only_the_purchases_that_overflow_the_counter_fail(bank):
     assert bank.cluster.run(bank.clerk.count("order")) == 10
 
 
-def test_only_one_of_the_transactions_that_have_reserved_a_key_meets_its_condition(bank):
+def test_only_one_of_the_transactions_of_a_batch_meets_its_condition(bank):
     steps = [[Put(bank.ann, "taken"), Put(bank.key_in(101, f"order{n}-"), "")] for n in range(10)]
     done = bank.cluster.run(gatherResults([bank.clerk.transact([Is(bank.ann, value="10")], each) for each in steps]))
     assert sum(map(bool, done)) == bank.cluster.run(bank.clerk.count("order")) == 1
 
 
-def test_readers_of_a_hot_key_do_not_starve(bank, monkeypatch):
-    monkeypatch.setattr(router, "with_redirects", lambda encoded, _: encoded)  # so the atomic read needs a lock
+def test_readers_of_a_hot_key_do_not_starve(bank):
     reader, seconds = bank.cluster.clerk(), []
 
     async def read():
@@ -105,14 +96,14 @@ def test_readers_of_a_hot_key_do_not_starve(bank, monkeypatch):
 def test_opposite_transfers_do_not_deadlock(bank):
     pair = [bank.ann, bank.bob]
     done, errors = run_callers(bank, lambda number: bank.transfer(*pair[:: 1 if number % 2 else -1]), 4, 1.0)
-    assert len(done) > 15 and not errors and not count_aborts(bank)
+    assert len(done) > 15 and not errors and not bank.count_aborts()
 
 
 @pytest.mark.parametrize(
     ("kind", "settings"),
     [
         pytest.param("transfer", ContentionSettings(), id="two counters"),
-        pytest.param("transfer", ContentionSettings(coordinator=CoordinatorSettings(queued_max=20)), id="full queue"),
+        pytest.param("transfer", ContentionSettings(batches=BatchSettings(waiting_max=20)), id="full queue"),
         pytest.param("read and write", ContentionSettings(), id="read and write"),
     ],
 )
@@ -178,7 +169,7 @@ def test_a_home_with_more_callers_gets_a_larger_share_of_a_key(bank, purchasers)
     calls += [lambda: bank.transfer(bank.ann, bank.bob, timeout=2.0)] * 4
     calls += [lambda: bank.transfer(bank.ann, bank.key_in(102, f"order{next(numbers)}-"), timeout=2.0)] * purchasers
     bank.cluster.run(gatherResults([bank.cluster.start(repeat(call)) for call in calls], consumeErrors=True))
-    assert not count_aborts(bank)
+    assert not bank.count_aborts()
 
 
 def test_older_transactions_do_not_block_the_turn_for_which_they_wait(bank):
@@ -214,16 +205,16 @@ def test_a_condition_stays_true_while_later_groups_vote(bank):
 def test_a_short_timeout_aborts_no_other_transaction_of_its_batch(bank):
     calls = [bank.transfer(bank.ann, bank.bob, timeout=timeout) for timeout in [10.0] * 30 + [0.2]]
     ended = bank.cluster.run(DeferredList(calls, consumeErrors=True))
-    assert [succeeded for succeeded, _ in ended] == [True] * 30 + [False] and count_aborts(bank) == 1
+    assert [succeeded for succeeded, _ in ended] == [True] * 30 + [False] and bank.count_aborts() == 1
 
 
-@pytest.mark.knobs(open_max=10)
+@pytest.mark.parametrize("settings", [ContentionSettings(batches=BatchSettings(waiting_max=10))])
 def test_a_burst_that_exceeds_the_room_in_its_home_is_retried_soon(bank):
     calls = [bank.transfer(bank.ann, bank.key_in(101, f"order{n}-"), timeout=0.6) for n in range(25)]
     assert all(bank.cluster.run(gatherResults(calls)))
 
 
-@pytest.mark.knobs(open_max=10)
+@pytest.mark.parametrize("settings", [ContentionSettings(batches=BatchSettings(waiting_max=10))])
 def test_a_burst_that_exceeds_the_room_in_its_coordinator_is_retried_on_a_slow_link(bank):
     bank.cluster.network(delay=(0.2, 0.22))
     for _ in range(3):
@@ -329,7 +320,7 @@ def test_a_burst_that_is_too_large_loses_little_more_than_its_excess(bank):
     assert 20 < len(errors) < 40 and all(error.definite for error in errors)
 
 
-def test_a_reservation_that_waits_for_a_dead_group_delays_locks_for_two_seconds_at_most(bank):
+def test_a_transaction_that_waits_for_a_dead_group_delays_locks_for_two_seconds_at_most(bank):
     bank.cluster.kill(*bank.cluster.groups[102])
     doomed = DeferredList([bank.transfer(bank.ann, bank.eve, timeout=5.0) for _ in range(2)], consumeErrors=True)
     while not doomed.called:

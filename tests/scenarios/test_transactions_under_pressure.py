@@ -5,7 +5,6 @@ from itertools import count
 from random import Random
 
 import pytest
-from msgspec.structs import replace
 from twisted.internet.defer import DeferredList, gatherResults
 
 from tests.scenarios.bank_cluster import opened_bank
@@ -17,11 +16,11 @@ from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable
 from twisted_kv.operations.admin.backup import Backup
 from twisted_kv.operations.admin.backup_directory import ArchiveWriter
-from twisted_kv.replica.contention_settings import ContentionSettings, CoordinatorSettings, QueueSettings
+from twisted_kv.replica.contention_settings import BatchSettings, ContentionSettings, QueueSettings
 from twisted_kv.simulation.checkers.behaviour_during_faults import waiting_calls
-from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, WaitRequest
+from twisted_kv.state_machine.commit_commands import WaitRequest
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.transport.protocol import SHARD_FINISH, SHARD_LOCK
+from twisted_kv.transport.protocol import SHARD_FINISH
 
 
 @pytest.fixture
@@ -95,18 +94,13 @@ def test_callers_that_insist_on_a_key_of_a_dead_home_keep_no_other_key_from_othe
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dead", [100, 102])
-@pytest.mark.parametrize(
-    "settings", [ContentionSettings(coordinator=CoordinatorSettings(suspect_waiters_max=2))], ids=["two"]
-)
+@pytest.mark.parametrize("settings", [ContentionSettings(batches=BatchSettings(waiting_max=8))], ids=["eight"])
 def test_transactions_that_wait_for_a_dead_group_leave_room_in_their_home(bank, dead):
     bank.cluster.kill(*bank.cluster.groups[dead])
     keep_calling(bank, lambda: bank.transfer(bank.bob, bank.key_in(dead), timeout=60.0), callers=10)
     bank.cluster.pass_time(5.0)
-    counts = []
-    for _ in range(20):
-        bank.cluster.pass_time(0.03)
-        counts.append(len(bank.state_of(101).coordinated()))
-    assert sum(counts) / len(counts) < 6
+    other, healthy = bank.cluster.clerk(), bank.key_in(202 - dead)
+    assert longest_of(bank, lambda: bank.transfer(bank.bob, healthy, other)) < 0.5
 
 
 def test_a_call_that_waits_for_a_lock_does_not_fill_the_session_of_its_shard(bank):
@@ -138,21 +132,6 @@ def test_a_backup_that_cannot_succeed_stops_no_transactions(bank, tmp_path, seco
     taking = bank.cluster.start(backup.take(lambda: "now")).addErrback(lambda failure: failure.trap(Unavailable))
     assert longest_of(bank, lambda: bank.transfer(bank.ann, bank.bob), 2.0) < (0.2 if seconds_before else 1.2)
     assert bank.cluster.run(taking) is Unavailable
-
-
-def test_a_server_that_knows_no_probe_locks_the_part_and_the_transaction_commits(bank):
-    bank.withheld.add(SHARD_LOCK)
-    with pytest.raises(KVError):
-        bank.cluster.run(bank.transfer(bank.ann, bank.bob, timeout=0.5))
-    bank.cluster.pass_time(4.0)
-    bank.requests.clear()
-    transfer = bank.transfer(bank.ann, bank.bob)
-    bank.wait_until(lambda: bank.requests)
-    probe = COMMIT_STEPS.decode(bank.requests[0].body)
-    assert probe.is_probe
-    bank.requests[0].body = COMMIT_STEPS.encode(replace(probe, is_probe=False))
-    bank.deliver()
-    assert bank.cluster.run(transfer, 0.5) and bank.balances() == [9, 11, 10]
 
 
 # ── every function ends, and gets its turn ─────────────────────────────────────────────────────────

@@ -1,15 +1,13 @@
 """Transactions over several groups, with whole clusters in virtual time (docs/internals/two-phase-commit.md)."""
 
-from contextlib import nullcontext
 from functools import partial
 from random import Random
 from types import SimpleNamespace
-from unittest.mock import patch
 
 import pytest
 from twisted.internet.defer import DeferredList, fail, gatherResults
 
-from tests.scenarios.bank_cluster import SHARDS, opened_bank
+from tests.scenarios.bank_cluster import SHARDS, STEPWISE, opened_bank
 from tests.support.inspected_cluster import InspectedCluster
 from tests.support.settings import knobs_with
 from twisted_kv import Append, Delete, Enqueue, Get, Increment, Is, Put
@@ -26,7 +24,6 @@ from twisted_kv.errors import (
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.operations.admin.backup import Backup
 from twisted_kv.operations.admin.backup_directory import ArchiveWriter, open_archive
-from twisted_kv.replica.tasks import coordinator
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, AskHome, CommitSteps
@@ -46,16 +43,14 @@ from twisted_kv.transport.protocol import (
     Outcomes,
 )
 
+stepwise = pytest.mark.parametrize("bank", ["stepwise"], indirect=True)
 
-@pytest.fixture
-def bank():
-    with opened_bank() as opened:
+
+@pytest.fixture(params=["batches", "stepwise"])
+def bank(request):
+    with opened_bank(knobs=knobs_with(**STEPWISE if request.param == "stepwise" else {})) as opened:
+        opened.cluster.pass_time(0.5)  # until the groups have raised their feature level
         yield opened
-
-
-def locking_at_coordinator():
-    """Treat transactions that begin in this block as large, so that the coordinating group locks its own part too."""
-    return patch.object(coordinator, "SMALL_BYTES_MAX", 0)
 
 
 # ── the grouping does not matter ───────────────────────────────────────────────────────────────────
@@ -121,7 +116,7 @@ def test_a_dead_client_blocks_nothing(bank):
 @pytest.mark.slow
 def test_no_key_is_locked_before_the_home_has_logged_the_transaction():
     """Otherwise the coordinator shard would answer "abort" for a lock whose transaction commits later."""
-    with opened_bank(members=3) as bank:
+    with opened_bank(members=3, knobs=knobs_with(**STEPWISE)) as bank:
         bank.cluster.run(bank.clerk.transact((), [Increment(bank.bob, 0), Increment(bank.ann, 0)]))  # needs level 1
         bank.cluster.settle()
         leader = bank.cluster.leader(101)
@@ -144,6 +139,7 @@ def test_a_lock_stays_while_its_home_is_down(bank):
     assert bank.balances() == [9, 11, 10]
 
 
+@stepwise
 def test_the_home_is_asked_about_only_one_lock_of_an_open_transaction(bank, monkeypatch):
     """A long transaction has a lock in every shard, and they are all old."""
     steps, asked, send = [Increment(f"key{number}") for number in range(50)], set(), StepSender.send
@@ -157,11 +153,11 @@ def test_the_home_is_asked_about_only_one_lock_of_an_open_transaction(bank, monk
     monkeypatch.setattr(StepSender, "send", sent)
     bank.withheld |= {SHARD_LOCK}
     bank.clerk.transact((), [Increment(bank.ann, 0), *steps], timeout=0.9).addErrback(lambda _: None)
-    with locking_at_coordinator():
-        bank.cluster.pass_time(0.9)
+    bank.cluster.pass_time(0.9)
     assert len(asked) == 1
 
 
+@stepwise
 def test_a_part_that_is_refused_at_once_is_not_repeated_at_once(bank, monkeypatch):
     """In its own group the leader would do nothing else, so that a held shard would never be released."""
     refusals, vote = iter(range(100)), CrossShardTransactions.vote
@@ -169,8 +165,7 @@ def test_a_part_that_is_refused_at_once_is_not_repeated_at_once(bank, monkeypatc
         CrossShardTransactions, "vote", lambda *given: returning(None) if next(refusals, 99) < 99 else vote(*given)
     )
     bank.transfer(bank.ann, bank.bob, timeout=0.4).addErrback(lambda _: None)
-    with locking_at_coordinator():
-        bank.cluster.pass_time(0.5)
+    bank.cluster.pass_time(0.5)
     assert 1 < next(refusals, 100) < 20
     monkeypatch.undo()
 
@@ -204,7 +199,7 @@ def test_a_deposed_leader_does_not_answer_for_the_home():
 
 
 def test_a_session_that_is_lost_after_undecided_means_an_unknown_outcome():
-    with opened_bank(knobs=knobs_with(sessions_max=1, session_period_ms=1500)) as bank:
+    with opened_bank(knobs=knobs_with(sessions_max=1, session_period_ms=1500, **STEPWISE)) as bank:
         bank.withheld |= {KV_WAIT}
         transfer = bank.transfer(bank.ann, bank.bob)
         bank.cluster.pass_time(0.2)
@@ -229,8 +224,7 @@ def test_a_group_that_is_down_keeps_other_keys_locked_for_two_seconds_at_most(ba
     del accounts[down]
     doomed, other = [bank.clerk.transact((), steps, timeout=6.0) for _ in range(3)], bank.cluster.clerk()
     ended = DeferredList(doomed, consumeErrors=True)
-    with locking_at_coordinator() if coordinating_gid == 100 else nullcontext():
-        bank.wait_until(lambda: bank.is_locked(100))
+    bank.wait_until(lambda: any(map(bank.is_locked, accounts)))
     while not ended.called:
         bank.cluster.run(gatherResults([other.increment(key, 0, timeout=2.0) for key in accounts.values()]))
     for _ in range(2):  # a transaction that was queued can still take its locks
@@ -257,7 +251,7 @@ def test_transfers_in_opposite_directions_need_no_abort(bank):
     other = bank.cluster.clerk()
     for _ in range(3):
         bank.cluster.run(gatherResults([bank.transfer(bank.ann, bank.bob), bank.transfer(bank.bob, bank.ann, other)]))
-    assert bank.state_of(100).aborted == bank.state_of(101).aborted == 0
+    assert bank.count_aborts() == 0
 
 
 @pytest.mark.slow
@@ -480,11 +474,10 @@ def test_no_shard_arrives_between_the_snapshots_of_a_backup(bank, tmp_path):
 
 
 def lock_ann(bank):
-    """Begin a transfer, which keeps its lock on ``ann`` until the withheld requests are delivered."""
-    bank.withheld.add(SHARD_LOCK)
-    bank.cluster.start(bank.transfer(bank.ann, bank.bob)).addErrback(lambda failure: failure.trap(KVError))
-    with locking_at_coordinator():
-        bank.wait_until(lambda: bank.is_locked(100))
+    """Commit a transfer, which keeps its lock on ``ann`` until the withheld requests are delivered."""
+    bank.withheld |= {SHARD_FINISH, SHARD_ASK}
+    bank.cluster.run(bank.transfer(bank.bob, bank.ann))
+    assert bank.is_locked(100)
 
 
 @pytest.mark.slow

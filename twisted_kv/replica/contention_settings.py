@@ -47,13 +47,13 @@ class BatchSettings:
     """The settings of batches of transactions (replica/tasks/batch_coordinator).
 
     Attributes:
-        transactions_max, bytes_max: the size limits of a batch.
+        batch_transactions, batch_bytes: the size limits of a batch. A larger transaction uses stepwise commit.
         waiting_max, waiting_bytes_max: the limits of all transactions in a leader's memory. Others wait in their
             Clerks.
         intents_max: the number of transactions with different keys for which a coordinator declares intents.
         intent_seconds: how long an intent lasts if its coordinator has gone.
         patience_seconds, patience_factor: a batch waits for a group this long, plus this many times its usual time.
-        retry_seconds: the delay before a silent group is asked again.
+        silent_retry_seconds: the delay before a silent group is asked again.
         old_group_seconds: how long stepwise commit is used for a group that has rejected a batch.
         pause_seconds_min, pause_seconds_max: the first and the longest pause after a batch has decided nothing.
         blocked_seconds_max: the longest time between two attempts of a transaction that is blocked.
@@ -61,15 +61,15 @@ class BatchSettings:
         wait_seconds_max: how long any transaction may wait. Its Clerk then retries it.
     """
 
-    transactions_max: int = 256
-    bytes_max: int = 512 * KIB
+    batch_transactions: int = 256
+    batch_bytes: int = 512 * KIB
     waiting_max: int = 4096
     waiting_bytes_max: int = 8 * MIB
     intents_max: int = 64
     intent_seconds: float = 1.0
     patience_seconds: float = 0.2
     patience_factor: float = 2.0
-    retry_seconds: float = 0.05
+    silent_retry_seconds: float = 0.05
     old_group_seconds: float = 5.0
     pause_seconds_min: float = 0.001
     pause_seconds_max: float = 0.016

@@ -38,19 +38,15 @@ from twisted_kv.state_machine.slices import PASS_WORK, Work
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Transaction, turn_of
 from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
-VERBS: Final[Mapping[type, str]] = {
-    Exchange: SHARD_LOCK,
-    ResolveBatch: SHARD_ASK,
-    LockPart: SHARD_LOCK,
-    FinishPart: SHARD_FINISH,
-    AskHome: SHARD_ASK,
-}
-"""The requests and steps that other groups may send. Only the coordinator shard's own leader logs the others."""
+_STEP_VERBS: Final[Mapping[type, str]] = {LockPart: SHARD_LOCK, FinishPart: SHARD_FINISH, AskHome: SHARD_ASK}
+"""The steps that other groups may send. Only the coordinator shard's own leader logs the others."""
 
 
-def kind_of(request: GroupRequest) -> type:
-    """Return the type of a request, or of its steps."""
-    return type(request.steps[0] if isinstance(request, CommitSteps) else request)
+def verb_of(request: GroupRequest) -> str:
+    """Return the verb with which a request is sent to another group, or "" if it must not be."""
+    if isinstance(request, CommitSteps):
+        return _STEP_VERBS.get(type(request.steps[0]), "")
+    return SHARD_ASK if isinstance(request, ResolveBatch) else SHARD_LOCK if request.parts else SHARD_FINISH
 
 
 class TransactionHandlers(Handlers):
@@ -80,7 +76,7 @@ class TransactionHandlers(Handlers):
         """The request handlers, by verb."""
         answers: dict[str, AnswerFunction] = {
             verb: self._checked(GROUP_REQUESTS, partial(self._check_verb, verb), needs_leader=True)
-            for verb in dict.fromkeys(VERBS.values())
+            for verb in _STEP_VERBS.values()
         }
         return {verb: self._handler(verb, answering) for verb, answering in answers.items()}
 
@@ -89,11 +85,11 @@ class TransactionHandlers(Handlers):
 
     def _check_verb(self, verb: str, request: GroupRequest) -> Deferred[Any]:
         """Handle SHARD_LOCK, SHARD_FINISH or SHARD_ASK."""
-        if VERBS.get(kind := kind_of(request)) != verb:
-            return self._reject(f"{verb} cannot contain {kind.__name__}")
+        if verb_of(request) != verb:
+            return self._reject(f"{verb} cannot contain this request")
         for step in request.steps if isinstance(request, CommitSteps) else ():
-            if type(step) is not kind:
-                return self._reject(f"the request can contain only {kind.__name__}")
+            if _STEP_VERBS.get(type(step)) != verb:
+                return self._reject(f"{verb} cannot contain {type(step).__name__}")
             if not 0 <= step.id[0] < len(self._machine.configuration.shards):
                 return self._reject(f"there is no shard {step.id[0]}")
             if is_batch(step.id):

@@ -87,7 +87,7 @@ class BatchCoordinator(Handlers):
         self._next_batch, self._next_aborts = Timer(self._clock), Timer(self._clock)
         self._running: BatchId | None = None
         self._pause_seconds = self._batch_seconds = 0.0
-        self._batch_size = self._limits.transactions_max
+        self._batch_size = self._limits.batch_transactions
 
     # ── requests of clients ────────────────────────────────────────────────────────────────────────
 
@@ -103,7 +103,7 @@ class BatchCoordinator(Handlers):
         """Accept a valid short transaction that must be decided within ``seconds``, which is 0 if that is unknown.
 
         Return the transaction, the outcome if it is refused or is a repetition, or None if it must be logged instead.
-        That is so if this group has all its keys, or if the state machine already has an answer.
+        That is so if this group has all its keys, if it needs stepwise commit, or if the state machine already has an answer.
         """
         machine, parts = self._machine, transaction.outer_parts
         names, count_, serving = (
@@ -111,7 +111,8 @@ class BatchCoordinator(Handlers):
             len(machine.configuration.shards),
             machine.shard_table.serving,
         )
-        if machine.level < BATCH_LEVEL or len(serving) == count_:
+        size, now = len(operation.value or ""), self._clock.seconds()
+        if machine.level < BATCH_LEVEL or size > self._limits.batch_bytes:
             return None
         id_ = shard_of(operation.key, count_), operation.session, operation.sequence
         if not machine.batches.is_new(id_, caller):
@@ -123,7 +124,6 @@ class BatchCoordinator(Handlers):
             return None
         if caller and finish(check_permissions(machine.users, operation, caller)) is not None:
             return None
-        size, now = len(operation.value or ""), self._clock.seconds()
         if not self._has_room(size, seconds or inf):
             return ErrorOutcome("Overloaded", f"{len(self._waiting)}{TOO_MANY_OPEN}")
         is_plain = all(part.end is None and not (type(part) is Step and part.lease) for part in parts)

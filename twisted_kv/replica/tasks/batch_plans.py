@@ -66,7 +66,7 @@ class BatchPlanner:
         for each in waiting:
             if each.retry_at > now or each.is_leaving or each.deadline < earliest_deadline:
                 continue
-            is_full = len(plan.chosen) == settings.transactions_max or size + each.size > settings.bytes_max
+            is_full = len(plan.chosen) == settings.batch_transactions or size + each.size > settings.batch_bytes
             if plan.chosen and (is_full or self._slicing.is_long(keys + each.keys)):
                 break
             others = {}

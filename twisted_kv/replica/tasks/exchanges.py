@@ -211,7 +211,9 @@ class Exchanges:
         if isinstance(answer, ErrorOutcome) or type(first := answer[0]) is not Done:
             link.is_old = isinstance(answer, ErrorOutcome) and answer.error == "BadRequest"
             link.silence = "" if link.is_old else answer.text if isinstance(answer, ErrorOutcome) else NO_ANSWER
-            link.retry_at = now + (self._settings.old_group_seconds if link.is_old else self._settings.retry_seconds)
+            link.retry_at = now + (
+                self._settings.old_group_seconds if link.is_old else self._settings.silent_retry_seconds
+            )
             self._on_finished(sent, None)
         else:
             exchanged = EXCHANGE_ANSWERS.decode(first.value)

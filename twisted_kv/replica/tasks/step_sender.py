@@ -15,7 +15,7 @@ from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.common.scheduling.twisted_internals import FastDeferred
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import LeaderCall
-from twisted_kv.replica.handlers.transaction_handlers import VERBS, kind_of
+from twisted_kv.replica.handlers.transaction_handlers import verb_of
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.tasks.reconciler import REPEATED_ERRORS
 from twisted_kv.state_machine.batch_commands import GROUP_REQUESTS, GroupRequest
@@ -172,7 +172,7 @@ class StepSender:
     async def _call(self, gid: int, request: GroupRequest) -> Any:
         if gid == self._gid:
             return await self._take_steps(request)
-        address, verb, body = self._address_of(gid), VERBS[kind_of(request)], GROUP_REQUESTS.encode(request)
+        address, verb, body = self._address_of(gid), verb_of(request), GROUP_REQUESTS.encode(request)
         try:
             return await self._ask(
                 address[1] if address else (), verb, body, REQUEST_SECONDS + self.seconds_for(len(body))

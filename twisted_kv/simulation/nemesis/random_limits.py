@@ -99,6 +99,7 @@ def draw_knobs(
     """
     extreme, machine = random.random() < 0.8, MACHINE_SETTINGS
     limits, kept_seconds, fragment = machine.replicated, MEMBER_SETTINGS.history_seconds, MEMBER_SETTINGS.fragment_bytes
+    batches = MEMBER_SETTINGS.contention.batches
     core = CoreSettings(
         election_ticks=one_of(random, (5, ELECTION_TICKS, ELECTION_TICKS)),
         window_messages=one_of(random, (1, 2, 64)),
@@ -121,6 +122,9 @@ def draw_knobs(
         "long_keys": (long_keys := one_of(random, (1, 4, machine.long_keys))),
         "many_steps": max(1, long_keys // 4),
         **fragments_of(one_of(random, (100, fragment, fragment))),
+        "batch_transactions": one_of(random, (2, batches.batch_transactions)),
+        "batch_bytes": one_of(random, (150, batches.batch_bytes, batches.batch_bytes)),
+        "patience_seconds": one_of(random, (0.01, batches.patience_seconds)),
     }
     if extreme:
         return DEFAULT_KNOBS.changed(settings=core, **sessions, **drawn)

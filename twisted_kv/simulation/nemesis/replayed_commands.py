@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import msgspec
 
+from twisted_kv.replica.handlers.transaction_handlers import verb_of
 from twisted_kv.simulation.world.world import World, one_of, weighted
 from twisted_kv.state_machine.batch_commands import Exchange, ResolveBatch
 from twisted_kv.state_machine.commands import (
@@ -35,7 +36,7 @@ from twisted_kv.state_machine.commands import (
     Open,
     Write,
 )
-from twisted_kv.state_machine.commit_commands import CommitSteps, LockPart
+from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import next_configuration
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
@@ -202,7 +203,7 @@ class ReplayedCommands:
     def _send_recorded(self, gid: int, what: str, value: Any, command: bytes) -> None:
         self._world.trace.record_notable("replay", what, gid=gid, kind=type(value).__name__)
         # Locks go through the leader's queue, which a backup can pause.
-        is_lock = isinstance(value, Exchange) or (isinstance(value, CommitSteps) and type(value.steps[0]) is LockPart)
+        is_lock = isinstance(value, Exchange | CommitSteps) and verb_of(value) == SHARD_LOCK
         self._send(gid, SHARD_LOCK if is_lock else _VERBS.get(type(value), ""), command)
 
     def _make_altered(self, gid: int) -> Iterator[Any]:

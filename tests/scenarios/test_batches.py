@@ -1,0 +1,149 @@
+"""Short transactions across groups are committed in batches (docs/internals/two-phase-commit.md)."""
+
+from random import Random
+
+import pytest
+from twisted.internet.defer import gatherResults
+
+from tests.scenarios.bank_cluster import opened_bank
+from tests.scenarios.test_hot_keys import run_callers
+from twisted_kv import Get, Increment, Is, Put
+from twisted_kv.transport.protocol import KV_WAIT, KV_WRITE, SHARD_ASK, SHARD_FINISH, SHARD_LOCK
+
+pytestmark = pytest.mark.slow
+LATENCY = 0.01
+
+
+@pytest.fixture
+def bank():
+    """Six groups. ``keys`` has a key in each, and every Clerk in ``clerks`` has its sessions open."""
+    with opened_bank(groups=6) as bank:
+        cluster = bank.cluster
+        cluster.pass_time(1)  # until the groups have raised their feature level
+        bank.keys = [bank.key_in(gid, "key") for gid in cluster.groups]
+        bank.clerks = [cluster.clerk() for _ in range(4)]
+        for clerk in bank.clerks:
+            cluster.run(clerk.put_many(dict.fromkeys(bank.keys, "0")))
+        for first in range(6):  # each coordinator finds the other leaders
+            cluster.run(add(bank.clerk, bank.keys[first:] + bank.keys[:first], 0))
+        cluster.network(delay=(LATENCY, LATENCY))
+        cluster.pass_time(2)
+        yield bank
+
+
+def add(clerk, keys, amount=1):
+    return clerk.transact((), [Increment(key, amount) for key in keys])
+
+
+def seconds_of(bank, work):
+    began = bank.cluster.now
+    bank.cluster.run(work)
+    return bank.cluster.now - began
+
+
+def record_requests(bank):
+    """Return a list that gets the verb and the target group of each request about transactions from now on."""
+    hub, requests = bank.cluster.hub, []
+    send, gids = hub.send_request, {bank.cluster.leader(gid): gid for gid in bank.cluster.groups}
+
+    def record(request):
+        if request.verb in (KV_WRITE, KV_WAIT, SHARD_LOCK, SHARD_FINISH, SHARD_ASK):
+            requests.append((request.verb, gids[request.target]))
+        send(request)
+
+    hub.send_request = record
+    return requests
+
+
+def values(bank):
+    return [int(each) for each in bank.cluster.run(bank.clerk.get_many(bank.keys)).values()]
+
+
+def test_a_commit_takes_as_long_with_six_groups_as_with_two(bank):
+    two = seconds_of(bank, add(bank.clerks[0], bank.keys[:2]))
+    bank.cluster.pass_time(0.1)
+    assert seconds_of(bank, add(bank.clerks[0], bank.keys)) < two + LATENCY
+
+
+def test_many_transactions_on_the_same_keys_share_one_message_for_each_group(bank):
+    requests, clerk = record_requests(bank), bank.clerks[0]
+    clerk.router.coordinator_keys.hottest = lambda _: None
+    results = bank.cluster.run(gatherResults([add(clerk, bank.keys[:3]) for _ in range(50)]))
+    bank.cluster.settle()
+    assert [each.results for each in results] == [(number,) * 3 for number in range(1, 51)]
+    assert requests == [(KV_WRITE, 100), (SHARD_LOCK, 101), (SHARD_LOCK, 102), (SHARD_FINISH, 101), (SHARD_FINISH, 102)]
+
+
+def test_a_transaction_that_has_assumed_the_wrong_branch_is_decided_in_the_next_batch(bank):
+    clerk, (own, other, *_) = bank.clerks[0], bank.keys
+    failing = clerk.transact([Is(own, value="no")], [Increment(own), Increment(other, 100)])
+    calls = [failing, add(clerk, [own, other]), clerk.transact((), [Get(own), Get(other)])]
+    failed, added, read = bank.cluster.run(gatherResults(calls))
+    assert not failed and added.results == (1, 1) and [entry.value for entry in read.results] == ["1", "1"]
+
+
+def test_transactions_whose_conditions_have_failed_need_no_further_batch(bank):
+    requests, clerk, (own, other, *_) = record_requests(bank), bank.clerks[0], bank.keys
+    clerk.router.coordinator_keys.hottest = lambda _: None
+    calls = [clerk.transact([Is(own, value="0")], [Put(own, "taken"), Increment(other)]) for _ in range(30)]
+    assert sum(map(bool, bank.cluster.run(gatherResults(calls)))) == 1
+    assert requests.count((SHARD_LOCK, 101)) == 1
+
+
+def test_coordinators_that_lock_the_keys_of_each_other_need_no_abort(bank):
+    first, second, third, *_ = bank.keys
+    both = gatherResults([add(bank.clerks[0], [first, second, third]), add(bank.clerks[1], [third, second, first])])
+    assert seconds_of(bank, both) < 15 * LATENCY
+    assert values(bank) == [2, 2, 2, 0, 0, 0] and bank.count_aborts() == 0
+
+
+def test_a_transaction_on_many_hot_keys_does_not_starve(bank):
+    """Each of its keys is locked nearly all the time by another coordinator."""
+    for clerk in bank.clerks:
+        clerk.router.coordinator_keys.hottest = lambda _: None
+
+    def call(number):
+        index = number % 3
+        return add(bank.clerks[index], [bank.key_in(100 + index, f"own{number}-"), bank.keys[3 + index]])
+
+    began = bank.cluster.now + 0.5
+    wide = bank.cluster.sleep(0.5).addCallback(lambda _: add(bank.clerks[3], bank.keys[2:]))
+    wide.addCallback(lambda _: bank.cluster.now - began)
+    run_callers(bank, call, 24, 2.0)
+    assert bank.cluster.run(wide) < 20 * LATENCY
+
+
+def test_constant_conflicts_between_coordinators_abort_nothing(bank):
+    random = Random(1)
+    for clerk in bank.clerks:
+        clerk.router.coordinator_keys.hottest = lambda _: None
+    done, errors = run_callers(bank, lambda n: add(bank.clerks[n % 4], random.sample(bank.keys, 4)), 8, 6.0)
+    assert not errors and not bank.count_aborts() and len(done) > 3.0 / (8 * LATENCY)
+
+
+@pytest.mark.parametrize("fault", ["pause", "kill"])
+def test_a_silent_group_delays_only_the_transactions_that_need_it(bank, fault):
+    getattr(bank.cluster, fault)(*bank.cluster.groups[100])
+    adding = add(bank.clerks[0], bank.keys[2::-1])
+    bank.wait_until(lambda: bank.is_locked(101))
+    assert seconds_of(bank, bank.clerks[1].put(bank.keys[1], "1")) < 0.4
+    for _ in range(30):
+        assert seconds_of(bank, add(bank.clerks[1], [bank.keys[2], bank.key_in(103, "other")])) < 5 * LATENCY
+        bank.cluster.pass_time(0.1)
+        assert not bank.is_locked(101)
+    bank.cluster.heal()
+    assert bank.cluster.run(adding).results == (31, 2, 1) and not bank.count_aborts()
+
+
+def test_a_group_that_is_slow_gets_more_time(bank):
+    hub, slow = bank.cluster.hub, bank.cluster.leader(100)
+    send = hub.send_request
+
+    def send_late(request):
+        is_late = request.verb == SHARD_LOCK and request.target == slow
+        bank.cluster.clock.callLater(1.4 * is_late, send, request)
+
+    hub.send_request = send_late
+    bank.cluster.run(add(bank.clerks[0], bank.keys[2::-1]))
+    assert 1.4 < seconds_of(bank, add(bank.clerks[0], bank.keys[2::-1])) < 1.7
+    assert values(bank) == [2, 2, 2, 0, 0, 0]
