@@ -17,6 +17,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.consensus.types import NotLeader
+from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.pending import LeadershipLost, Overwritten
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.ready_loop import Replica
@@ -115,7 +116,7 @@ class ExpiryClock(Periodic):
             logged = self._replica.submit(
                 GROUP_COMMANDS.encode(command), hold=Hold(frozenset(piece)) if must_hold else None
             )
-        except NotLeader:
+        except NotLeader, Overloaded:
             return succeed(None)
         self._is_logging = True
         self._interval = min(2 * self._interval, LOGGED_MS_MAX)
