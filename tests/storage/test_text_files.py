@@ -24,8 +24,8 @@ def test_utf8_is_always_recognized(text: str) -> None:
 @pytest.mark.parametrize(
     ("raw", "message"),
     [
-        (b"a\ngr\xfc\xdfe\n", "byte 0xfc in position 4"),
-        (b"\xef\xbb\xbfa\ngr\xfc\xdfe\n", "byte 0xfc"),
+        (b"a\ngr\xfc\xdfe\n", "line 2: the byte 0xfc is not UTF-8"),
+        (b"\xef\xbb\xbfa\ngr\xfc\xdfe\n", "line 2: the byte 0xfc is not UTF-8"),
         (b"\xff\xfea", "truncated"),
         (b"a\0b", "NUL"),
         ("東a".encode("utf-16-le"), "NUL"),

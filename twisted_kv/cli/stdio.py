@@ -29,6 +29,9 @@ class ClosedStream(io.RawIOBase):
     def readinto(self, buffer: Any) -> NoReturn:
         self._refuse()
 
+    def read1(self, size: int = -1) -> NoReturn:  # this stream takes the place of a buffered one
+        self._refuse()
+
     def write(self, data: Any) -> NoReturn:
         self._refuse()
 

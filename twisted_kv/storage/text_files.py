@@ -35,7 +35,10 @@ def decode_text(raw: bytes) -> str:
     try:
         text = raw.decode(json.detect_encoding(raw))
     except UnicodeDecodeError as error:
-        raise NotText(f"{error}: {SAVE_AS_UTF8}") from None
+        if error.encoding != "utf-8":
+            raise NotText(f"it is not {error.encoding} ({error.reason}): {SAVE_AS_UTF8}") from None
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise NotText(f"line {line}: {not_utf8_message(error.object[error.start])}") from None
     if "\0" in text:
         raise NotText(f"it has NUL characters: {SAVE_AS_UTF8}")
     return text
