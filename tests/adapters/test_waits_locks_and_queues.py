@@ -76,6 +76,7 @@ def test_a_whole_queue_with_threads(node: str) -> None:
         id = queue.put("job")
         for job in queue:
             if job.attempt == 1:
+                job.give_back()
                 continue
             with pytest.raises(KeyError), job:
                 raise KeyError(job.id)
@@ -100,6 +101,7 @@ def test_a_whole_queue_with_asyncio(node: str) -> None:
             id = await queue.put("job")
             async for job in queue:
                 if job.attempt == 1:
+                    await job.give_back()
                     continue
                 with pytest.raises(KeyError):
                     async with job:
