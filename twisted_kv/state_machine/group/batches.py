@@ -109,12 +109,11 @@ class Batches(ServedShards):
 
     Attributes:
         decided, aborted: the numbers of transactions that got a result or were aborted since this object was created.
-        locked: the number of locks taken and batches committed since then, as in CrossShardTransactions.
     """
 
     def __init__(self, shard_table: ShardTable, group_state: GroupState, wrong_group: Callable[[int], WrongGroup]):
         super().__init__(shard_table, group_state, wrong_group)
-        self.decided = self.aborted = self.locked = 0
+        self.decided = self.aborted = 0
 
     # ── the other groups ───────────────────────────────────────────────────────────────────────────
 

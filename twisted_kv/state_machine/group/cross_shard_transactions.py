@@ -76,8 +76,6 @@ class CrossShardTransactions(ServedShards):
     Attributes:
         begun, aborted: the numbers of two-phase commits begun and aborted since this object was created. They are not
             replicated.
-        locked: the number of locks taken since this object was
-            created. Backups compare this count to detect cross-shard activity.
         changed: the transactions that have begun or been decided since the coordinator last emptied this list.
         is_deciding: whether a command that contains decisions is only partly applied. The coordinator waits until the
             command is complete, so that other groups and the simulator's checks never see only some of its effects.
@@ -93,7 +91,7 @@ class CrossShardTransactions(ServedShards):
             Forget: lambda step: returning(self._forget(step)),
             AskHome: lambda step: returning(self.answer(step)),
         }
-        self.begun = self.aborted = self.locked = 0
+        self.begun = self.aborted = 0
         self.changed: list[TransactionId] = []
         self.is_deciding = False
 

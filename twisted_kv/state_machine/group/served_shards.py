@@ -46,6 +46,15 @@ class ServedShards:
         """The group's feature level."""
         return self.group_state.levels.level
 
+    @property
+    def locked(self) -> int:
+        """The group's ``lock_count``, which batches and stepwise commit share."""
+        return self.shard_table.lock_count
+
+    @locked.setter
+    def locked(self, count: int) -> None:
+        self.shard_table.lock_count = count
+
     def shards_of(self, transaction: Transaction) -> Work[dict[str, int]]:
         """Return the shard of each key of a cross-shard transaction."""
         parts = transaction.outer_parts

@@ -5,7 +5,7 @@ Both tables are stored and move with the shard (state_machine/commit_commands).
 
 import zlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 from twisted_kv.common.codec import Codec
 from twisted_kv.state_machine.commit_commands import CoordinatorRow, LockedPart, ShardPart, TransactionId
@@ -17,7 +17,7 @@ from twisted_kv.state_machine.transactions import TRANSACTIONS
 LOCK_SPACE: Final = "lock"
 COORDINATOR_SPACE: Final = "transaction"
 COORDINATOR_ROWS: Final[Codec[CoordinatorRow]] = Codec(CoordinatorRow)
-_LOCK_ROWS: Final[Codec[LockedPart]] = Codec(LockedPart)
+_LOCK_ROWS: Final[Codec[Any]] = Codec(LockedPart)
 
 
 class TransactionRows[R]:
@@ -62,7 +62,10 @@ class TransactionRows[R]:
     def row_value(self, name: str) -> bytes | None:
         """Return the current value of a row, or None if there is no such row."""
         row = self.rows.get(_id_of(name))
-        return None if row is None else self._codec.encode(row)
+        return None if row is None else self._encode(row)
+
+    def _encode(self, row: R) -> bytes:
+        return self._codec.encode(row)
 
     def take_changes(self) -> dict[str, Value | None]:
         """Return the rows that changed since the last call; None: deleted."""
@@ -81,7 +84,7 @@ class TransactionRows[R]:
 
     def digest(self) -> int:
         """Return a hash of all rows, independent of their order."""
-        return sum(zlib.crc32(self._codec.encode(row), zlib.crc32(b"%a" % (id_,))) for id_, row in self.rows.items())
+        return sum(zlib.crc32(self._encode(row), zlib.crc32(b"%a" % (id_,))) for id_, row in self.rows.items())
 
 
 class LockTable(TransactionRows[LockedPart]):
@@ -117,6 +120,10 @@ class LockTable(TransactionRows[LockedPart]):
     def access_of(self, id_: TransactionId) -> Access:
         """Return the keys that a lock covers."""
         return self._decoded[id_][1]
+
+    def _encode(self, row: LockedPart) -> bytes:
+        """Omit empty ``parts``, so that members of version 0.5 store the same bytes and compute the same digest."""
+        return _LOCK_ROWS.encode(row if row.parts else (row.token, row.part, row.caller, row.leases))
 
     def _replace(self, id_: TransactionId, row: LockedPart | None) -> None:
         super()._replace(id_, row)

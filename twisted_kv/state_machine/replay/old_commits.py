@@ -39,6 +39,7 @@ def conclude(group: ServedShards, decide: Callable[[Decide], Work[Outcome]], ste
     locks = tuple(sorted([token for vote in step.votes for token in vote.tokens]))
     decided = yield from decision(step.id, whole, shards, votes, locks, group.level)
     if decided.refusal is None:
+        group.locked += 1
         yield from group.store(effect)
     outcome = yield from decide(replace(decided, finishes_later=True))
     return outcome

@@ -55,6 +55,8 @@ class ShardTable:
         forbidden: the shards whose contents the running code must not access. While a long command is paused, these are
             the held shards. While it runs, they are all the other shards.
         on_history_growth: the ``on_growth`` callback for each new history.
+        lock_count: the number of locks taken and of cross-group commits without a lock here, since this object was
+            created. Backups compare this count to detect cross-group activity. It is not replicated.
     """
 
     def __init__(self, settings: MachineSettings = MACHINE_SETTINGS) -> None:
@@ -63,6 +65,7 @@ class ShardTable:
         self.held: frozenset[int] = frozenset()
         self.forbidden: frozenset[int] = frozenset()
         self.on_history_growth: Callable[[History, int], Work[None] | None] | None = None
+        self.lock_count = 0
         self._first_change = 0
         self._shared_reads = 0
         self._by_shard: dict[int, list[LocalShard]] = {}
