@@ -23,14 +23,25 @@ from twisted_kv.consensus.types import Entry, HardState, Ready
 from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin import inspect
 from twisted_kv.operations.admin.inspect import decode_command, find_replicas, inspect_replica, read_table
+from twisted_kv.state_machine.batch_commands import (
+    Candidate,
+    CommitBatch,
+    Exchange,
+    Finish,
+    GroupVotes,
+    Part,
+    PartVote,
+    ResolveBatch,
+    make_batch_id,
+)
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Operation, Write
-from twisted_kv.state_machine.commit_commands import CommitSteps, LockPart
+from twisted_kv.state_machine.commit_commands import BranchResults, CommitSteps, LockPart
 from twisted_kv.state_machine.controller_commands import CONTROLLER_COMMANDS, OpenAdminSession
 from twisted_kv.state_machine.move_commands import Drop, Install
 from twisted_kv.state_machine.replay.old_commands import OLD_MARK, OldCursor, OldInstall
 from twisted_kv.state_machine.rows import BEGINNING, Batch, Row
 from twisted_kv.state_machine.runs import encode_batch
-from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Condition, Step, Transaction
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.schema import DATA, LOG
 
@@ -164,6 +175,26 @@ def test_the_steps_of_a_commit_have_values_only_on_request() -> None:
     step = {"step": "lockpart", "id": (1, 2, 3), "caller": "app"}
     assert decode_command(command) == {"kind": "commitsteps", "steps": [step | {"part_bytes": 6}]}
     assert decode_command(command, with_values=True)["steps"] == [step | {"part": "c2VjcmV0"}]
+
+
+@pytest.mark.parametrize("with_values", [False, True])
+def test_the_commands_of_a_batch_have_values_only_on_request(with_values: bool) -> None:
+    batch, tokens = make_batch_id(1, 0, 9), ((2, 7),)
+    transaction = Transaction((Condition("c", "value", "=", text="secret-1"),), (Step("p", "k", "secret-2"),))
+    operation = Operation("x", "k", TRANSACTIONS.encode(transaction), 1, 1, 1)
+    vote = PartVote(True, BranchResults(("secret-3", b"\xff")), BranchResults())
+    commands = (
+        Exchange((Finish(batch, tokens, {0: "then"}),), batch, (Part(0, transaction, "app"),)),
+        CommitBatch(batch, (GroupVotes(tokens, {0: vote}),), (Candidate(0, operation, "app"),)),
+        ResolveBatch(batch),
+    )
+    shown = [json.dumps(decode_command(GROUP_COMMANDS.encode(each), with_values)) for each in commands]
+    assert [(json.loads(each)["kind"], json.loads(each)["batch"]) for each in shown] == [
+        (kind, [*batch]) for kind in ("exchange", "commitbatch", "resolvebatch")
+    ]
+    assert [each.count("secret-") for each in shown] == ([2, 3, 0] if with_values else [0, 0, 0])
+    assert '"k"' in shown[0] and '"k"' in shown[1]
+    assert ("value" in json.loads(shown[1])["candidates"][0]["operation"]) == with_values
 
 
 def test_a_chunk_of_a_moving_shard_has_no_values() -> None:
