@@ -23,7 +23,7 @@ REMOTE_CODECS = frozenset(
     {"WRITES", "OPENS", "DROPS", "READS", "SCANS", "PULLS", "CLOSE_SESSIONS", "CLAIMS", "CONFIGURATION_QUERIES"}
     | {"OPEN_ADMIN_SESSIONS", "ADMIN_COMMANDS", "USER_QUERIES", "AUDIT_QUERIES", "ENROLL", "ADMINISTER", "WHO_REQUEST"}
     | {"WAITS", "EVENTS_REQUEST", "CUT_REQUEST", "DIGESTS_REQUEST", "IAM", "HELLO", "ROWS_REQUEST", "STEP", "MESSAGES"}
-    | {"CONTROLLER_COMMANDS"}
+    | {"CONTROLLER_COMMANDS", "GROUP_REQUESTS"}
 )
 PACKAGES = ("twisted_kv.state_machine", "twisted_kv.transport", "twisted_kv.consensus", "twisted_kv.storage")
 

@@ -20,7 +20,7 @@ from twisted_kv.consensus.raft.messages import MESSAGES, Message
 from twisted_kv.errors import WrongType
 from twisted_kv.replica.handlers.controller_handlers import FORWARDED
 from twisted_kv.settings.credentials import LOGIN, PROVE
-from twisted_kv.state_machine import commands, controller_commands, move_commands
+from twisted_kv.state_machine import batch_commands, commands, controller_commands, move_commands
 from twisted_kv.state_machine.members import Membership, formed_members
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.transport import chunks, protocol
@@ -38,6 +38,9 @@ CLIENT_BODIES: dict[str, Any] = {
     protocol.KV_SCAN: commands.Scan,
     protocol.KV_CLOSE: commands.CloseSessions,
     protocol.SHARD_PULL: move_commands.PullRows,
+    protocol.SHARD_LOCK: batch_commands.Exchange,
+    protocol.SHARD_FINISH: batch_commands.Exchange,
+    protocol.SHARD_ASK: batch_commands.ResolveBatch,
     protocol.SHARD_DROP: move_commands.Drop,
     protocol.CTL_ENROLL: controller_commands.OpenAdminSession,
     protocol.CTL_CHANGE: controller_commands.AdminCommand,

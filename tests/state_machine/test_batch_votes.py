@@ -36,6 +36,7 @@ def alone(part):
         (PUT, Step("d", BOB, tells_old=True), NO_VOTE),
         (PUT, Condition(BOB, "revision", "<", 99), NO_VOTE),
         (PUT, Condition(BOB, "created", "<", 99), NO_VOTE),
+        (PUT, Condition(BOB, "revision", "=", 3), NO_VOTE),
         (PUT, Condition(BOB, "revision", "=", 2), (0,)),
         (PUT, Condition(BOB, "created", "=", 0), (0,)),
         # Ranges and leases are not simulated.
