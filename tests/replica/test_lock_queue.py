@@ -250,7 +250,13 @@ class Groups:
             is_locked=lambda *_: key in self.holders, needs_lock=lambda *_: True, has_lock=lambda *_: False
         )
         return LockQueue(
-            cross_shard, LockAges(cross_shard, SETTINGS), LongPolls(self.clock), lambda: True, lambda: False, SETTINGS
+            cross_shard,
+            LockAges(cross_shard, SETTINGS),
+            Intents(self.clock.seconds, 1.0),
+            LongPolls(self.clock),
+            lambda: True,
+            lambda: False,
+            SETTINGS,
         )
 
     def pause(self):

@@ -11,9 +11,12 @@ from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.replica.contention_settings import BatchSettings, ContentionSettings
 from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN
-from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH, SHARD_LOCK
+from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH
 
 pytestmark = pytest.mark.slow
+ONE_AT_A_TIME = ContentionSettings(batches=BatchSettings(batch_transactions=1))
+"""With batches of one transaction, a few callers are enough to overload a coordinator."""
+one_at_a_time = pytest.mark.parametrize("settings", [ONE_AT_A_TIME], ids=["small batches"])
 
 
 @pytest.fixture
@@ -102,12 +105,14 @@ def test_opposite_transfers_do_not_deadlock(bank):
 @pytest.mark.parametrize(
     ("kind", "settings"),
     [
-        pytest.param("transfer", ContentionSettings(), id="two counters"),
-        pytest.param("transfer", ContentionSettings(batches=BatchSettings(waiting_max=20)), id="full queue"),
+        pytest.param("transfer", ONE_AT_A_TIME, id="two counters"),
+        pytest.param(
+            "transfer", ContentionSettings(batches=BatchSettings(batch_transactions=1, waiting_max=20)), id="full queue"
+        ),
         pytest.param("read and write", ContentionSettings(), id="read and write"),
     ],
 )
-def test_excess_callers_get_a_definite_error_with_the_key_and_cost_no_throughput(bank, kind):
+def test_excess_callers_get_a_definite_error_with_the_cause_and_cost_no_throughput(bank, kind):
     def call(number):
         async def add(tx):
             tx.put(bank.bob, str(int(await tx.get(bank.bob)) + 1))
@@ -117,15 +122,14 @@ def test_excess_callers_get_a_definite_error_with_the_key_and_cost_no_throughput
             return bank.clerk.transaction(add, timeout=1.0)
         return bank.transfer(bank.ann, bank.bob, timeout=1.0)
 
-    shared = [bank.bob] if kind == "read and write" else [bank.ann, bank.bob]
+    shared = [repr(bank.bob)] if kind == "read and write" else ["group 100", "wait for other groups"]
     few, errors = run_callers(bank, call, 6, 4.0)
     assert few and not errors
     many, errors = run_callers(bank, call, 150, 4.0)
     assert len(many) > 0.85 * len(few)
     assert (
         errors
-        and [str(each) for each in errors if not each.definite or not any(repr(key) in str(each) for key in shared)]
-        == []
+        and [str(each) for each in errors if not each.definite or not any(text in str(each) for text in shared)] == []
     )
 
 
@@ -186,22 +190,14 @@ def test_older_transactions_do_not_block_the_turn_for_which_they_wait(bank):
     assert len(attempts) <= 2
 
 
+@one_at_a_time
 def test_a_retry_shortly_before_the_deadline_gets_its_outcome(bank):
     pair = [bank.ann, bank.bob]
     _, errors = run_callers(bank, lambda n: bank.transfer(*pair[:: 1 if n % 50 else -1], timeout=0.5), 50, 3.0)
     assert errors and all(error.definite for error in errors)
 
 
-def test_a_condition_stays_true_while_later_groups_vote(bank):
-    bank.withheld.add(SHARD_LOCK)
-    swap = bank.clerk.transact([Is(bank.ann, value="10")], [Put(bank.ann, "0"), Increment(bank.bob)])
-    bank.cluster.pass_time(0.1)
-    added = bank.clerk.increment(bank.ann)
-    bank.cluster.pass_time(0.1)
-    bank.deliver()
-    assert bank.cluster.run(swap) and bank.cluster.run(added) == 1
-
-
+@one_at_a_time
 def test_a_short_timeout_aborts_no_other_transaction_of_its_batch(bank):
     calls = [bank.transfer(bank.ann, bank.bob, timeout=timeout) for timeout in [10.0] * 30 + [0.2]]
     ended = bank.cluster.run(DeferredList(calls, consumeErrors=True))
@@ -223,6 +219,7 @@ def test_a_burst_that_exceeds_the_room_in_its_coordinator_is_retried_on_a_slow_l
     assert all(bank.cluster.run(gatherResults(calls)))
 
 
+@one_at_a_time
 def test_a_burst_gets_definite_errors_when_the_link_has_just_become_slow(bank):
     bank.cluster.network(delay=(0.025, 0.0275))
     calls = [bank.transfer(bank.ann, bank.bob, timeout=1.0) for _ in range(60)]
@@ -302,6 +299,7 @@ def test_a_function_allows_for_its_commit_when_it_has_only_read_the_contended_gr
     assert raised.value.definite
 
 
+@one_at_a_time
 def test_a_burst_that_just_fits_into_its_timeout_succeeds(bank):
     def burst(timeout):
         began = bank.cluster.now
@@ -312,6 +310,7 @@ def test_a_burst_that_just_fits_into_its_timeout_succeeds(bank):
     assert bank.balances() == [-190, 210, 10]
 
 
+@one_at_a_time
 def test_a_burst_that_is_too_large_loses_little_more_than_its_excess(bank):
     began = bank.cluster.now
     bank.cluster.run(gatherResults([bank.transfer(bank.ann, bank.bob) for _ in range(100)]))
@@ -359,6 +358,7 @@ def test_a_function_without_rivals_waits_for_its_turn_until_its_timeout(bank):
     assert attempts == ["10", "11", "12"] and bank.cluster.now - began > 2.8
 
 
+@one_at_a_time
 def test_a_few_rivals_on_a_slow_link_get_definite_errors(bank):
     bank.cluster.network(delay=(0.05, 0.055))
     done, errors = run_callers(bank, lambda _: bank.transfer(bank.ann, bank.bob, timeout=1.0), 8, 6.0)

@@ -81,6 +81,7 @@ class BatchCoordinator(Handlers):
         self._planner = BatchPlanner(self._gid, machine, sender, self._exchanges, queue, context.settings)
         self._waiting: dict[TransactionId, WaitingTransaction] = {}
         self._waiting_bytes = 0
+        self._has_arrivals = False
         self._deadlines: Deadlines[WaitingTransaction] = Deadlines(self._clock, self._abort_soon)
         self._aborting: list[WaitingTransaction] = []
         self._chores, self._numbers = Chores(), count()
@@ -103,7 +104,7 @@ class BatchCoordinator(Handlers):
         """Accept a valid short transaction that must be decided within ``seconds``, which is 0 if that is unknown.
 
         Return the transaction, the outcome if it is refused or is a repetition, or None if it must be logged instead.
-        That is so if this group has all its keys, if it needs stepwise commit, or if the state machine already has an answer.
+        That is so if this group has all its keys, if it needs stepwise commit, or if it already has a result.
         """
         machine, parts = self._machine, transaction.outer_parts
         names, count_, serving = (
@@ -134,6 +135,7 @@ class BatchCoordinator(Handlers):
         )
         attempts.left += 1
         self._waiting_bytes += size
+        self._has_arrivals = True
         self._deadlines.add(each, deadline)
         if self._running is None and (self._pause_seconds or not self._next_batch.is_running):
             self._pause_seconds = 0.0
@@ -197,7 +199,7 @@ class BatchCoordinator(Handlers):
         if not self._is_leader():
             self.cancel()
             return
-        now = self._clock.seconds()
+        now, self._has_arrivals = self._clock.seconds(), False
         # Under overload, the oldest transactions would otherwise use up every batch and be aborted before it commits.
         has_backlog = len(self._waiting) > self._batch_size
         plan = self._planner.plan(self._waiting.values(), now, now + self._batch_seconds * has_backlog)
@@ -212,6 +214,8 @@ class BatchCoordinator(Handlers):
             for each in chosen:
                 self._end(each, self._machine.batches.wrong_group(each.id[0]))
             self._schedule(False)
+        for each in plan.late:
+            self._abort_soon(each)
         for each in plan.stepwise:
             self._chores.start(self._begin_stepwise, each)
         for each in plan.delayed:
@@ -297,7 +301,7 @@ class BatchCoordinator(Handlers):
 
     def _schedule(self, has_advanced: bool) -> None:
         """Start the next batch, after a pause if the last one has decided nothing."""
-        if has_advanced or (self._waiting and next(reversed(self._waiting.values())).attempts):
+        if has_advanced or self._has_arrivals:
             self._pause_seconds = 0.0
         else:
             self._pause_seconds = self._limits.next_pause(self._pause_seconds)

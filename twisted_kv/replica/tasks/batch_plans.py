@@ -27,6 +27,7 @@ class BatchPlan:
         offers: what to send to each other group.
         own_intents: the intents in the coordinator's group.
         delayed: the transactions that were examined, and cannot join.
+        late: the transactions that could not commit in time.
         stepwise: the transactions that need stepwise commit.
     """
 
@@ -35,6 +36,7 @@ class BatchPlan:
         self.offers: defaultdict[int, Offer] = defaultdict(Offer)
         self.own_intents: list[Intent] = []
         self.delayed: list[WaitingTransaction] = []
+        self.late: list[WaitingTransaction] = []
         self.stepwise: list[WaitingTransaction] = []
 
 
@@ -58,13 +60,16 @@ class BatchPlanner:
         self._settings, self._slicing = settings.contention.batches, settings.machine
 
     def plan(self, waiting: Iterable[WaitingTransaction], now: float, earliest_deadline: float) -> BatchPlan:
-        """Plan a batch. Transactions with a deadline before ``earliest_deadline`` are left to be aborted."""
+        """Plan a batch, which will end at about ``earliest_deadline``."""
         plan, serving, settings = BatchPlan(), self._machine.shard_table.serving, self._settings
         gids: dict[int, int] = {}
         keys_with_intents: set[tuple[str, ...]] = set()
         size = keys = 0
         for each in waiting:
-            if each.retry_at > now or each.is_leaving or each.deadline < earliest_deadline:
+            if each.retry_at > now or each.is_leaving:
+                continue
+            if each.deadline < earliest_deadline:
+                plan.late.append(each)
                 continue
             is_full = len(plan.chosen) == settings.batch_transactions or size + each.size > settings.batch_bytes
             if plan.chosen and (is_full or self._slicing.is_long(keys + each.keys)):
@@ -113,7 +118,7 @@ class BatchPlanner:
         access = access_of(self._own_part(each).outer_parts)
         if self._machine.cross_shard.is_locked(access, {*each.shards.values()}):
             each.has_intents = not queue.is_stuck(access)
-        elif self._is_late(each, now) or not is_behind_turn(queue, access, each.turn, each.began):
+        elif now >= self._late_at(each) or not is_behind_turn(queue, access, each.turn, each.began):
             return False
         else:
             each.has_intents = False
@@ -125,19 +130,22 @@ class BatchPlanner:
     def back_off(self, each: WaitingTransaction, now: float) -> None:
         """Keep a blocked transaction out of the next batches."""
         each.back_off(now, self._settings.pause_seconds_min, self._settings.blocked_seconds_max)
+        if now < (late_at := self._late_at(each)):
+            each.retry_at = min(each.retry_at, late_at)
 
     def _own_part(self, each: WaitingTransaction) -> Transaction:
         own = {key: 0 for key, shard in each.shards.items() if self._machine.serves(shard)}
         return each.transaction.split(own).get(0, Transaction())
 
-    def _is_late(self, each: WaitingTransaction, now: float) -> bool:
-        return now - each.began > turn_wait_seconds(self._queue.settings.limit_lock(each.deadline - each.began))
+    def _late_at(self, each: WaitingTransaction) -> float:
+        """Return when a transaction stops waiting for turns."""
+        return each.began + turn_wait_seconds(self._queue.settings.limit_lock(each.deadline - each.began))
 
     def _add(
         self, plan: BatchPlan, each: WaitingTransaction, parts: dict[int, Transaction], gids: dict[str, int], now: float
     ) -> None:
         position, age = len(plan.chosen), now - each.began
-        is_late = each.gid is not None and self._is_late(each, now)
+        is_late = each.gid is not None and now >= self._late_at(each)
         for gid, part in parts.items():
             plan.offers[gid].parts.append(Part(position, part, each.caller, each.birth, age, each.turn, is_late))
         for key, gid in gids.items():

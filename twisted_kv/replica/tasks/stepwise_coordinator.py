@@ -149,9 +149,12 @@ class StepwiseCoordinator:
         return {gid: tuple(some) for gid, some in groups.items()}
 
     async def _wait_for_group(self, voting: Voting, gid: int) -> None:
-        """Ask an unresponsive group once whether it is back. Until it is, the transaction takes no locks."""
+        """Ask an unresponsive group once whether it is back. A transaction that has locks is aborted instead."""
         self._long_work.end(voting.id)
         voting.waits_for = voting.waits_for if voting.waits_for and voting.waits_for[0] == gid else (gid, NO_ANSWER)
+        if voting.votes:
+            await self._abort(voting.id, voting)
+            return
         began = self._clock.seconds()
         if type(outcome := await self._sender.send(gid, AskHome(voting.id, voting.id[0], 0))) is ErrorOutcome:
             voting.waits_for = gid, outcome.text
