@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.settings import machine_settings
 from twisted_kv.state_machine.keys import creation_order
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE, KeyTable
 from twisted_kv.state_machine.keys.transaction_checks import check_parts
@@ -27,12 +28,12 @@ EVENTS = st.one_of(
 @pytest.mark.slow
 @given(st.lists(EVENTS, min_size=5))
 def test_the_order_follows_every_change(events: list[Any]) -> None:
-    with patch.multiple(creation_order, SHORT_KEYS=1, STEP_KEYS=1):
+    with patch.multiple(creation_order, SHORT_KEYS=1):
         follow(events)
 
 
 def follow(events: list[Any]) -> None:
-    table = KeyTable()
+    table = KeyTable(machine_settings(sorted_keys=50))  # an index is built one key at a time
     for key in reversed(NAMES):
         table.change(key, "v")
     for event in events:
