@@ -42,6 +42,7 @@ def run_callers(bank, call, callers, seconds):
                 result = await call(next(numbers))
             except KVError as error:
                 errors.append(error)
+                await cluster.sleep(getattr(error, "retry_after", 0))
             else:
                 results.extend([result] * (end - seconds / 2 < cluster.now < end))
 

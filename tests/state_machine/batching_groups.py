@@ -8,11 +8,11 @@ from itertools import count
 from tests.state_machine.scripted_groups import Group, History, settle
 from twisted_kv.state_machine.batch_commands import (
     FINISHES,
-    Candidate,
+    BatchedTransaction,
+    BatchPart,
     CommitBatch,
-    Exchange,
+    ExchangeBatch,
     Finish,
-    Part,
     ResolveBatch,
     make_batch_id,
 )
@@ -129,12 +129,12 @@ class Batch:
             whole = TRANSACTIONS.decode(operation.value)
             for gid, part in whole.split({each.key: store.owner(each.key).gid for each in whole.outer_parts}).items():
                 if gid != self.home.gid:
-                    self.parts.setdefault(gid, []).append(Part(position, part, caller))
+                    self.parts.setdefault(gid, []).append(BatchPart(position, part, caller))
 
     def lock(self, gid, positions=None):
-        """Log an Exchange with all of a group's parts, or with some."""
+        """Log an ExchangeBatch with all of a group's parts, or with some."""
         parts = [part for part in self.parts[gid] if positions is None or part.position in positions]
-        return self.store.groups[gid].apply(Exchange((), self.id, tuple(parts)))
+        return self.store.groups[gid].apply(ExchangeBatch((), self.id, tuple(parts)))
 
     def vote(self, gid, locked=None, bytes_max=1 << 20):
         """Lock a group's parts unless ``locked`` is given, and return its votes by position."""
@@ -150,7 +150,7 @@ class Batch:
     def commit(self, positions=None):
         """Log the CommitBatch, and return its outcomes."""
         candidates = [
-            Candidate(position, operation, self.caller)
+            BatchedTransaction(position, operation, self.caller)
             for position, operation in enumerate(self.operations)
             if positions is None or position in positions
         ]
@@ -165,7 +165,7 @@ class Batch:
     def finish(self, decision=None):
         """Send a Finish to all groups, each of which applies it to the shards that it serves."""
         for group in self.store.groups.values():
-            group.apply(Exchange((decision or self.decision,)))
+            group.apply(ExchangeBatch((decision or self.decision,)))
 
     def resolve(self):
         [outcome] = self.store.owner(KEYS[self.id[0]]).apply(ResolveBatch(self.id))

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.state_machine.batching_groups import BOB, EVE, Store, appends, steps
-from twisted_kv.state_machine.batch_commands import NO_TOKEN, Exchange, Finish
+from twisted_kv.state_machine.batch_commands import NO_TOKEN, ExchangeBatch, Finish
 from twisted_kv.state_machine.transactions import Condition, Step
 
 OTHER, END = BOB + "2", BOB + "5"
@@ -104,7 +104,7 @@ def test_a_part_gets_no_vote_once_one_of_its_locks_is_gone(store, event):
         batch.finish(Finish(batch.id, ((2, NO_TOKEN),), {}))
     if event == "locked again":
         store.write(Step("p", EVE, "new"))
-        store.groups[2].apply(Exchange((), batch.id, tuple(store.batch(appends("+", EVE)).parts[2])))
+        store.groups[2].apply(ExchangeBatch((), batch.id, tuple(store.batch(appends("+", EVE)).parts[2])))
     assert [*batch.vote(2, locked)] == [1]
 
 

@@ -1,4 +1,4 @@
-"""Exchange, CommitBatch and ResolveBatch in the state machine. test_batch_votes.py covers the votes."""
+"""ExchangeBatch, CommitBatch and ResolveBatch in the state machine. test_batch_votes.py covers the votes."""
 
 import pytest
 
@@ -8,9 +8,9 @@ from tests.state_machine.scripted_groups import CLUSTER, opened
 from twisted_kv.errors import GroupFull, QuotaExceeded, by_name
 from twisted_kv.state_machine.batch_commands import (
     NO_TOKEN,
-    Candidate,
+    BatchedTransaction,
     CommitBatch,
-    Exchange,
+    ExchangeBatch,
     Finish,
     ResolveBatch,
 )
@@ -136,7 +136,7 @@ def test_a_transaction_that_has_begun_stepwise_commit_is_skipped(store):
 @pytest.mark.parametrize("is_first", [True, False])
 def test_an_abort_is_the_result_only_if_it_is_logged_first(store, is_first):
     batch = store.batch(TO_ALL)
-    abort = CommitBatch(candidates=(Candidate(0, batch.operations[0], "", ABORT),))
+    abort = CommitBatch(candidates=(BatchedTransaction(0, batch.operations[0], "", ABORT),))
     if is_first:
         batch.home.apply(abort)
     outcomes = batch.run()
@@ -248,7 +248,7 @@ def test_one_exchange_finishes_a_batch_and_locks_the_same_keys_for_the_next(stor
     first = store.batch(appends("1", BOB)).vote_everywhere()
     first.commit()
     second = store.batch(steps(Step("a", BOB, "2"), when=[is_value(BOB, "v1")]))
-    locked = store.groups[2].apply(Exchange((first.decision,), second.id, tuple(second.parts[2])))
+    locked = store.groups[2].apply(ExchangeBatch((first.decision,), second.id, tuple(second.parts[2])))
     assert second.vote(2, locked)[0].holds
 
 
@@ -361,7 +361,7 @@ def test_locks_and_decisions_move_with_their_shards_and_survive_restarts(store):
     store.assign(2, 3, 1)
     store.restart()
     assert store.values() == ["v+", LOCKED, LOCKED] and batch.resolve() == batch.decision
-    assert store.groups[2].apply(Exchange((batch.decision,))).missing.keys() == {1, 2}
+    assert store.groups[2].apply(ExchangeBatch((batch.decision,))).missing.keys() == {1, 2}
     batch.finish()
     assert store.values() == ["v+", "v+!", "v+"]
 

@@ -1,7 +1,7 @@
 """The commands that commit cross-group transactions in batches (docs/internals/two-phase-commit.md).
 
-A leader sends each other group one Exchange, which locks that group's parts of all the transactions in a batch. It then
-logs one CommitBatch with the votes. The locks are released by a Finish in its next Exchange.
+A leader sends each other group one ExchangeBatch, which locks that group's parts of all the transactions in a batch. It
+then logs one CommitBatch with the votes. The locks are released by a Finish in its next ExchangeBatch.
 
 Nothing is stored about a batch before it commits. So that a lock is not kept forever, its holder can force a decision
 with ResolveBatch. The decision is stored in the batch's *home shard*, which is one of the coordinating group's shards.
@@ -49,7 +49,7 @@ def fence_id(home: int) -> TransactionId:
     return home, 0, 0
 
 
-class Part(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+class BatchPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The conditions and steps that one transaction of a batch has in one group.
 
     Only the first three fields affect the state. The others decide conflicts (replica/handlers/part_gate).
@@ -72,7 +72,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=
 
 
 class Intent(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The keys that a refused transaction will ask for again. ``birth`` and ``age`` are as in Part."""
+    """The keys that a refused transaction will ask for again. ``birth`` and ``age`` are as in BatchPart."""
 
     birth: int
     age: float
@@ -90,7 +90,7 @@ class Finish(msgspec.Struct, frozen=True, array_like=True, gc=False):
     branches: dict[int, Branch]
 
 
-class Exchange(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="n"):
+class ExchangeBatch(msgspec.Struct, frozen=True, array_like=True, tag="n"):
     """Finish earlier batches, and then lock each part of a new one whose keys no other batch or transaction has locked.
 
     The leader answers with Done(encoded Exchanged), followed by a WrongGroup for each shard that is not served here. It
@@ -105,7 +105,7 @@ class Exchange(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
 
     finishes: tuple[Finish, ...] = ()
     batch: BatchId = NO_BATCH
-    parts: tuple[Part, ...] = ()
+    parts: tuple[BatchPart, ...] = ()
     cluster: str = ""
     coordinator: int = 0
     time: int = 0
@@ -113,7 +113,7 @@ class Exchange(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     vote_bytes: int = 0
 
 
-class PartVote(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+class PartVote(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The results that a part would have in each branch, as in Vote.
 
     Attributes:
@@ -159,14 +159,14 @@ class Obstacle(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Exchanged(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to an Exchange. A part with neither a vote nor an obstacle must merely wait for the next batch."""
+    """The answer to an ExchangeBatch. A part with neither a vote nor an obstacle must merely wait for the next batch."""
 
     locked: GroupVotes
     obstacles: dict[int, Obstacle]
     time: int
 
 
-class Candidate(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+class BatchedTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A transaction in a CommitBatch. If it has a ``refusal``, that becomes its result, unless it already has one."""
 
     position: int
@@ -189,7 +189,7 @@ class CommitBatch(msgspec.Struct, frozen=True, array_like=True, tag="j"):
 
     batch: BatchId = NO_BATCH
     groups: tuple[GroupVotes, ...] = ()
-    candidates: tuple[Candidate, ...] = ()
+    candidates: tuple[BatchedTransaction, ...] = ()
     forgotten: tuple[BatchId, ...] = ()
 
 
@@ -203,7 +203,7 @@ class ResolveBatch(msgspec.Struct, frozen=True, array_like=True, tag="R"):
     cluster: str = ""
 
 
-GroupRequest = CommitSteps | Exchange | ResolveBatch
+GroupRequest = CommitSteps | ExchangeBatch | ResolveBatch
 """What one group asks of another."""
 
 GROUP_REQUESTS: Codec[GroupRequest] = Codec(GroupRequest, COMMAND_BYTES_MAX)

@@ -20,7 +20,7 @@ import msgspec
 from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.common.constants import COMMAND_BYTES_MAX, SHARDS_MAX
 from twisted_kv.common.entry import Entry as Entry
-from twisted_kv.state_machine.batch_commands import CommitBatch, Exchange, ResolveBatch
+from twisted_kv.state_machine.batch_commands import CommitBatch, ExchangeBatch, ResolveBatch
 from twisted_kv.state_machine.commit_commands import CommitSteps
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.fragments import Fragment
@@ -242,7 +242,7 @@ GroupCommand = (
     | EvictKeys
     | Begin
     | Fragment
-    | Exchange
+    | ExchangeBatch
     | CommitBatch
     | ResolveBatch
 )

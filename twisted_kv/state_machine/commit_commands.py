@@ -228,13 +228,13 @@ class DecidedBatch(msgspec.Struct, frozen=True, array_like=True, tag="batch", gc
     branches: dict[int, Branch]
 
 
-class Fence(msgspec.Struct, frozen=True, array_like=True, tag="fence", gc=False):
+class BatchFence(msgspec.Struct, frozen=True, array_like=True, tag="fence", gc=False):
     """The number that a batch's ID must contain for the batch to commit in this shard. It is 0 until it is stored."""
 
     number: int
 
 
-CoordinatorRow = Begun | Decided | DecidedBatch | Fence
+CoordinatorRow = Begun | Decided | DecidedBatch | BatchFence
 
 
 class ShardPart(msgspec.Struct, frozen=True, array_like=True, gc=False):

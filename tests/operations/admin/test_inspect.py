@@ -24,12 +24,12 @@ from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin import inspect
 from twisted_kv.operations.admin.inspect import decode_command, find_replicas, inspect_replica, read_table
 from twisted_kv.state_machine.batch_commands import (
-    Candidate,
+    BatchedTransaction,
+    BatchPart,
     CommitBatch,
-    Exchange,
+    ExchangeBatch,
     Finish,
     GroupVotes,
-    Part,
     PartVote,
     ResolveBatch,
     make_batch_id,
@@ -184,8 +184,8 @@ def test_the_commands_of_a_batch_have_values_only_on_request(with_values: bool) 
     operation = Operation("x", "k", TRANSACTIONS.encode(transaction), 1, 1, 1)
     vote = PartVote(True, BranchResults(("secret-3", b"\xff")), BranchResults())
     commands = (
-        Exchange((Finish(batch, tokens, {0: "then"}),), batch, (Part(0, transaction, "app"),)),
-        CommitBatch(batch, (GroupVotes(tokens, {0: vote}),), (Candidate(0, operation, "app"),)),
+        ExchangeBatch((Finish(batch, tokens, {0: "then"}),), batch, (BatchPart(0, transaction, "app"),)),
+        CommitBatch(batch, (GroupVotes(tokens, {0: vote}),), (BatchedTransaction(0, operation, "app"),)),
         ResolveBatch(batch),
     )
     shown = [json.dumps(decode_command(GROUP_COMMANDS.encode(each), with_values)) for each in commands]

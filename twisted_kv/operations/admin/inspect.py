@@ -21,7 +21,7 @@ from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.consensus.types import Entry, Position
 from twisted_kv.errors import CommandRefused, StartRefused
 from twisted_kv.operations.admin.key_pages import to_seconds
-from twisted_kv.state_machine.batch_commands import CommitBatch, Exchange
+from twisted_kv.state_machine.batch_commands import CommitBatch, ExchangeBatch
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdoptUsers, Write
 from twisted_kv.state_machine.commit_commands import CommitStep, CommitSteps
@@ -288,7 +288,7 @@ def decode_command(encoded: bytes, with_values: bool = False) -> dict[str, Any]:
         return {"kind": kind, "operations": [_operation(each, with_values) for each in command.operations]}
     if isinstance(command, CommitSteps):
         return {"kind": kind, "steps": [_commit_step(each, with_values) for each in command.steps]}
-    if isinstance(command, Exchange | CommitBatch):
+    if isinstance(command, ExchangeBatch | CommitBatch):
         return {"kind": kind, **_batch_fields(command, with_values)}
     fields = {_FIELD_NAMES.get(name, name): value for name, value in msgspec.structs.asdict(command).items()}
     if isinstance(command, AdoptUsers):
@@ -325,7 +325,7 @@ def _commit_step(step: CommitStep, with_values: bool) -> dict[str, Any]:
     return dict(msgspec.to_builtins(fields))
 
 
-def _batch_fields(command: Exchange | CommitBatch, with_values: bool) -> dict[str, Any]:
+def _batch_fields(command: ExchangeBatch | CommitBatch, with_values: bool) -> dict[str, Any]:
     fields = dict(msgspec.structs.asdict(command))
     if isinstance(command, CommitBatch):
         fields["candidates"] = [

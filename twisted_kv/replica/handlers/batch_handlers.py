@@ -16,10 +16,10 @@ from twisted_kv.state_machine.batch_commands import (
     EXCHANGE_ANSWERS,
     FINISHES,
     BatchId,
-    Exchange,
+    BatchPart,
+    ExchangeBatch,
     Exchanged,
     Obstacle,
-    Part,
     ResolveBatch,
     is_batch,
 )
@@ -41,7 +41,7 @@ _LONG: Final = Obstacle("long")
 
 
 class BatchHandlers(Handlers):
-    """Answers Exchange and ResolveBatch for one member of a group.
+    """Answers ExchangeBatch and ResolveBatch for one member of a group.
 
     Args:
         keys: sorts and counts the keys in ranges.
@@ -85,7 +85,7 @@ class BatchHandlers(Handlers):
             return self._answer(self._outcomes((Done(None),)))
         return self._submit(GROUP_COMMANDS.encode(ResolveBatch(request.batch)), self._outcomes)
 
-    async def exchange(self, request: Exchange) -> Any:
+    async def exchange(self, request: ExchangeBatch) -> Any:
         """Log the finishes and the parts that may be locked now, and answer with the votes."""
         if refused := self._refuse(request.batch):
             return await refused
@@ -98,7 +98,7 @@ class BatchHandlers(Handlers):
         if not parts and not request.finishes:
             self._queue.admit()
             return await self._vote(request, obstacles, LockedBatch([], {}, set(), [], {}))
-        command = GROUP_COMMANDS.encode(Exchange(request.finishes, request.batch, tuple(parts)))
+        command = GROUP_COMMANDS.encode(ExchangeBatch(request.finishes, request.batch, tuple(parts)))
         self._queue.batch_count += bool(parts)
         self._finishing_count += bool(request.finishes)
         try:
@@ -107,14 +107,14 @@ class BatchHandlers(Handlers):
             self._queue.batch_count -= bool(parts)
             self._finishing_count -= bool(request.finishes)
 
-    def _check(self, request: Exchange) -> ErrorOutcome | None:
+    def _check(self, request: ExchangeBatch) -> ErrorOutcome | None:
         configuration, positions = self._machine.configuration, [part.position for part in request.parts]
         if not all(is_batch(finish.batch) for finish in request.finishes) or positions != sorted({*positions}):
             return ErrorOutcome("BadRequest", "not a valid exchange")
         parts = [part.transaction for part in request.parts]
         return check_batch_parts(parts, configuration.value_bytes_max, len(configuration.shards))
 
-    async def _fit(self, parts: Sequence[Part], obstacles: dict[int, Obstacle]) -> Sequence[Part]:
+    async def _fit(self, parts: Sequence[BatchPart], obstacles: dict[int, Obstacle]) -> Sequence[BatchPart]:
         """Return as many parts as are short work together. The coordinator has counted all but the keys in ranges."""
         if all(each.end is None for part in parts for each in part.transaction.outer_parts):
             return parts
@@ -129,12 +129,14 @@ class BatchHandlers(Handlers):
                 total += extent.keys
         return fitting
 
-    def _admit(self, request: Exchange, parts: Sequence[Part], obstacles: dict[int, Obstacle]) -> list[Part]:
+    def _admit(
+        self, request: ExchangeBatch, parts: Sequence[BatchPart], obstacles: dict[int, Obstacle]
+    ) -> list[BatchPart]:
         """Return the parts to log, and add the others to ``obstacles``.
 
         Parts with locked keys are kept out of the log, unless those locks may be released first.
         """
-        gate, admitted = PartGate(self._queue, request.coordinator, self._clock.seconds()), list[Part]()
+        gate, admitted = PartGate(self._queue, request.coordinator, self._clock.seconds()), list[BatchPart]()
         is_paused, held = self._queue.is_paused(), self._machine.held
         may_release = bool(request.finishes or self._finishing_count)
         for part in parts:
@@ -152,16 +154,16 @@ class BatchHandlers(Handlers):
                 obstacles[part.position] = obstacle
         return admitted
 
-    def _call_of(self, part: Part) -> QueuedCall:
+    def _call_of(self, part: BatchPart) -> QueuedCall:
         access = access_of(part.transaction.outer_parts)
         return QueuedCall(CallKind.LOCK, access, shards_used(access.used, len(self._machine.configuration.shards)))
 
-    def _lock_obstacle(self, part: Part) -> Obstacle:
+    def _lock_obstacle(self, part: BatchPart) -> Obstacle:
         access = access_of(part.transaction.outer_parts)
         return Obstacle("blocked" if self._queue.is_stuck(access) else "busy", self._queue.wanted_key(access))
 
-    def _vote(self, request: Exchange, obstacles: dict[int, Obstacle], locked: LockedBatch) -> Deferred[Any]:
-        """Answer an Exchange that has been applied."""
+    def _vote(self, request: ExchangeBatch, obstacles: dict[int, Obstacle], locked: LockedBatch) -> Deferred[Any]:
+        """Answer an ExchangeBatch that has been applied."""
         obstacles.update(dict.fromkeys(locked.moving, _MOVING))
         for part in request.parts if locked.blocked else ():
             if part.position in locked.blocked:

@@ -3,8 +3,8 @@
 A batch never waits for a lock, so a transaction that was refused could lose to others forever. Its coordinator
 therefore declares an *intent* on all its keys. Other coordinators' younger transactions are then refused those keys.
 
-Age is measured in logical time, which every Exchange and its answer carry, so all groups agree on the order without
-trusting a clock. Intents exist only in the leader's memory, and expire. Losing one never causes a wrong result.
+Age is measured in logical time, which every ExchangeBatch and its answer carry, so all groups agree on the order
+without trusting a clock. Intents exist only in the leader's memory, and expire. Losing one never causes a wrong result.
 """
 
 from collections.abc import Callable, Sequence

@@ -9,7 +9,7 @@ from math import inf
 
 from twisted_kv.replica.handlers.conflicts import EXCLUSIVE, CallKind, CallSet, QueuedCall
 from twisted_kv.replica.handlers.lock_queue import LockQueue
-from twisted_kv.state_machine.batch_commands import Obstacle, Part
+from twisted_kv.state_machine.batch_commands import BatchPart, Obstacle
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, FootprintSet, access_of
 
 
@@ -36,7 +36,7 @@ class PartGate:
         self._older_intents, self._older_calls, self._taken = AccessSet(), CallSet(), AccessSet()
         self._is_open = not (self._intents or self._calls or queue.turns.heads)
 
-    def find_obstacle(self, part: Part) -> Obstacle | None:
+    def find_obstacle(self, part: BatchPart) -> Obstacle | None:
         """Return why a part must wait, or None if it may be locked."""
         if self._is_open:
             return None

@@ -15,7 +15,7 @@ from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.handlers.lock_queue import LockQueue, limit_poll
 from twisted_kv.replica.handlers.long_parts import CheckedPart, LongParts
 from twisted_kv.replica.log.work_queue import never, run_in_slices
-from twisted_kv.state_machine.batch_commands import GROUP_REQUESTS, Exchange, GroupRequest, ResolveBatch, is_batch
+from twisted_kv.state_machine.batch_commands import GROUP_REQUESTS, ExchangeBatch, GroupRequest, ResolveBatch, is_batch
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     LOCKED,
@@ -98,7 +98,7 @@ class TransactionHandlers(Handlers):
 
     def execute(self, command: GroupRequest, is_own: bool = True) -> Deferred[Any]:
         """Execute a request of this group or another. Fires with Outcomes or a rejection."""
-        if isinstance(command, Exchange):
+        if isinstance(command, ExchangeBatch):
             return ensureDeferred(self._batches.exchange(command))
         if isinstance(command, ResolveBatch):
             return self._batches.resolve(command)

@@ -36,7 +36,7 @@ class WaitingTransaction:
         size: the bytes of its request.
         keys: the number of keys that it is known to visit.
         is_plain: whether it has neither ranges nor leases, so that only locks on its keys can delay it.
-        birth, turn: as in Part.
+        birth, turn: as in BatchPart.
         deadline: when it is aborted, so that its client learns the outcome in time.
         attempts: the request that waits for its first attempt.
         retry_at: the time before which it joins no batch.

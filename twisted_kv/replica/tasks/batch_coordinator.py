@@ -25,8 +25,8 @@ from twisted_kv.replica.tasks.voting import Voted
 from twisted_kv.state_machine.abort_reasons import SHARD_IS_MOVING, TOO_MANY_OPEN
 from twisted_kv.state_machine.batch_commands import (
     NO_BATCH,
+    BatchedTransaction,
     BatchId,
-    Candidate,
     CommitBatch,
     Exchanged,
     GroupVotes,
@@ -284,7 +284,7 @@ class BatchCoordinator(Handlers):
     ) -> Committed | None:
         """Log a CommitBatch, and end the transactions that it decides. Return None if its outcome is unknown."""
         candidates = [
-            Candidate(position, each.operation, each.caller, each.abort_outcome(self._gid) if aborts else None)
+            BatchedTransaction(position, each.operation, each.caller, each.abort_outcome(self._gid) if aborts else None)
             for position, each in chosen
         ]
         forgotten = tuple([each for each in self._exchanges.finished if each[0] not in self._machine.held])

@@ -11,7 +11,7 @@ from twisted_kv.replica.handlers.waiting_transactions import WaitingTransaction
 from twisted_kv.replica.settings import MemberSettings
 from twisted_kv.replica.tasks.exchanges import Exchanges, Offer
 from twisted_kv.replica.tasks.step_sender import StepSender
-from twisted_kv.state_machine.batch_commands import Intent, Part
+from twisted_kv.state_machine.batch_commands import BatchPart, Intent
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.footprints import access_of
 from twisted_kv.state_machine.transactions import Transaction
@@ -147,7 +147,7 @@ class BatchPlanner:
         position, age = len(plan.chosen), now - each.began
         is_late = each.gid is not None and now >= self._late_at(each)
         for gid, part in parts.items():
-            plan.offers[gid].parts.append(Part(position, part, each.caller, each.birth, age, each.turn, is_late))
+            plan.offers[gid].parts.append(BatchPart(position, part, each.caller, each.birth, age, each.turn, is_late))
         for key, gid in gids.items():
             plan.offers[gid].shards.add(each.shards[key])
         plan.chosen.append((each, parts))

@@ -19,7 +19,7 @@ from twisted_kv.state_machine.batch_commands import (
     FINISHES,
     NO_TOKEN,
     BatchId,
-    Exchange,
+    ExchangeBatch,
     Finish,
     ResolveBatch,
     is_batch,
@@ -131,7 +131,7 @@ class Coordinator:
             decision = FINISHES.decode(outcome.value)
             decided = dict(decision.tokens)
             tokens = tuple([(lock.shard, decided.get(lock.shard, NO_TOKEN)) for lock in locks])
-            await self._sender.request(self._gid, Exchange((Finish(batch, tokens, decision.branches),)))
+            await self._sender.request(self._gid, ExchangeBatch((Finish(batch, tokens, decision.branches),)))
 
     async def _resolve_transaction(self, id_: TransactionId, locks: _Locks) -> None:
         """Resolve a transaction's old locks. Ask about the first, and about the others only if it was aborted.

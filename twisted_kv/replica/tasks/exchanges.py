@@ -1,4 +1,4 @@
-"""A coordinator's messages to the other groups: one Exchange per group and batch (state_machine/batch_commands).
+"""A coordinator's messages to the other groups: one ExchangeBatch per group and batch (state_machine/batch_commands).
 
 A batch waits for a group a few times as long as that group has recently needed. It then goes on without the group,
 which is *silent* and gets no parts until it has answered again. Nothing is aborted: the transactions that need the
@@ -25,11 +25,11 @@ from twisted_kv.state_machine.batch_commands import (
     NO_BATCH,
     NO_TOKEN,
     BatchId,
-    Exchange,
+    BatchPart,
+    ExchangeBatch,
     Exchanged,
     Finish,
     Intent,
-    Part,
 )
 from twisted_kv.state_machine.commands import Done, ErrorOutcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import Branch
@@ -45,7 +45,7 @@ RECENT_WEIGHT: Final = 0.9
 class Offer:
     """What a batch asks of one group. ``shards`` are the shards of the parts."""
 
-    parts: list[Part] = field(default_factory=list)
+    parts: list[BatchPart] = field(default_factory=list)
     shards: set[int] = field(default_factory=set)
     intents: list[Intent] = field(default_factory=list)
 
@@ -58,8 +58,8 @@ class _Link:
         seconds: how long its answers have recently taken.
         silence: why it gets no parts, or "" if it is responsive.
         retry_at: when it may be asked again after a failure.
-        is_old: whether it has rejected an Exchange, because it is below BATCH_LEVEL.
-        intents: the intents in the last Exchange.
+        is_old: whether it has rejected an ExchangeBatch, because it is below BATCH_LEVEL.
+        intents: the intents in the last ExchangeBatch.
     """
 
     seconds: float = 0.0
@@ -81,7 +81,7 @@ class _Ending:
 
 
 @dataclass(slots=True)
-class _Round:
+class _Answers:
     """The answers to one batch. ``done`` fires when there are no ``missing`` groups, or their time is up."""
 
     missing: set[int]
@@ -126,7 +126,7 @@ class Exchanges:
         self.finished.clear()
 
     def is_old(self, gid: int) -> bool:
-        """Return whether a group has recently rejected an Exchange."""
+        """Return whether a group has recently rejected an ExchangeBatch."""
         link = self._links[gid]
         return link.is_old and self._clock.seconds() < link.retry_at
 
@@ -148,7 +148,7 @@ class Exchanges:
     async def collect_votes(self, batch: BatchId, offers: Mapping[int, Offer]) -> dict[int, Exchanged]:
         """Send a batch, and return the answers that arrive in time, by gid. Later ones have their locks released."""
         asked = [gid for gid, offer in offers.items() if offer.parts]
-        round_ = _Round({*asked})
+        round_ = _Answers({*asked})
         self._send(batch, offers, round_)
         if round_.missing:
             self._patience.start(max([self._patience_for(gid) for gid in asked]), round_.done.callback, None)
@@ -161,11 +161,11 @@ class Exchanges:
 
     def flush(self, offers: Mapping[int, Offer]) -> None:
         """Send the waiting finishes, and the intents of ``offers``, which have no parts."""
-        self._send(NO_BATCH, offers, _Round(set()))
+        self._send(NO_BATCH, offers, _Answers(set()))
 
     def flush_finishes(self, withdraws: bool) -> None:
         """Send the waiting finishes. The coordinator's intents are either withdrawn or repeated."""
-        self._send(NO_BATCH, {}, _Round(set()), keeps_intents=not withdraws)
+        self._send(NO_BATCH, {}, _Answers(set()), keeps_intents=not withdraws)
 
     def _patience_for(self, gid: int) -> float:
         return self._settings.patience(self._links[gid].seconds) + self._sender.seconds_for(0)
@@ -174,8 +174,8 @@ class Exchanges:
         link = self._links[gid]
         return self._clock.seconds() >= link.retry_at and not (link.silence and link.request_count)
 
-    def _send(self, batch: BatchId, offers: Mapping[int, Offer], round_: _Round, keeps_intents: bool = False) -> None:
-        """Send an Exchange to each group that has an offer, a lock to release, or intents to withdraw.
+    def _send(self, batch: BatchId, offers: Mapping[int, Offer], round_: _Answers, keeps_intents: bool = False) -> None:
+        """Send an ExchangeBatch to each group that has an offer, a lock to release, or intents to withdraw.
 
         An empty offer makes a silent group show whether it is back.
         """
@@ -189,7 +189,7 @@ class Exchanges:
                 link.request_count += 1
                 ended = tuple([Finish(each.batch, tuple(tokens), each.branches) for each, tokens in sent.items()])
                 time, parts = self._intents.time, tuple(offer.parts)
-                request = Exchange(ended, batch, parts, cluster, self._gid, time, link.intents, vote_bytes)
+                request = ExchangeBatch(ended, batch, parts, cluster, self._gid, time, link.intents, vote_bytes)
                 self._requests.start(self._exchange, next(self._numbers), gid, request, sent, round_)
 
     def _take_finishes(self) -> dict[int, dict[_Ending, list[tuple[int, int]]]]:
@@ -203,7 +203,12 @@ class Exchanges:
         return finishes
 
     async def _exchange(
-        self, _: int, gid: int, request: Exchange, sent: Mapping[_Ending, Sequence[tuple[int, int]]], round_: _Round
+        self,
+        _: int,
+        gid: int,
+        request: ExchangeBatch,
+        sent: Mapping[_Ending, Sequence[tuple[int, int]]],
+        round_: _Answers,
     ) -> None:
         link, began = self._links[gid], self._clock.seconds()
         answer = await self._sender.request(gid, request)

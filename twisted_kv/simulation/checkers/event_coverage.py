@@ -11,7 +11,7 @@ from twisted_kv.simulation.checkers.checkers import LogPosition
 from twisted_kv.simulation.checkers.independent_rules import is_refused_as_full, may_execute
 from twisted_kv.simulation.world.disk import method_name
 from twisted_kv.simulation.world.world import World
-from twisted_kv.state_machine.batch_commands import CommitBatch, Exchange, fence_id
+from twisted_kv.state_machine.batch_commands import CommitBatch, ExchangeBatch, fence_id
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptUsers,
@@ -219,7 +219,7 @@ class _GroupCoverage:
             case CommitSteps(steps=steps):
                 self._on_steps(steps, reply)
                 return
-            case Exchange():
+            case ExchangeBatch():
                 if reply.parts and value.batch in self._coverage.decided:
                     self._coverage.reach("lock taken after the decision")
                 return

@@ -23,7 +23,7 @@ from twisted_kv.simulation.checkers.checkers import (
 )
 from twisted_kv.simulation.checkers.independent_rules import shard_of_key
 from twisted_kv.simulation.checkers.reference_model import ReferenceModel
-from twisted_kv.state_machine.batch_commands import CommitBatch, Exchange
+from twisted_kv.state_machine.batch_commands import CommitBatch, ExchangeBatch
 from twisted_kv.state_machine.bulk_writes import BULK_WRITES
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
@@ -197,7 +197,7 @@ class MigrationChecker:
                     group.writes += [(index, *pair) for pair in values.items()]
             case CommitSteps():
                 self.model.check_steps(value, reply, machine, name)
-            case Exchange():
+            case ExchangeBatch():
                 self.model.check_exchange(value, reply, machine, name)
             case CommitBatch():
                 self.model.check_commit(value, reply, machine, name)

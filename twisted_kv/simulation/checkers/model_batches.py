@@ -11,12 +11,12 @@ from twisted_kv.simulation.checkers.independent_rules import is_refused_as_full
 from twisted_kv.simulation.checkers.model_keys import FULL, ModelKeys, ModelLock
 from twisted_kv.simulation.checkers.model_quotas import ExhaustedQuotas
 from twisted_kv.simulation.checkers.model_transactions import KeysOf, execute_together, is_same_result, shards_used
-from twisted_kv.state_machine.batch_commands import Candidate, CommitBatch, Part
+from twisted_kv.state_machine.batch_commands import BatchedTransaction, BatchPart, CommitBatch
 from twisted_kv.state_machine.commands import Done, ErrorOutcome
 from twisted_kv.state_machine.transactions import TRANSACTION_RESULTS, TRANSACTIONS, Transaction
 
 
-def lock_parts(batch: Any, parts: Sequence[Part], keys_of: KeysOf) -> None:
+def lock_parts(batch: Any, parts: Sequence[BatchPart], keys_of: KeysOf) -> None:
     """Give a batch one lock in each shard of these parts."""
     by_shard: dict[ModelKeys, dict[int, ModelLock]] = {}
     for part in parts:
@@ -29,7 +29,7 @@ def lock_parts(batch: Any, parts: Sequence[Part], keys_of: KeysOf) -> None:
         keys.locks[batch] = ModelLock(keys.revision, Transaction(when, steps), "", leases, locks)
 
 
-def locks_of(part: Part, keys_of: KeysOf) -> dict[ModelKeys, ModelLock]:
+def locks_of(part: BatchPart, keys_of: KeysOf) -> dict[ModelKeys, ModelLock]:
     """Return the lock that one part needs in each shard."""
     return {
         keys: ModelLock(keys.revision, some, part.caller, keys.leases_used(some))
@@ -57,7 +57,7 @@ class CommittingBatch:
         self.branches: dict[int, str] = {}
         self.errors: list[str] = []
 
-    def execute(self, candidate: Candidate, outcome: Done | ErrorOutcome, own: set[ModelKeys]) -> None:
+    def execute(self, candidate: BatchedTransaction, outcome: Done | ErrorOutcome, own: set[ModelKeys]) -> None:
         """Execute a transaction to which the real machine has given this outcome. ``own`` are its served shards."""
         whole, caller = TRANSACTIONS.decode(candidate.operation.value), candidate.caller
         limit, parts = self._machine.configuration.value_bytes_max, shards_used(whole, self._real_keys_of)

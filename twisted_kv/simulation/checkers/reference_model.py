@@ -35,7 +35,7 @@ from twisted_kv.simulation.checkers.model_transactions import (
     shards_used,
     wrong_decision,
 )
-from twisted_kv.state_machine.batch_commands import Candidate, CommitBatch, Exchange
+from twisted_kv.state_machine.batch_commands import BatchedTransaction, CommitBatch, ExchangeBatch
 from twisted_kv.state_machine.commands import (
     LOCKED,
     UNDECIDED,
@@ -278,7 +278,7 @@ class ReferenceModel:
             if wrong := wrong_decision(step, transaction, partial(self._keys_of, machine), limit, caller):
                 self._report(MATCHES_MODEL, f"{name} applies {step} to {transaction}; {wrong}")
 
-    def check_exchange(self, command: Exchange, result: LockedBatch, machine: Any, name: str) -> None:
+    def check_exchange(self, command: ExchangeBatch, result: LockedBatch, machine: Any, name: str) -> None:
         """Check the finishes and the locks of a batch at the first replica that applies them."""
         serving, limit = machine.serving, machine.configuration.value_bytes_max
         keys_of, finished = partial(self._keys_of, machine), set()
@@ -357,7 +357,9 @@ class ReferenceModel:
             self._compare_keys(shard, sorted(self._shard(shard).keys.present), machine, name)
 
     @staticmethod
-    def _run_candidate(batch: CommittingBatch, candidate: Candidate, outcome: Any, own: set[ModelKeys]) -> Outcome:
+    def _run_candidate(
+        batch: CommittingBatch, candidate: BatchedTransaction, outcome: Any, own: set[ModelKeys]
+    ) -> Outcome:
         """Execute a transaction that is not a retry, if the real machine has. LOCKED stands for no decision."""
         if candidate.refusal is not None or not isinstance(outcome, Done | ErrorOutcome):
             return candidate.refusal or LOCKED

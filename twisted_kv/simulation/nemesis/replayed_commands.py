@@ -5,7 +5,7 @@ again that were decided long ago. Commands are replayed in bursts, especially du
 system promises to handle them:
 
 - Proposed by the leader again, whether or not they were applied, because they are harmless when repeated
-  (state_machine/*commands.py): Configure, Install, Freeze, Dropped, AdoptUsers, CommitSteps, Exchange and
+  (state_machine/*commands.py): Configure, Install, Freeze, Dropped, AdoptUsers, CommitSteps, ExchangeBatch and
   ResolveBatch of a group; Found of the controllers.
 - Sent to their request handler again: Drop, Open, CloseSessions, Enroll and Claim; Write and Administer only if they
   were applied with a final outcome. Otherwise the client may have been informed that the command was not executed, and
@@ -24,7 +24,7 @@ import msgspec
 
 from twisted_kv.replica.handlers.transaction_handlers import verb_of
 from twisted_kv.simulation.world.world import World, one_of, weighted
-from twisted_kv.state_machine.batch_commands import Exchange, ResolveBatch
+from twisted_kv.state_machine.batch_commands import ExchangeBatch, ResolveBatch
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptUsers,
@@ -78,7 +78,7 @@ _TASK_WEIGHTS: Final[Mapping[type, float]] = {
     CreateCluster: 0.2,
     AdoptUsers: 2.0,
     CommitSteps: 6.0,
-    Exchange: 12.0,
+    ExchangeBatch: 12.0,
     ResolveBatch: 4.0,
 }
 """The replay weight of each type of command that a leader proposes by itself."""
@@ -203,7 +203,7 @@ class ReplayedCommands:
     def _send_recorded(self, gid: int, what: str, value: Any, command: bytes) -> None:
         self._world.trace.record_notable("replay", what, gid=gid, kind=type(value).__name__)
         # Locks go through the leader's queue, which a backup can pause.
-        is_lock = isinstance(value, Exchange | CommitSteps) and verb_of(value) == SHARD_LOCK
+        is_lock = isinstance(value, ExchangeBatch | CommitSteps) and verb_of(value) == SHARD_LOCK
         self._send(gid, SHARD_LOCK if is_lock else _VERBS.get(type(value), ""), command)
 
     def _make_altered(self, gid: int) -> Iterator[Any]:

@@ -3,8 +3,9 @@
 A batch has one lock in each shard that it uses outside the coordinating group. Its transactions do not exclude each
 other, and take effect in the order of their positions in every shard.
 
-An Exchange can be repeated or delayed. A lock's *token* is the shard's revision when it was taken, and a decision names
-the tokens of its votes. A lock that is taken again after the batch has changed the shard therefore executes nothing.
+An ExchangeBatch can be repeated or delayed. A lock's *token* is the shard's revision when it was taken, and a decision
+names the tokens of its votes. A lock that is taken again after the batch has changed the shard therefore executes
+nothing.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -13,13 +14,13 @@ from typing import Final, NamedTuple
 from twisted_kv.state_machine.batch_commands import (
     FINISHES,
     NO_TOKEN,
+    BatchedTransaction,
     BatchId,
-    Candidate,
+    BatchPart,
     CommitBatch,
-    Exchange,
+    ExchangeBatch,
     Finish,
     GroupVotes,
-    Part,
     PartVote,
     ResolveBatch,
     fence_id,
@@ -27,10 +28,10 @@ from twisted_kv.state_machine.batch_commands import (
 )
 from twisted_kv.state_machine.commands import UNDECIDED, Done, ErrorOutcome, Outcome, WrongGroup
 from twisted_kv.state_machine.commit_commands import (
+    BatchFence,
     Branch,
     BranchResults,
     DecidedBatch,
-    Fence,
     LockedPart,
     ShardPart,
     TransactionId,
@@ -55,17 +56,17 @@ _NO_EFFECT: Final = Effect(NO_CHANGES, {}, Done())
 
 
 class LockedBatch(NamedTuple):
-    """The result of an Exchange.
+    """The result of an ExchangeBatch.
 
     Attributes:
         parts: the parts that were locked, each with the shard of each of its keys.
-        tokens: the token of each shard's new lock, or NO_TOKEN if a repeated Exchange has found an earlier lock.
+        tokens: the token of each shard's new lock, or NO_TOKEN if a repeated ExchangeBatch has found an earlier lock.
         blocked: the positions of the parts that must wait for a lock.
         moving: the positions of the parts that use a shard in ``missing``.
         missing: the outcome for each shard that is not served here.
     """
 
-    parts: list[tuple[Part, dict[str, int]]]
+    parts: list[tuple[BatchPart, dict[str, int]]]
     tokens: dict[int, int]
     blocked: set[int]
     moving: list[int]
@@ -117,7 +118,7 @@ class Batches(ServedShards):
 
     # ── the other groups ───────────────────────────────────────────────────────────────────────────
 
-    def exchange(self, command: Exchange) -> Work[LockedBatch]:
+    def exchange(self, command: ExchangeBatch) -> Work[LockedBatch]:
         """Finish earlier batches, and lock the parts of a new one."""
         result = LockedBatch([], {}, set(), [], {})
         for finish in command.finishes:
@@ -147,7 +148,7 @@ class Batches(ServedShards):
         return result
 
     def _divide(
-        self, batch: BatchId, part: Part, result: LockedBatch
+        self, batch: BatchId, part: BatchPart, result: LockedBatch
     ) -> Work[list[tuple[int, Transaction, tuple[int, ...]]]]:
         """Return the steps and leases that a part locks in each shard, or nothing if it must wait. Record which."""
         shards, whole, divided = (yield from self.shards_of(part.transaction)), part.transaction, []
@@ -187,7 +188,9 @@ class Batches(ServedShards):
             self.locked += 1
         return result
 
-    def _settle(self, candidate: Candidate, ballot: _Ballot, branches: dict[int, Branch]) -> Work[Outcome | None]:
+    def _settle(
+        self, candidate: BatchedTransaction, ballot: _Ballot, branches: dict[int, Branch]
+    ) -> Work[Outcome | None]:
         """Decide a transaction exactly once. Add its branch to ``branches`` if it takes effect."""
         operation, caller = candidate.operation, candidate.caller
         shard = shard_of(operation.key, len(self.group_state.applied.configuration.shards))
@@ -210,7 +213,7 @@ class Batches(ServedShards):
         return outcome
 
     def _execute(
-        self, candidate: Candidate, ballot: _Ballot, branches: dict[int, Branch]
+        self, candidate: BatchedTransaction, ballot: _Ballot, branches: dict[int, Branch]
     ) -> Work[Done | ErrorOutcome | None]:
         """Combine a transaction's votes with its steps in this group. Return None if that is not possible yet.
 
@@ -263,7 +266,7 @@ class Batches(ServedShards):
         if (home := self.served(shard)) is None:
             return (self.wrong_group(shard),)
         if (decided := self.decision_of(batch)) is None and self.fence_of(shard) <= fence_in(batch):
-            home.keys.coordinated.set(fence_id(shard), Fence(fence_in(batch) + 1))
+            home.keys.coordinated.set(fence_id(shard), BatchFence(fence_in(batch) + 1))
         return (Done(FINISHES.encode(decided or Finish(batch, (), {}))),)
 
     # ── for the leader ─────────────────────────────────────────────────────────────────────────────
@@ -271,7 +274,7 @@ class Batches(ServedShards):
     def fence_of(self, shard: int) -> int:
         """Return the fence of a served shard."""
         row = self.shard_table.serving[shard].unchecked.keys.coordinated.rows.get(fence_id(shard))
-        return row.number if type(row) is Fence else 0
+        return row.number if type(row) is BatchFence else 0
 
     def decision_of(self, batch: BatchId) -> Finish | None:
         """Return the stored decision of a batch, or None if there is none in a served shard."""

@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from twisted_kv.state_machine.batch_commands import CommitBatch, Exchange, ResolveBatch, fence_id, is_batch
+from twisted_kv.state_machine.batch_commands import CommitBatch, ExchangeBatch, ResolveBatch, fence_id, is_batch
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptControllers,
@@ -124,7 +124,7 @@ class GroupMachine:
             KeepHistory: self._keep_history,
             EvictKeys: lambda command: evict_keys(command, self.shard_table, self.quotas, self.level),
             CommitSteps: self.cross_shard.take_steps,
-            Exchange: self.batches.exchange,
+            ExchangeBatch: self.batches.exchange,
             CommitBatch: self.batches.commit,
             Read: self._client_requests.read,
             ReadRange: self._client_requests.read_range,

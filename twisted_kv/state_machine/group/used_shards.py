@@ -6,7 +6,7 @@ The simulator asserts that no command or query accesses any other shard (simulat
 from collections.abc import Collection
 from typing import Any
 
-from twisted_kv.state_machine.batch_commands import CommitBatch, Exchange, ResolveBatch
+from twisted_kv.state_machine.batch_commands import CommitBatch, ExchangeBatch, ResolveBatch
 from twisted_kv.state_machine.commands import (
     AdvanceClock,
     Begin,
@@ -55,7 +55,7 @@ def used_shards(value: Any, count: int) -> Collection[int]:
             return ()  # a revision is added to a history in one step, after its keys are stored
         case CommitSteps():
             return [shard for step in value.steps for shard in _shards_of_step(step, count)]
-        case Exchange():
+        case ExchangeBatch():
             finished = [shard for finish in value.finishes for shard, _ in finish.tokens]
             return finished + shards_of([each.key for part in value.parts for each in part.transaction.parts()], count)
         case CommitBatch():
