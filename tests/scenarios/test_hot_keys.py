@@ -8,7 +8,8 @@ from twisted.internet.defer import DeferredList, gatherResults
 from tests.scenarios.bank_cluster import opened_bank
 from twisted_kv import Enqueue, Increment, Is, Put
 from twisted_kv.client.calls.turns import Wanted
-from twisted_kv.errors import BadRequest, KVError
+from twisted_kv.common.scheduling.budget import ANSWER_SHARE_MAX
+from twisted_kv.errors import BadRequest, KVError, Overloaded
 from twisted_kv.replica.contention_settings import BatchSettings, ContentionSettings
 from twisted_kv.state_machine.commit_commands import OVERLOAD_MIN
 from twisted_kv.transport.protocol import SHARD_ASK, SHARD_FINISH
@@ -123,15 +124,12 @@ def test_excess_callers_get_a_definite_error_with_the_cause_and_cost_no_throughp
             return bank.clerk.transaction(add, timeout=1.0)
         return bank.transfer(bank.ann, bank.bob, timeout=1.0)
 
-    shared = [repr(bank.bob)] if kind == "read and write" else ["group 100", "wait for other groups"]
     few, errors = run_callers(bank, call, 6, 4.0)
     assert few and not errors
     many, errors = run_callers(bank, call, 150, 4.0)
     assert len(many) > 0.85 * len(few)
-    assert (
-        errors
-        and [str(each) for each in errors if not each.definite or not any(text in str(each) for text in shared)] == []
-    )
+    assert errors and all(error.definite for error in errors)
+    assert all(isinstance(each, Overloaded) if kind == "transfer" else repr(bank.bob) in str(each) for each in errors)
 
 
 def test_a_conflict_on_another_key_does_not_stop_the_purchases_on_the_counter(bank):
@@ -301,23 +299,13 @@ def test_a_function_allows_for_its_commit_when_it_has_only_read_the_contended_gr
 
 
 @one_at_a_time
-def test_a_burst_that_just_fits_into_its_timeout_succeeds(bank):
-    def burst(timeout):
-        began = bank.cluster.now
-        bank.cluster.run(gatherResults([bank.transfer(bank.ann, bank.bob, timeout=timeout) for _ in range(100)]))
-        return bank.cluster.now - began
-
-    burst(1.1 * burst(10.0))
-    assert bank.balances() == [-190, 210, 10]
-
-
-@one_at_a_time
-def test_a_burst_that_is_too_large_loses_little_more_than_its_excess(bank):
+def test_a_burst_that_is_too_large_loses_only_its_excess_and_the_margin_for_answers(bank):
     began = bank.cluster.now
     bank.cluster.run(gatherResults([bank.transfer(bank.ann, bank.bob) for _ in range(100)]))
-    calls = [bank.transfer(bank.ann, bank.bob, timeout=bank.cluster.now - began) for _ in range(130)]
+    timeout = (bank.cluster.now - began) / (1 - ANSWER_SHARE_MAX)
+    calls = [bank.transfer(bank.ann, bank.bob, timeout=timeout) for _ in range(160)]
     errors = [each.value for done, each in bank.cluster.run(DeferredList(calls, consumeErrors=True)) if not done]
-    assert 20 < len(errors) < 40 and all(error.definite for error in errors)
+    assert 20 < len(errors) < 70 and all(isinstance(error, Overloaded) for error in errors)
 
 
 def test_a_transaction_that_waits_for_a_dead_group_delays_locks_for_two_seconds_at_most(bank):

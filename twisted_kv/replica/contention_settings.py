@@ -57,7 +57,7 @@ class BatchSettings:
         old_group_seconds: how long stepwise commit is used for a group that has rejected a batch.
         pause_seconds_min, pause_seconds_max: the first and the longest pause after a batch has decided nothing.
         blocked_seconds_max: the longest time between two attempts of a transaction that is blocked.
-        unknown_seconds: how long a transaction may wait until its client has sent a deadline.
+        unknown_seconds: how long a transaction waits for its client's deadline after its request was answered.
         wait_seconds_max: how long any transaction may wait. Its Clerk then retries it.
     """
 
@@ -88,10 +88,6 @@ class BatchSettings:
     def next_pause(self, seconds: float) -> float:
         """Return the pause after a batch that has decided nothing, given the pause before it."""
         return min(self.pause_seconds_max, max(self.pause_seconds_min, 2 * seconds))
-
-    def limit_wait(self, seconds: float, extra_seconds: float) -> float:
-        """Return how long a transaction may wait, given the time that its client allows, which is 0 if unknown."""
-        return min(seconds, self.wait_seconds_max) if seconds else self.unknown_seconds + extra_seconds
 
 
 @dataclass(frozen=True)

@@ -159,7 +159,7 @@ class Obstacle(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Exchanged(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to an ExchangeBatch. A part with neither a vote nor an obstacle must merely wait for the next batch."""
+    """The answer to an ExchangeBatch. A part with neither a vote nor an obstacle only needs another batch."""
 
     locked: GroupVotes
     obstacles: dict[int, Obstacle]

@@ -53,8 +53,8 @@ class Write(msgspec.Struct, frozen=True, array_like=True, tag="w"):
 
     Attributes:
         caller: the user whose permissions apply (state_machine/users).
-        decide_in_ms: how soon the request's cross-shard transactions must be decided, or 0 if the client will say so
-            in a later request (ReadDecisions). It has no meaning in the log.
+        decide_in_ms: how soon the most urgent of the request's cross-shard transactions must be decided, or 0 if that
+            is unknown. The leader may hold the request for half of this time. It has no meaning in the log.
     """
 
     operations: tuple[Operation, ...]

@@ -238,7 +238,8 @@ class WriteBatcher(Batcher):
             return
         else:
             # The abort is stored in the session, so no attempt with these IDs can have an effect any more.
-            call.retry_after, call.maybe_executed = None, False
+            call.retry_after = SESSION_FULL_RETRY_SECONDS if abort.kind is AbortKind.QUEUE_FULL else None
+            call.maybe_executed = False
             call.clear_ids()
         if abort is None:
             self._router.retry_later(call)

@@ -21,6 +21,7 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.task import deferLater
 
 from twisted_kv.common.constants import KIB, VALUE_BYTES_CEILING, WIRE_PART_BYTES
+from twisted_kv.common.scheduling.budget import poll_seconds
 from twisted_kv.common.scheduling.callers import BEGUN_WORK, CALLER, Caller
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers.base import (
@@ -272,7 +273,8 @@ class GroupWrites(Handlers):
     async def _execute_with_batches(self, write: CheckedWrite, budget: WaitBudget) -> Any:
         """Pass a request's cross-group transactions to the batch coordinator, and log its other operations.
 
-        A request with nothing else waits for the transactions' first attempt, provided that it has a deadline.
+        A request with nothing else waits for the transactions' first attempt, if it has a deadline. The client
+        asks again for those that are still undecided, and then sends the deadline of each.
         """
         await self.prepare(write.extents.values())
         if refused := self._refer_to_leader() or self._refuse_if_overloaded(0):
@@ -295,7 +297,9 @@ class GroupWrites(Handlers):
             # Any other refusal would tell the client that the transactions have no effect either.
             logged = answer.outcomes if isinstance(answer, Outcomes) else (LOCKED,) * sum(is_logged)
         elif seconds and attempts.left:
-            await attempts.done
+            poll = self._long_polls.wait_until(None, poll_seconds(seconds))
+            attempts.on_done = partial(self._long_polls.release, poll)
+            await poll
         outcomes = [*with_locked(logged, is_logged, UNDECIDED)]
         for index, each in added.items():
             outcome = each.outcome if isinstance(each, WaitingTransaction) else each

@@ -121,7 +121,8 @@ class WaitHandlers(Handlers):
 
         if referred := self._refer_to_leader():
             return referred
-        is_subscribed = not is_ready() and self._subscribe(query, lambda: polls.release(poll))
+        # Subscribe even if the answer is ready, because that also sets the deadlines of the others.
+        is_subscribed = self._subscribe(query, lambda: polls.release(poll)) and not is_ready()
         poll: Deferred[bool] = polls.wait_until(None if is_subscribed else is_ready, seconds)
         return poll.addCallback(answer)
 

@@ -4,10 +4,8 @@ Nothing about them is stored. If the leader changes, their Clerks send them agai
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
-
-from twisted.internet.defer import Deferred
 
 from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED, QUEUE_IS_FULL, no_vote_text
 from twisted_kv.state_machine.commands import UNDECIDED, ErrorOutcome, Operation, Outcome
@@ -21,10 +19,10 @@ RETRY_SHARE: Final = 1 / 4
 
 @dataclass(slots=True, eq=False)
 class FirstAttempts:
-    """The transactions of one request. ``done`` fires when each has ended, or has been found unable to commit yet."""
+    """The transactions of one request. ``on_done`` is called when each has ended, or has been found to need longer."""
 
     left: int = 0
-    done: Deferred[None] = field(default_factory=Deferred)
+    on_done: Callable[[], None] | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -87,8 +85,8 @@ class WaitingTransaction:
         if (attempts := self.attempts) is not None:
             self.attempts = None
             attempts.left -= 1
-            if not attempts.left:
-                attempts.done.callback(None)
+            if not attempts.left and attempts.on_done is not None:
+                attempts.on_done()
 
     def abort_outcome(self, own_gid: int) -> ErrorOutcome:
         """Return the result of the transaction if it is aborted now."""

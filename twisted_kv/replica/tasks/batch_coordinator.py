@@ -9,6 +9,7 @@ from itertools import count
 from math import inf
 from typing import Final
 
+from twisted_kv.common.scheduling.budget import poll_seconds
 from twisted_kv.common.scheduling.deadlines import Deadlines
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.interfaces import Random
@@ -76,7 +77,7 @@ class BatchCoordinator(Handlers):
         self._queue = queue
         self._random = random
         self._on_voted = on_voted
-        self._extra_seconds = sender.seconds_for(0)
+        self._unknown_seconds = self._limits.unknown_seconds + sender.seconds_for(0)
         self._exchanges = Exchanges(self._gid, machine, sender, queue.intents, self._clock, self._limits)
         self._planner = BatchPlanner(self._gid, machine, sender, self._exchanges, queue, context.settings)
         self._waiting: dict[TransactionId, WaitingTransaction] = {}
@@ -101,7 +102,7 @@ class BatchCoordinator(Handlers):
         seconds: float,
         attempts: FirstAttempts,
     ) -> WaitingTransaction | Outcome | None:
-        """Accept a valid short transaction that must be decided within ``seconds``, which is 0 if that is unknown.
+        """Accept a valid short transaction. ``seconds`` is its request's ``Write.decide_in_ms``.
 
         Return the transaction, the outcome if it is refused or is a repetition, or None if it must be logged instead.
         That is so if this group has all its keys, if it needs stepwise commit, or if it already has a result.
@@ -128,7 +129,7 @@ class BatchCoordinator(Handlers):
         if not self._has_room(size, seconds or inf):
             return ErrorOutcome("Overloaded", f"{len(self._waiting)}{TOO_MANY_OPEN}")
         is_plain = all(part.end is None and not (type(part) is Step and part.lease) for part in parts)
-        deadline = now + self._limits.limit_wait(seconds, self._extra_seconds)
+        deadline = now + min(poll_seconds(seconds) + self._unknown_seconds, self._limits.wait_seconds_max)
         birth, turn = self._queue.intents.time, turn_of(operation.value)
         each = self._waiting[id_] = WaitingTransaction(
             id_, operation, caller, transaction, shards, size, keys, is_plain, birth, turn, now, deadline, attempts
