@@ -153,7 +153,8 @@ class RequestMeter:
         outcomes: Sequence[Any] = answer.outcomes if type(answer) is Outcomes else (answer,)
         if type(answer) is RangePage and answer.is_locked:
             outcomes = (LOCKED,)
-        is_linked, error = verb == KV_WAIT or (verb == KV_WRITE and self._is_expected(body)), None
+        has_earlier = verb == KV_WAIT or (verb == KV_WRITE and self._is_expected(body))
+        is_linked, error = has_earlier, None
         for outcome in outcomes:
             if type(outcome) is not Done:
                 if name := _error_of(outcome):
@@ -165,7 +166,7 @@ class RequestMeter:
         with suppress(Malformed):
             if verb not in (KV_WAIT, KV_OPEN) and type(answer) not in _NOT_EXECUTED:
                 self._sampler.add(partial(contents_of, verb, body), len(body), outcomes, now)
-            single = self._link(verb, body, outcomes, began, now) if is_linked else range(len(outcomes))
+            single = self._link(verb, body, outcomes, began, now, has_earlier) if is_linked else range(len(outcomes))
             if single and verb != KV_WAIT:
                 self._stats.latencies[KINDS[verb]].observe(now - began, len(single))
                 if self._slow.accepts(now - began, now):
@@ -175,13 +176,19 @@ class RequestMeter:
         markers = self._waiting.expected.values()
         return bool(markers) and any(body.find(marker, 0, SEARCHED_BYTES_MAX) >= 0 for marker in markers)
 
-    def _link(self, verb: str, body: bytes, outcomes: Sequence[Any], began: float, now: float) -> Sequence[int]:
+    def _link(
+        self, verb: str, body: bytes, outcomes: Sequence[Any], began: float, now: float, has_earlier: bool
+    ) -> Sequence[int]:
         """Record each call in a request as an attempt, linking it to earlier attempts of the same call.
 
-        Return the indexes of the calls that finished in a single attempt.
+        Return the indexes of the calls that finished in a single attempt. Without ``has_earlier``, no write in the
+        request is expected as a retry.
         """
         request, single, has_retry = contents_of(verb, body), [], False
         for index, (call, outcome) in enumerate(zip(request.calls, outcomes, strict=False)):
+            if type(outcome) is Done and verb == KV_WRITE and not has_earlier:
+                single.append(index)
+                continue
             error = None if type(outcome) is Done else _error_of(outcome)
             cause = "group" if type(outcome) is Undecided else _RETRIED.get(error)
             if type(outcome) is WrongGroup:

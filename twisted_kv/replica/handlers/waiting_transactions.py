@@ -33,7 +33,6 @@ class WaitingTransaction:
         shards: the shard of each key.
         size: the bytes of its request.
         keys: the number of keys that it is known to visit.
-        is_plain: whether it has neither ranges nor leases, so that only locks on its keys can delay it.
         birth, turn: as in BatchPart.
         deadline: when it is aborted, so that its client learns the outcome in time.
         attempts: the request that waits for its first attempt.
@@ -53,7 +52,6 @@ class WaitingTransaction:
     shards: dict[str, int]
     size: int
     keys: int
-    is_plain: bool
     birth: int
     turn: int
     began: float

@@ -49,7 +49,7 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.keys.permissions import check_permissions
 from twisted_kv.state_machine.slices import finish
-from twisted_kv.state_machine.transactions import Step, Transaction, turn_of
+from twisted_kv.state_machine.transactions import Transaction, turn_of
 from twisted_kv.transport.protocol import Busy
 
 _NUMBER_BITS: Final = 62
@@ -128,11 +128,10 @@ class BatchCoordinator(Handlers):
             return None
         if not self._has_room(size, seconds or inf):
             return ErrorOutcome("Overloaded", f"{len(self._waiting)}{TOO_MANY_OPEN}")
-        is_plain = all(part.end is None and not (type(part) is Step and part.lease) for part in parts)
         deadline = now + min(poll_seconds(seconds) + self._unknown_seconds, self._limits.wait_seconds_max)
         birth, turn = self._queue.intents.time, turn_of(operation.value)
         each = self._waiting[id_] = WaitingTransaction(
-            id_, operation, caller, transaction, shards, size, keys, is_plain, birth, turn, now, deadline, attempts
+            id_, operation, caller, transaction, shards, size, keys, birth, turn, now, deadline, attempts
         )
         attempts.left += 1
         self._waiting_bytes += size

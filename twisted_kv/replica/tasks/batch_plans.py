@@ -109,10 +109,9 @@ class BatchPlanner:
             each.note_delay(self._gid, BUSY_GROUP)
             self.back_off(each, now)
             return True
-        may_wait = bool(queue.turns.heads)
-        for key, shard in each.shards.items():
-            if not may_wait and shard in serving and (locks := serving[shard].unchecked.keys.locks).rows:
-                may_wait = key in locks.locked or not each.is_plain
+        may_wait, steps = bool(queue.turns.heads), each.transaction.outer_parts
+        for shard in () if may_wait else {*each.shards.values()} & serving.keys():
+            may_wait = may_wait or serving[shard].unchecked.keys.locks.may_block(steps)
         if not may_wait:
             return False
         access = access_of(self._own_part(each).outer_parts)

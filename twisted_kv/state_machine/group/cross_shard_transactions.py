@@ -2,7 +2,7 @@
 
 Short transactions across groups are committed in batches instead (batches). Every step of stepwise commit can be
 repeated or delayed (docs/internals/two-phase-commit.md). The leader derives the next step from the stored state
-(replica/tasks/coordinator).
+(replica/tasks/stepwise_coordinator).
 
 The shard that stores the client's session is the *coordinator shard*, and keeps a record (a row) of the transaction.
 The record is *open* once the operation is applied, becomes *decided* with Decide, and is deleted by Forget.

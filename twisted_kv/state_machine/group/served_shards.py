@@ -144,9 +144,9 @@ class ServedShards:
 
     def leases_to_lock(self, keys: KeyTable, part: Transaction) -> Work[tuple[int, ...] | None]:
         """Return the leases that a new lock for a part in one shard must cover, or None if the part must wait."""
-        if not keys.locks.rows and not keys.leases.entries:
-            return ()
         steps = part.outer_parts
+        if not keys.leases.entries and not keys.locks.may_block(steps):
+            return ()
         yield 2 * len(steps) * PASS_WORK
         access = access_of(steps)
         if keys.locks.blocks(access, self.level):
@@ -163,7 +163,7 @@ def is_blocked(transaction: Transaction, tables: Mapping[str, KeyTable], level: 
         for table, part in transaction.split(locks).items():
             steps = part.outer_parts
             yield 2 * len(steps) * PASS_WORK
-            if table.blocks(access_of(steps), level):
+            if table.may_block(steps) and table.blocks(access_of(steps), level):
                 return True
     return False
 

@@ -12,7 +12,7 @@ from twisted_kv.state_machine.commit_commands import CoordinatorRow, LockedPart,
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, access_of
 from twisted_kv.state_machine.replay.old_levels import shares_locks
 from twisted_kv.state_machine.rows import Value
-from twisted_kv.state_machine.transactions import TRANSACTIONS
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Condition, Step
 
 LOCK_SPACE: Final = "lock"
 COORDINATOR_SPACE: Final = "transaction"
@@ -112,6 +112,13 @@ class LockTable(TransactionRows[LockedPart]):
         if not shares_locks(level):
             return self.locked.overlaps(access.used)
         return bool(self.rows) and self._accesses.excludes(access)
+
+    def may_block(self, parts: Sequence[Condition | Step]) -> bool:
+        """Return False if these conditions and steps certainly need not wait. This costs much less than ``blocks``."""
+        for part in parts if self.rows else ():
+            if part.end is not None or part.key in self.locked or (type(part) is Step and part.lease):
+                return True
+        return False
 
     def parts_of(self, id_: TransactionId) -> Sequence[ShardPart]:
         """Return the conditions and steps for which a lock is held. A single transaction has position 0."""
