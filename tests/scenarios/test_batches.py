@@ -3,11 +3,12 @@
 from random import Random
 
 import pytest
-from twisted.internet.defer import gatherResults
+from twisted.internet.defer import DeferredList, gatherResults
 
 from tests.scenarios.bank_cluster import opened_bank
 from tests.scenarios.test_hot_keys import run_callers
 from twisted_kv import Get, Increment, Is, Put
+from twisted_kv.replica.handlers.batch_handlers import BatchHandlers
 from twisted_kv.transport.protocol import KV_WAIT, KV_WRITE, SHARD_ASK, SHARD_FINISH, SHARD_LOCK
 
 pytestmark = pytest.mark.slow
@@ -147,3 +148,38 @@ def test_a_group_that_is_slow_gets_more_time(bank):
     bank.cluster.run(add(bank.clerks[0], bank.keys[2::-1]))
     assert 1.4 < seconds_of(bank, add(bank.clerks[0], bank.keys[2::-1])) < 1.7
     assert values(bank) == [2, 2, 2, 0, 0, 0]
+
+
+def test_a_group_that_does_not_know_batches_gets_stepwise_commit(bank, monkeypatch):
+    """Version 0.5.0 rejects the request as malformed."""
+    exchange = BatchHandlers.exchange
+
+    async def reject_in_101(handlers, request):
+        return await (handlers._reject("unknown tag") if handlers._gid == 101 else exchange(handlers, request))
+
+    monkeypatch.setattr(BatchHandlers, "exchange", reject_in_101)
+    for _ in range(3):
+        assert seconds_of(bank, add(bank.clerks[0], bank.keys[:3])) < 15 * LATENCY
+        bank.cluster.pass_time(3)
+    assert values(bank) == [3, 3, 3, 0, 0, 0] and bank.state_of(100).begun == 3 and not bank.count_aborts()
+
+
+def test_transactions_that_wait_for_a_dead_group_do_not_count_as_a_backlog(bank):
+    bank.cluster.kill(*bank.cluster.groups[102])
+    steps = [Increment(bank.keys[0]), Increment(bank.keys[2])]
+    doomed = DeferredList([bank.clerks[0].transact((), steps) for _ in range(300)], consumeErrors=True)
+    bank.cluster.pass_time(1)
+    steps = [Increment(bank.key_in(100, "other")), Increment(bank.keys[1])]
+    for _ in range(20):
+        assert seconds_of(bank, bank.clerks[1].transact((), steps, timeout=1.0)) < 5 * LATENCY
+    assert not any(succeeded for succeeded, _ in bank.cluster.run(doomed))
+
+
+def test_transactions_that_cannot_share_a_batch_leave_room_for_others(bank):
+    steps = [*map(Get, bank.keys[:2]), *map(Increment, bank.keys[:2])]
+    serial = gatherResults([bank.clerks[0].transact((), steps, timeout=20.0) for _ in range(340)])
+    bank.cluster.pass_time(0.3)
+    assert seconds_of(bank, add(bank.clerks[1], [bank.key_in(gid, "other") for gid in (100, 101)])) < 8 * LATENCY
+    assert seconds_of(bank, bank.clerks[0].put(bank.key_in(100, "plain"), "")) < 3 * LATENCY
+    bank.cluster.run(serial, 20.0)
+    assert values(bank)[:2] == [340, 340]

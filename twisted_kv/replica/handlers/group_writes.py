@@ -21,7 +21,6 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.task import deferLater
 
 from twisted_kv.common.constants import KIB, VALUE_BYTES_CEILING, WIRE_PART_BYTES
-from twisted_kv.common.scheduling.budget import poll_seconds
 from twisted_kv.common.scheduling.callers import BEGUN_WORK, CALLER, Caller
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers.base import (
@@ -181,6 +180,8 @@ class IBatches(Protocol):
         attempts: FirstAttempts,
     ) -> WaitingTransaction | Outcome | None: ...
 
+    def hold_seconds(self, seconds: float) -> float: ...
+
     def read_decision(self, id_: TransactionId, caller: str) -> Outcome: ...
 
 
@@ -277,7 +278,8 @@ class GroupWrites(Handlers):
         asks again for those that are still undecided, and then sends the deadline of each.
         """
         await self.prepare(write.extents.values())
-        if refused := self._refer_to_leader() or self._refuse_if_overloaded(0):
+        size = sum([len(write.command.operations[index].value or "") for index in write.cross_shard])
+        if refused := self._refer_to_leader() or self._refuse_if_overloaded(size):
             return await refused
         command, attempts, seconds = write.command, FirstAttempts(), write.command.decide_in_ms / 1000
         added: dict[int, WaitingTransaction | Outcome] = {}
@@ -296,8 +298,8 @@ class GroupWrites(Handlers):
                 return answer
             # Any other refusal would tell the client that the transactions have no effect either.
             logged = answer.outcomes if isinstance(answer, Outcomes) else (LOCKED,) * sum(is_logged)
-        elif seconds and attempts.left:
-            poll = self._long_polls.wait_until(None, poll_seconds(seconds))
+        elif seconds and attempts.left and self.batches is not None:
+            poll = self._long_polls.wait_until(None, self.batches.hold_seconds(seconds))
             attempts.on_done = partial(self._long_polls.release, poll)
             await poll
         outcomes = [*with_locked(logged, is_logged, UNDECIDED)]

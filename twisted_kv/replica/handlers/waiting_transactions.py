@@ -37,6 +37,8 @@ class WaitingTransaction:
         deadline: when it is aborted, so that its client learns the outcome in time.
         attempts: the request that waits for its first attempt.
         retry_at: the time before which it joins no batch.
+        batch_count: the number of batches that it has joined.
+        is_serial: whether it has got no vote because an earlier transaction of its batch writes one of its keys.
         has_intents: whether it has lost to other calls, so that it declares intents.
         is_long: whether a group has found it to be too long for a batch.
         is_leaving: whether it is being aborted or passed on to stepwise commit.
@@ -58,6 +60,8 @@ class WaitingTransaction:
     deadline: float
     attempts: FirstAttempts | None = None
     retry_at: float = 0.0
+    batch_count: int = 0
+    is_serial: bool = False
     has_intents: bool = False
     is_long: bool = False
     is_leaving: bool = False

@@ -81,7 +81,7 @@ class BatchCoordinator(Handlers):
         self._exchanges = Exchanges(self._gid, machine, sender, queue.intents, self._clock, self._limits)
         self._planner = BatchPlanner(self._gid, machine, sender, self._exchanges, queue, context.settings)
         self._waiting: dict[TransactionId, WaitingTransaction] = {}
-        self._waiting_bytes = 0
+        self._waiting_bytes = self._blocked_count = 0
         self._has_arrivals = False
         self._deadlines: Deadlines[WaitingTransaction] = Deadlines(self._clock, self._abort_soon)
         self._aborting: list[WaitingTransaction] = []
@@ -121,6 +121,8 @@ class BatchCoordinator(Handlers):
             return None
         if id_ in self._waiting:
             return UNDECIDED
+        if id_[0] in machine.held:  # not even an abort could be stored
+            return None
         shards = dict(zip(names, shards_of(names, count_), strict=True))
         if serving.keys() >= {*shards.values()}:
             return None
@@ -128,7 +130,7 @@ class BatchCoordinator(Handlers):
             return None
         if not self._has_room(size, seconds or inf):
             return ErrorOutcome("Overloaded", f"{len(self._waiting)}{TOO_MANY_OPEN}")
-        deadline = now + min(poll_seconds(seconds) + self._unknown_seconds, self._limits.wait_seconds_max)
+        deadline = now + self.hold_seconds(seconds) + self._unknown_seconds
         birth, turn = self._queue.intents.time, turn_of(operation.value)
         each = self._waiting[id_] = WaitingTransaction(
             id_, operation, caller, transaction, shards, size, keys, birth, turn, now, deadline, attempts
@@ -147,7 +149,12 @@ class BatchCoordinator(Handlers):
         waiting = len(self._waiting)
         if waiting >= self._limits.waiting_max or self._waiting_bytes + size > self._limits.waiting_bytes_max:
             return False
-        return waiting < self._batch_size or (waiting / self._batch_size + 1) * self._batch_seconds < seconds
+        batches = (waiting - self._blocked_count) / self._batch_size
+        return batches < 1 or (batches + 1) * self._batch_seconds < seconds
+
+    def hold_seconds(self, seconds: float) -> float:
+        """Return how long a request waits for its first attempts. Meanwhile, it may delay its Clerk's other writes."""
+        return min(poll_seconds(seconds), self._limits.patience(self._batch_seconds))
 
     def read_decision(self, id_: TransactionId, caller: str) -> Outcome:
         """Return a transaction's outcome as in ReadDecisions, however it is committed."""
@@ -201,9 +208,12 @@ class BatchCoordinator(Handlers):
             return
         now, self._has_arrivals = self._clock.seconds(), False
         # Under overload, the oldest transactions would otherwise use up every batch and be aborted before it commits.
-        has_backlog = len(self._waiting) > self._batch_size
+        has_backlog = len(self._waiting) - self._blocked_count > self._batch_size
         plan = self._planner.plan(self._waiting.values(), now, now + self._batch_seconds * has_backlog)
         self._queue.intents.declare(self._gid, plan.own_intents)
+        self._blocked_count = plan.blocked_count
+        if plan.is_full:
+            self._batch_size = len(plan.chosen)
         chosen = [each for each, _ in plan.chosen]
         if (home := next((each.id[0] for each in chosen if self._machine.serves(each.id[0])), None)) is not None:
             fence, number = self._machine.batches.fence_of(home), self._random.getrandbits(_NUMBER_BITS)
@@ -222,7 +232,7 @@ class BatchCoordinator(Handlers):
             each.end_first_attempt()
 
     async def _run_batch(self, batch: BatchId, plan: BatchPlan) -> None:
-        began, waiting = self._clock.seconds(), len(self._waiting)
+        began = self._clock.seconds()
         self._queue.batch_count += 1
         try:
             answers = await self._exchanges.collect_votes(batch, plan.offers)
@@ -236,8 +246,6 @@ class BatchCoordinator(Handlers):
             self._next_batch.start(0, self.cancel)
             return
         self._exchanges.finish(batch, [token for group in groups for token in group.tokens], committed.branches)
-        if len(plan.chosen) + len(plan.delayed) < waiting and len(answers) == len(plan.offers):
-            self._batch_size = len(plan.chosen)
         seconds = self._clock.seconds() - began
         self._batch_seconds = RECENT_WEIGHT * self._batch_seconds + (1 - RECENT_WEIGHT) * seconds
         self._schedule(any(committed.outcomes))
@@ -274,6 +282,8 @@ class BatchCoordinator(Handlers):
                 self._planner.back_off(each, now)
             elif each.retry_at <= now:
                 each.has_intents = True
+        else:
+            each.is_serial = True
 
     async def _commit(
         self,
@@ -354,11 +364,17 @@ class BatchCoordinator(Handlers):
             each.is_leaving = True
             self._aborting.append(each)
             if not self._next_aborts.is_running:
-                self._next_aborts.start(0, self._chores.start, self._abort, next(self._numbers))
+                self._next_aborts.start(0, self._start_aborts)
 
-    async def _abort(self, _: int) -> None:
+    def _start_aborts(self) -> None:
+        """Log the aborts. Those whose sessions a long command has reserved must not delay the others."""
+        aborting, self._aborting, held = self._aborting, [], self._machine.held
+        for is_held in (False, True):
+            if some := [each for each in aborting if (each.id[0] in held) is is_held]:
+                self._chores.start(self._abort, next(self._numbers), some)
+
+    async def _abort(self, _: int, aborting: Sequence[WaitingTransaction]) -> None:
         """Store aborts as results. Only that stops a copy of a transaction that an earlier leader has logged."""
-        aborting, self._aborting = self._aborting, []
         await self._commit(NO_BATCH, (), [*enumerate(aborting)], aborts=True)
         for each in aborting:
             self._end(each, UNDECIDED)

@@ -2,6 +2,8 @@
 
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final
 
 from twisted_kv.common.scheduling.budget import turn_wait_seconds
 from twisted_kv.replica.handlers.intents import make_intent
@@ -16,9 +18,12 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys.footprints import access_of
 from twisted_kv.state_machine.transactions import Transaction
 
-BUSY_GROUP = "a backup or a long command uses its shards"
+BUSY_GROUP: Final = "a backup or a long command uses its shards"
+RETRIED_BATCHES: Final = 2
+"""Transactions that have been in this many batches fill at most half of a batch, so that others get places too."""
 
 
+@dataclass(slots=True)
 class BatchPlan:
     """One batch, before it is sent.
 
@@ -29,15 +34,30 @@ class BatchPlan:
         delayed: the transactions that were examined, and cannot join.
         late: the transactions that could not commit in time.
         stepwise: the transactions that need stepwise commit.
+        is_full: whether further transactions are ready, but do not fit.
+        blocked_count: the number of transactions that were skipped.
+        size, keys, retried_count: the totals of the chosen transactions.
+        gids: the group of each shard that was looked up.
+        locked_keys: keys of this group for which an examined transaction waits.
+        serial_keys: the keys of the chosen transactions that cannot follow others.
+        keys_with_intents: the keys of each transaction whose intents are declared.
     """
 
-    def __init__(self) -> None:
-        self.chosen: list[tuple[WaitingTransaction, Iterable[int]]] = []
-        self.offers: defaultdict[int, Offer] = defaultdict(Offer)
-        self.own_intents: list[Intent] = []
-        self.delayed: list[WaitingTransaction] = []
-        self.late: list[WaitingTransaction] = []
-        self.stepwise: list[WaitingTransaction] = []
+    chosen: list[tuple[WaitingTransaction, Iterable[int]]] = field(default_factory=list)
+    offers: defaultdict[int, Offer] = field(default_factory=lambda: defaultdict(Offer))
+    own_intents: list[Intent] = field(default_factory=list)
+    delayed: list[WaitingTransaction] = field(default_factory=list)
+    late: list[WaitingTransaction] = field(default_factory=list)
+    stepwise: list[WaitingTransaction] = field(default_factory=list)
+    is_full: bool = False
+    blocked_count: int = 0
+    size: int = 0
+    keys: int = 0
+    retried_count: int = 0
+    gids: dict[int, int] = field(default_factory=dict)
+    locked_keys: set[str] = field(default_factory=set)
+    serial_keys: set[str] = field(default_factory=set)
+    keys_with_intents: set[tuple[str, ...]] = field(default_factory=set)
 
 
 class BatchPlanner:
@@ -61,37 +81,57 @@ class BatchPlanner:
 
     def plan(self, waiting: Iterable[WaitingTransaction], now: float, earliest_deadline: float) -> BatchPlan:
         """Plan a batch, which will end at about ``earliest_deadline``."""
-        plan, serving, settings = BatchPlan(), self._machine.shard_table.serving, self._settings
-        gids: dict[int, int] = {}
-        keys_with_intents: set[tuple[str, ...]] = set()
-        size = keys = 0
+        plan, settings = BatchPlan(), self._settings
         for each in waiting:
             if each.retry_at > now or each.is_leaving:
-                continue
-            if each.deadline < earliest_deadline:
+                plan.blocked_count += 1
+            elif each.deadline < earliest_deadline:
                 plan.late.append(each)
-                continue
-            is_full = len(plan.chosen) == settings.batch_transactions or size + each.size > settings.batch_bytes
-            if plan.chosen and (is_full or self._slicing.is_long(keys + each.keys)):
+            elif plan.chosen and (
+                len(plan.chosen) == settings.batch_transactions
+                or plan.size + each.size > settings.batch_bytes
+                or self._slicing.is_long(plan.keys + each.keys)
+            ):
+                plan.is_full = True
                 break
-            others = {}
-            for key, shard in each.shards.items():
-                if shard not in serving:
-                    others[key] = gids[shard] if shard in gids else gids.setdefault(shard, self._sender.gid_of(shard))
-            parts = each.transaction.split(others)
-            if each.is_long or any(map(self._exchanges.is_old, parts)):
-                plan.stepwise.append(each)
-                continue
-            if self._has_silent_group(each, parts, plan, now) or self.is_delayed_here(each, now):
+            elif self._is_hopeless(each, plan):
+                plan.blocked_count += 1
                 plan.delayed.append(each)
             else:
-                self._add(plan, each, parts, others, now)
-                size, keys = size + each.size, keys + each.keys
-            may_declare = each.has_intents and len(keys_with_intents) < settings.intents_max
-            if may_declare and (names := tuple(each.shards)) not in keys_with_intents:
-                keys_with_intents.add(names)
-                self._declare(plan, each, parts, now)
+                self._examine(each, plan, now)
         return plan
+
+    def _is_hopeless(self, each: WaitingTransaction, plan: BatchPlan) -> bool:
+        """Return whether a transaction would probably waste its place, to judge by the older ones."""
+        for key in each.shards if plan.locked_keys and not each.turn else ():
+            if key in plan.locked_keys:
+                each.note_delay(self._gid, locked_key=key)
+                return True
+        if each.batch_count >= RETRIED_BATCHES and 2 * plan.retried_count >= self._settings.batch_transactions:
+            return True
+        return each.is_serial and not plan.serial_keys.isdisjoint(each.shards)
+
+    def _examine(self, each: WaitingTransaction, plan: BatchPlan, now: float) -> None:
+        serving, gids, others = self._machine.shard_table.serving, plan.gids, {}
+        for key, shard in each.shards.items():
+            if shard not in serving:
+                others[key] = gids[shard] if shard in gids else gids.setdefault(shard, self._sender.gid_of(shard))
+        parts = each.transaction.split(others)
+        if each.is_long or any(map(self._exchanges.is_old, parts)):
+            plan.stepwise.append(each)
+            return
+        if self._has_silent_group(each, parts, plan, now):
+            plan.delayed.append(each)
+        elif self.is_delayed_here(each, now):
+            plan.delayed.append(each)
+            if each.locked_key is not None and each.has_intents:
+                plan.locked_keys.add(each.locked_key)
+        else:
+            self._add(plan, each, parts, others, now)
+        may_declare = each.has_intents and len(plan.keys_with_intents) < self._settings.intents_max
+        if may_declare and (names := tuple(each.shards)) not in plan.keys_with_intents:
+            plan.keys_with_intents.add(names)
+            self._declare(plan, each, parts, now)
 
     def _has_silent_group(self, each: WaitingTransaction, gids: Iterable[int], plan: BatchPlan, now: float) -> bool:
         for gid in gids:
@@ -150,6 +190,11 @@ class BatchPlanner:
         for key, gid in gids.items():
             plan.offers[gid].shards.add(each.shards[key])
         plan.chosen.append((each, parts))
+        plan.size, plan.keys = plan.size + each.size, plan.keys + each.keys
+        plan.retried_count += each.batch_count >= RETRIED_BATCHES
+        each.batch_count += 1
+        if each.is_serial:
+            plan.serial_keys.update(each.shards)
 
     def _declare(self, plan: BatchPlan, each: WaitingTransaction, parts: dict[int, Transaction], now: float) -> None:
         age = now - each.began

@@ -154,7 +154,7 @@ class Exchanges:
             self._patience.start(max([self._patience_for(gid) for gid in asked]), round_.done.callback, None)
             await round_.done
         for gid in asked:
-            if gid not in round_.answers and not self._links[gid].is_old:
+            if gid not in round_.answers and not self.is_old(gid):
                 self._links[gid].silence = self._links[gid].silence or NO_ANSWER
                 self.finish(batch, [(shard, NO_TOKEN) for shard in sorted(offers[gid].shards)], {})
         return round_.answers

@@ -13,7 +13,7 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted_kv.common.constants import ENTRY_BYTES_MAX, LOCK_POLL_SECONDS
 from twisted_kv.common.scheduling.tasks import RunningTasks
 from twisted_kv.common.scheduling.twisted_internals import FastDeferred
-from twisted_kv.errors import KVError
+from twisted_kv.errors import BadRequest, KVError
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.replica.handlers.transaction_handlers import verb_of
 from twisted_kv.replica.member_parts import MemberParts
@@ -124,11 +124,12 @@ class StepSender:
         outcomes = answer.outcomes if isinstance(answer, Outcomes) else ()
         if all(type(each) is WrongGroup and each.num == 0 for each in outcomes):
             # A group without a configuration does not even know the number of shards.
-            self.silent.add(gid)
+            is_rejected = isinstance(answer, ErrorAnswer | BadRequest)
+            (self.silent.discard if is_rejected else self.silent.add)(gid)
             self._hints = {shard: hint for shard, hint in self._hints.items() if hint[0] != gid}
             self._refresh()
             text = answer.text if isinstance(answer, ErrorAnswer | KVError) else NO_ANSWER
-            return ErrorOutcome("BadRequest" if isinstance(answer, ErrorAnswer) else "Unavailable", text)
+            return ErrorOutcome("BadRequest" if is_rejected else "Unavailable", text)
         self.silent.discard(gid)
         for outcome in outcomes:
             if type(outcome) is WrongGroup and not outcome.is_locked:

@@ -344,7 +344,7 @@ class ReferenceModel:
                 allowed = candidate.refusal is not None or may_execute(machine.users, caller, operation)
                 expected = self._shard(home).execute(operation, 0, caller, allowed, run)
                 self._compare(_is_equal(expected, outcome or LOCKED), candidate, outcome, expected, name)
-                used |= shards & serving
+                used |= set() if candidate.refusal else shards & serving
             if batch.errors:
                 self._report(MATCHES_MODEL, f"{name} answers {candidate} with {outcome}; {batch.errors.pop()}")
         if result.branches != batch.branches and not is_unknown:

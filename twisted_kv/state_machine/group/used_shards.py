@@ -60,7 +60,8 @@ def used_shards(value: Any, count: int) -> Collection[int]:
             return finished + shards_of([each.key for part in value.parts for each in part.transaction.parts()], count)
         case CommitBatch():
             homes = [batch[0] for batch in value.forgotten + ((value.batch,) if value.groups else ())]
-            return homes + shards_of([key for each in value.candidates for key in keys_of(each.operation)], count)
+            keys = [[each.operation.key] if each.refusal else keys_of(each.operation) for each in value.candidates]
+            return homes + shards_of([key for some in keys for key in some], count)
         case ResolveBatch():
             return value.batch[:1]
         case Open() | KeepHistory():
