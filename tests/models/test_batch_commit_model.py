@@ -1,9 +1,17 @@
 """The model of batched commit has no bad schedule, and needs each of its rules."""
 
+import tomllib
+from pathlib import Path
+
 import pytest
 
 from tests.models.batch_commit_model import QUICK, RULES, SCENARIOS, BatchModel
 from tests.models.two_phase_commit_model import search
+
+
+def test_each_rule_has_a_seeded_bug():
+    bugs = tomllib.loads((Path(__file__).parents[1] / "mutants/bugs/batches.toml").read_text())["bug"]
+    assert {f"batches-{name}" for name in RULES} <= {bug["name"] for bug in bugs}
 
 
 @pytest.mark.slow
