@@ -37,6 +37,7 @@ from twisted_kv.replica.log.checkpoints import Checkpoints
 from twisted_kv.replica.log.peer_messages import PeerMessenger
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.tasks import stale_copies
+from twisted_kv.replica.tasks.exchanges import Exchanges
 from twisted_kv.replica.tasks.quota_watch import QuotaWatch
 from twisted_kv.replica.tasks.reconciler import NotReady
 from twisted_kv.replica.tasks.shard_pulls import ShardPulls
@@ -457,16 +458,17 @@ def read_keys_one_by_one(monkeypatch):
 
 
 def lock_keys_for_a_group_that_is_down(monkeypatch):
-    """A coordinator forgets that a group is down, and keeps its other locks for long while it waits for that group."""
+    """Every batch has parts for a group that is down, and keeps its other locks for long while it waits for it."""
     draw = single_run.draw_shape
 
-    def draw_forgetful(random, plan):
+    def draw_patient(random, plan):
         shape = draw(random, plan)
-        knobs = shape.knobs.changed(suspect_seconds=0.0, other_votes_seconds=2.0, unordered_seconds_min=1.9)
+        knobs = shape.knobs.changed(patience_seconds=2.0)
         return msgspec.structs.replace(shape, knobs=knobs)
 
-    monkeypatch.setattr(single_run, "draw_shape", draw_forgetful)
-    return first_violations("outages", runs=24)  # about one run in four finds this fault
+    monkeypatch.setattr(single_run, "draw_shape", draw_patient)
+    monkeypatch.setattr(Exchanges, "silence_of", lambda self, gid: "")
+    return first_violations("outages", runs=24)  # about every second run finds this fault
 
 
 def never_ask_a_source(monkeypatch):
