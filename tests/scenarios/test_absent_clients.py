@@ -47,6 +47,7 @@ def test_the_age_of_a_session_outlasts_restarts():
             cluster.restart(*cluster.groups[100])
         cluster.settle()
         assert sessions(cluster) == 0
+        cluster.pass_time(1)  # a leader that has not applied its log yet raises the feature level again
         applied = cluster.status("g100-1")["applied"]
         cluster.pass_time(3 * PERIOD)
         assert cluster.status("g100-1")["applied"] == applied, "a group without sessions logs nothing"

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.simulation.cluster.cluster_state import CONTROLLERS, ClusterState
 from twisted_kv.simulation.world.world import World
+from twisted_kv.state_machine.status import MachineStatus
 
 
 class SettledCluster(ClusterState):
@@ -18,7 +19,7 @@ class SettledCluster(ClusterState):
         self.has_leader = True
         self.commit = 5
         self.listed = ("e",)
-        self.facts = {"configuration": 3, "migrations": 0, "locks": 0, "open_transactions": 0, "users": 0}
+        self.facts = MachineStatus(configuration=3, migrations=0, locks=0, open_transactions=0, users=0)
 
     def leader(self, gid, members=None):
         return self.groups[gid][0] if self.has_leader else None
@@ -38,9 +39,9 @@ def test_a_cluster_is_settled_when_nothing_is_left_to_do():
     cluster = SettledCluster()
     assert cluster.unfinished_work() == "" and cluster.settle()
     assert cluster.wait_for_leader(100) == "a"
-    cluster.facts["migrations"] = 2
+    cluster.facts.migrations = 2
     assert cluster.unfinished_work() == "group 100 has 2 unfinished migrations"
-    cluster.facts["configuration"] = 2
+    cluster.facts.configuration = 2
     assert cluster.unfinished_work() == "group 100 is at configuration 2 of 3"
     assert cluster.configurations_left(cluster.groups) == 1
     cluster.listed = ("elsewhere",)

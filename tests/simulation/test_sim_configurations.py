@@ -12,6 +12,7 @@ from twisted_kv.simulation.checkers.checkers import CHANGED_ONCE, CONFIGURATIONS
 from twisted_kv.simulation.checkers.configurations import ConfigurationChecker, find_error, shards_per_group
 from twisted_kv.simulation.checkers.invariants import InvariantChecker
 from twisted_kv.state_machine.claims import Claims
+from twisted_kv.state_machine.commands import RaiseLevel
 from twisted_kv.state_machine.configuration import (
     Configuration,
     GroupEntry,
@@ -34,6 +35,7 @@ from twisted_kv.state_machine.controller_commands import (
     QueryConfiguration,
     Readdress,
 )
+from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.rows import Row
 
 SHARDS = 7
@@ -50,6 +52,7 @@ class Controllers:
         ]
         self.index = 0
         self.sequence = 0
+        self.apply(RaiseLevel(FEATURE_LEVEL, "test"))
         self.apply(CreateCluster("c", SHARDS, 1000))
         self.apply(OpenAdminSession(bytes(16)))
 

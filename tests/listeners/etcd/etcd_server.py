@@ -25,7 +25,7 @@ from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.handlers.watch_handlers import WatchHandlers
 from twisted_kv.simulation.nemesis.random_limits import DEFAULT_KNOBS, Knobs
-from twisted_kv.state_machine.commands import GROUP_COMMANDS, SCANS, AdoptUsers, AdvanceClock, Configure, ReadAt
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdoptUsers, AdvanceClock, Configure
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, ShardOwner
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.group.shard_group import GroupMachine
@@ -42,7 +42,6 @@ class OneGroup:
 
     Attributes:
         is_down: whether no server can be reached.
-        is_older: whether the group runs a version that cannot read at a revision.
         answered_bytes: size of all answers to reads.
     """
 
@@ -51,7 +50,7 @@ class OneGroup:
 
     def __init__(self, clock: Clock, knobs: Knobs) -> None:
         self.clock = clock
-        self.is_down = self.is_older = False
+        self.is_down = False
         self.applied = self.now = self.answered_bytes = 0
         self.machine = GroupMachine(1, settings=knobs.member.machine)
         self.polls = LongPolls(clock)
@@ -122,8 +121,7 @@ class OneGroup:
         elif verb == CTL_QUERY:
             answer.callback(ANSWERS.encode(ConfigurationAnswer(CLUSTER, self.configuration, "")))
         elif verb == KV_SCAN:
-            is_unknown = self.is_older and isinstance(SCANS.decode(body), ReadAt)
-            self.handlers[verb](b"unknown" if is_unknown else body).addCallback(self._count).chainDeferred(answer)
+            self.handlers[verb](body).addCallback(self._count).chainDeferred(answer)
         else:
             self.handlers[verb](body).chainDeferred(answer)
 

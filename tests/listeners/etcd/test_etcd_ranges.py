@@ -24,10 +24,9 @@ def values_of(answer: Any) -> dict[str, str]:
     }
 
 
-@pytest.fixture(params=["present server", "older server"])
-def changed(server: EtcdTestServer, request: pytest.FixtureRequest) -> EtcdTestServer:
+@pytest.fixture
+def changed(server: EtcdTestServer) -> EtcdTestServer:
     """A space after six revisions."""
-    server.group.is_older = request.param == "older server"
     server.put("a", "1")  # 2
     server.put("b", "1")
     server.put("a", "2")
