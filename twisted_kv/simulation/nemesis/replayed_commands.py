@@ -14,6 +14,10 @@ system promises to handle them:
 Altered commands must be refused or change nothing: a Write or Administer with another request under its sequence
 number; a Write of another caller; a Claim with another identity; a Found with another id; a Configure of another
 cluster, or with other content under a known number; a newer table of users of another cluster.
+
+During a replay, some batches are also *resolved early*: their home shard logs ResolveBatch as soon as a group locks
+their parts, as a new owner of that shard could. The group then releases the locks according to the answer, as in
+replica/tasks/coordinator.py. Only the fence keeps such a batch from committing without its locks.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -23,8 +27,8 @@ from typing import Any, Final
 import msgspec
 
 from twisted_kv.replica.handlers.transaction_handlers import verb_of
-from twisted_kv.simulation.world.world import World, one_of, weighted
-from twisted_kv.state_machine.batch_commands import ExchangeBatch, ResolveBatch
+from twisted_kv.simulation.world.world import World, chance, one_of, weighted
+from twisted_kv.state_machine.batch_commands import FINISHES, NO_TOKEN, ExchangeBatch, Finish, ResolveBatch
 from twisted_kv.state_machine.commands import (
     GROUP_COMMANDS,
     AdoptUsers,
@@ -37,7 +41,7 @@ from twisted_kv.state_machine.commands import (
     Write,
 )
 from twisted_kv.state_machine.commit_commands import CommitSteps
-from twisted_kv.state_machine.configuration import next_configuration
+from twisted_kv.state_machine.configuration import NO_GROUP, next_configuration
 from twisted_kv.state_machine.controller_commands import (
     CONTROLLER_COMMANDS,
     AdminCommand,
@@ -47,6 +51,7 @@ from twisted_kv.state_machine.controller_commands import (
     Leave,
     OpenAdminSession,
 )
+from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install
 from twisted_kv.state_machine.operations import PUT
 from twisted_kv.state_machine.users import Users
@@ -68,6 +73,8 @@ _BURST: Final = (1, 2, 4)
 _REPLAY_SHARE: Final = 0.6
 """During a replay, the share of proposed tasks that trigger another replayed command."""
 _REPLAY_SECONDS: Final = (0.0, 0.0, 0.004, 0.05)
+_RESOLVED_SHARE: Final = 0.2
+"""During a replay, the share of the ExchangeBatch commands with parts whose batch is resolved early."""
 
 _TASK_WEIGHTS: Final[Mapping[type, float]] = {
     Configure: 2.0,
@@ -116,12 +123,14 @@ class ReplayedCommands:
     def __init__(self, world: World, send: Callable[[int, str, bytes], None]) -> None:
         self._world = world
         self._random: Random = world.random_for("echoes")
+        self._resolve_random: Random = world.random_for("early resolves")
         self._send = send
         self._recorded: dict[int, dict[type, dict[bytes, Any]]] = {}
         self._applied_configurations: dict[int, Configure] = {}
         self._replayed: set[bytes] = set()
         self._altered: set[bytes] = set()
         self._of_other_callers: set[bytes] = set()
+        self._resolving: dict[bytes, dict[int, set[int]]] = {}  # ResolveBatch → gid → the shards with locks
         self._until = 0.0
 
     # ── recording ──────────────────────────────────────────────────────────────────────────────────
@@ -136,9 +145,14 @@ class ReplayedCommands:
             if self._world.clock.seconds() < self._until and self._random.random() < _REPLAY_SHARE:
                 seconds = one_of(self._random, _REPLAY_SECONDS)
                 self._world.clock.callLater(seconds, self._replay_some, gid, getattr(value, "shard", None))
+        is_lock = type(value) is ExchangeBatch and value.parts and gid > 0
+        if is_lock and self._world.clock.seconds() < self._until and chance(self._resolve_random, _RESOLVED_SHARE):
+            self._resolve_early(gid, value)
 
     def on_applied(self, gid: int, command: bytes, reply: Any) -> None:
         """Record a command that a state machine has applied."""
+        if command in self._resolving and gid > 0 and type(reply[0]) is Done:
+            self._release(self._resolving.pop(command), FINISHES.decode(reply[0].value))
         if command in self._replayed:
             self._world.reach("replayed command applied")
         elif command in self._altered:
@@ -205,6 +219,24 @@ class ReplayedCommands:
         # Locks go through the leader's queue, which a backup can pause.
         is_lock = isinstance(value, ExchangeBatch | CommitSteps) and verb_of(value) == SHARD_LOCK
         self._send(gid, SHARD_LOCK if is_lock else _VERBS.get(type(value), ""), command)
+
+    def _resolve_early(self, gid: int, exchange: ExchangeBatch) -> None:
+        if (applied := self._applied_configurations.get(gid)) is None:
+            return
+        owners, request = applied.configuration.shards, ResolveBatch(exchange.batch)
+        if (home := owners[exchange.batch[0]]) == NO_GROUP:
+            return
+        keys = [step.key for part in exchange.parts for step in part.transaction.outer_parts]
+        command = GROUP_COMMANDS.encode(request)
+        self._resolving.setdefault(command, {})[gid] = {shard_of(key, len(owners)) for key in keys}
+        self._send_recorded(home, "resolves a batch early", request, command)
+
+    def _release(self, locked: Mapping[int, set[int]], decision: Finish) -> None:
+        decided = dict(decision.tokens)
+        for gid, shards in locked.items():
+            tokens = tuple([(shard, decided.get(shard, NO_TOKEN)) for shard in sorted(shards)])
+            request = ExchangeBatch((Finish(decision.batch, tokens, decision.branches),))
+            self._send_recorded(gid, "releases a resolved batch", request, GROUP_COMMANDS.encode(request))
 
     def _make_altered(self, gid: int) -> Iterator[Any]:
         """Yield one altered command of each type that has been recorded."""

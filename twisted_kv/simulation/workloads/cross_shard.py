@@ -16,7 +16,7 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 
 from twisted_kv.client.calls.optimistic import Tx
-from twisted_kv.client.calls.transactions import Append, Get, Increment, Put
+from twisted_kv.client.calls.transactions import Append, Get, Increment, Is, Put
 from twisted_kv.client.clerk import Clerk
 from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.errors import CommandRefused, KVError
@@ -135,7 +135,7 @@ class BuyerClient(CrossShardClient):
     _count = 0
 
     async def _transact(self) -> None:
-        buy = one_of(self._random, (self._append, self._pay))
+        buy = one_of(self._random, (self._append, self._pay, self._pay_or_refund))
         await wait_for_all([ensureDeferred(buy(Put(f"{PREFIX}order{number}", ""))) for number in range(BUYERS)])
         await deferLater(self._clock, between(self._random, *BURST_PAUSE_SECONDS))
 
@@ -151,6 +151,13 @@ class BuyerClient(CrossShardClient):
         with suppress(KVError):
             steps = (order, Increment(ACCOUNTS[0], -1), Increment(ACCOUNTS[1], 1))
             await self._clerk.transact((), steps, timeout=self._timeout)
+
+    async def _pay_or_refund(self, order: Put) -> None:
+        """Let the order's key choose the branch, so that the accounts' groups often assume the wrong one."""
+        pay, refund = ([Increment(ACCOUNTS[0], -amount), Increment(ACCOUNTS[1], amount)] for amount in (1, -1))
+        when = [Is(order.key, exists=chance(self._random, 0.5))]
+        with suppress(KVError):
+            await self._clerk.transact(when, [order, *pay], refund, timeout=self._timeout)
 
 
 async def _transfer(source: str, target: str, amount: int, tx: Tx) -> None:
