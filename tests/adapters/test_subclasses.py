@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 from collections.abc import Callable
+from itertools import count
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from twisted_kv import blocking
 from twisted_kv.adapters.asyncio_reactor import LoopReactor
 
 METHODS = [name for name in vars(twisted_kv.asyncio.Clerk) if name[0] != "_"]
+NUMBERS = count()
 CALLS: dict[str, Callable[[Any], Any]] = {
     "get": lambda clerk: clerk.get("a"),
     "put": lambda clerk: clerk.put("a", "1", ttl=100),
@@ -39,7 +41,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "lock": lambda clerk: clerk.lock("l"),
     "semaphore": lambda clerk: clerk.semaphore("s", 2),
     "election": lambda clerk: clerk.election("e", "me"),
-    "once": lambda clerk: clerk.once(f"o{id(clerk)}", 100),
+    "once": lambda clerk: clerk.once(f"o{next(NUMBERS)}", 100),
     "leader": lambda clerk: clerk.leader("e"),
     "queue": lambda clerk: clerk.queue("q").put("job"),
     "typed": lambda clerk: clerk.typed(int),

@@ -325,7 +325,7 @@ def test_a_worker_does_not_wait_for_a_transaction_of_a_dead_group() -> None:
         cluster.run(clerk.queue(name).put("old"))
         cluster.pause(*cluster.groups[102])
         adding = clerk.transact(then=[Put(order, ""), Put(stock, ""), Enqueue(name, "new")])
-        cluster.pass_time(0.3)
+        cluster.pass_time(0.1)
         cluster.kill(*cluster.groups[101])
         cluster.resume(*cluster.groups[102])
         counting = worker.queue(name).count()

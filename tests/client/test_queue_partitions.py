@@ -341,7 +341,7 @@ def test_a_stuck_transaction_does_not_stop_a_partition(cluster: InspectedCluster
     cluster.pause(*cluster.groups[102])
     job = Enqueue("q", "new", id=id_in(partition, 8, "new"))
     adding = clerk.transact([Is(order, exists=False)], [Put(order, ""), Put(stock, ""), job], timeout=60)
-    cluster.pass_time(0.3)
+    cluster.pass_time(0.1)
     cluster.kill(*cluster.groups[101])
     cluster.resume(*cluster.groups[102])
     counting = clerk.count(partition_prefix("q", partition) + "waiting/")

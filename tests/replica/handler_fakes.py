@@ -95,6 +95,9 @@ class Machine:
     def is_frozen(self, shard, num):
         return shard == 9
 
+    def has_batch_rows(self, shard, num):
+        return False
+
     def destination_of(self, shard, num):
         return ShardOwner(9, 1, 5)
 

@@ -46,6 +46,11 @@ class Bank:
     def state_of(self, gid):
         return self.cluster.leading_member(gid).machine.cross_shard
 
+    def count_commits(self):
+        """Return the number of two-phase commits of either kind."""
+        machines = [self.cluster.leading_member(gid).machine for gid in self.cluster.groups]
+        return sum(machine.operations.two_phase_commits for machine in machines)
+
     def count_aborts(self):
         return sum(self.cluster.leading_member(gid).machine.operations.aborts for gid in self.cluster.groups)
 

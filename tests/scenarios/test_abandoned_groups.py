@@ -6,6 +6,7 @@ from unittest.mock import patch
 import pytest
 from twisted.internet.defer import fail, succeed
 
+from tests.scenarios.bank_cluster import STEPWISE
 from tests.scenarios.joining_groups import joining_groups
 from twisted_kv import Increment, LockHeld, OutcomeUnknown
 from twisted_kv.client.routing.leader_pool import LeaderPool
@@ -24,8 +25,8 @@ RESTORED = 1 << 48
 
 
 @pytest.fixture
-def store(tmp_path):
-    with joining_groups(tmp_path, [SOURCE, HEALTHY, LOST]) as opened:
+def store(tmp_path, knobs):
+    with joining_groups(tmp_path, [SOURCE, HEALTHY, LOST], knobs=knobs) as opened:
         opened.clerk = opened.cluster.clerk("clerk")
         yield opened
 
@@ -109,7 +110,14 @@ def test_a_shard_that_is_rescued_twice_after_one_loss_repeats_no_revision(store,
     assert store.machine(HEALTHY).revisions([shard]) > before
 
 
-@pytest.mark.parametrize("begins", ["before the move", "after the move"])
+@pytest.mark.parametrize(
+    "begins",
+    [  # Only stepwise commit stores a transaction before it is decided.
+        pytest.param("before the move", marks=pytest.mark.knobs(**STEPWISE)),
+        pytest.param("after the move", marks=pytest.mark.knobs(**STEPWISE), id="stepwise after the move"),
+        "after the move",
+    ],
+)
 def test_a_transaction_that_the_lost_group_has_committed_does_not_run_again(store, begins):
     """Its client never gets the response, and keeps retrying."""
     shards = store.join(SOURCE, HEALTHY, LOST).shards

@@ -117,12 +117,11 @@ def test_the_session_of_an_open_transaction_is_not_evicted(monkeypatch):
     monkeypatch.setattr(session_eviction.SessionEviction, "_is_memory_short", lambda self: True)
     with limited_cluster(knobs=knobs_with(session_check_seconds=0.05)) as cluster:
         clerk, values = cluster.clerk(), {next(cluster.keys_in(gid)): "v" for gid in (100, 101)}
-        machine = cluster.member("g100-1").machine
         cluster.pass_time(2)
         cluster.pause("g101-1")
         writing = cluster.start(clerk.put_many(values, atomic=True))
         cluster.pass_time(0.7)
-        assert machine.cross_shard.begun and sessions(cluster) == 1
+        assert not writing.called and sessions(cluster) == 1
         cluster.resume("g101-1")
         cluster.run(writing)
         cluster.pass_time(2)

@@ -133,7 +133,7 @@ def test_steady_expiry_of_other_keys_causes_no_two_phase_commit(bank):
             assert await by_get_many(bank.clerk, [bank.ann, missing]) == {bank.ann: "10"}
 
     cluster.run(gatherResults([cluster.start(expire()), cluster.start(read())]))
-    assert sum(bank.state_of(gid).begun for gid in cluster.groups) == 0
+    assert bank.count_commits() == 0
 
 
 @pytest.mark.slow
@@ -151,7 +151,7 @@ def test_keys_that_keep_changing_are_read_by_two_phase_commit(bank, read):
     writing = cluster.start(write())
     cluster.pass_time(0.05)
     assert cluster.run(read(bank.clerk, [bank.ann, bank.bob])) == {bank.ann: "10", bank.bob: "10"}
-    assert not writing.called and sum(bank.state_of(gid).begun for gid in cluster.groups) > 0
+    assert not writing.called and bank.count_commits() > 0
     cluster.run(writing)
 
 

@@ -26,6 +26,9 @@ class SingleCalls:
     async def count_shards(self, deadline):
         return 1
 
+    def leader_of(self, shard):
+        return None
+
     def write_bulk(self, key, encoded, count, timeout):
         return fail(BadRequest("write the keys one by one"))
 

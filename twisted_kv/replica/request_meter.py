@@ -84,6 +84,8 @@ class RequestMeter:
         self._sampler = LoadSampler()
         self._slow = SlowRequests()
         self._waiting = WaitingCalls(self._shards, self._key_of, self._on_ended)
+        # The time and the vote of the last slow transaction whose request had not been answered yet.
+        self._held_vote: tuple[float, tuple[int, str | None]] | None = None
 
     def observer(self, verb: str) -> Observer | None:
         """Return the function that measures a verb's requests, or None if they are not measured."""
@@ -127,7 +129,9 @@ class RequestMeter:
         """
         user, now = shortened(voted.caller), self._seconds()
         id_, vote = (user, voted.id), (voted.gid, voted.locked_key and shortened(voted.locked_key))
-        if (call := self._waiting.find(id_) or self._slow.find(id_)) is not None:
+        if voted.is_held:
+            self._held_vote = now, vote
+        elif (call := self._waiting.find(id_) or self._slow.find(id_)) is not None:
             if voted.locked_key or call.vote is None:  # an uncontended retry does not explain the delay
                 call.vote = vote
         elif self._slow.accepts(voted.seconds, now):
@@ -212,6 +216,8 @@ class RequestMeter:
         batch.key, batch.operations = self._key_of(calls[0]) if calls else None, len(indexes)
         batch.shards = sorted({shard for call in calls for shard in shards_in(call, self._shards())})[:SHARDS_SHOWN_MAX]
         batch.is_transaction = len(calls) == 1 and is_transaction(calls[0])
+        if self._held_vote is not None and now - self._held_vote[0] < SLOW_SECONDS and any(map(is_transaction, calls)):
+            batch.cause, batch.vote = "group", self._held_vote[1]
         self._slow.add(batch)
 
     def _on_ended(self, call: TimedCall) -> None:

@@ -96,7 +96,7 @@ class SlowRequests:
         """Keep a call if it is slow enough, merging it with any entry that was added for its cross-group vote."""
         if call.seconds < SLOW_SECONDS:
             return
-        if (earlier := self.find(call.id)) is not None and earlier.vote is not None:
+        if call.id is not None and (earlier := self.find(call.id)) is not None and earlier.vote is not None:
             call.vote, call.began = earlier.vote, min(call.began, earlier.began)
             call.waits["group"] = max(call.waits.get("group", 0.0), earlier.seconds)
             self._kept.remove(earlier)

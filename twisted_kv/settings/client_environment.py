@@ -17,7 +17,7 @@ from twisted_kv.common.constants import KIB
 from twisted_kv.errors import BadRequest
 from twisted_kv.settings.credentials import Credentials, with_source
 from twisted_kv.storage.home_paths import expand_home
-lazy from twisted_kv.storage.text_files import decode_text, read_toml
+from twisted_kv.storage.text_files import decode_text, read_toml
 
 SECRET_FILE_BYTES_MAX: Final = 4 * KIB
 _TRAILING_LINES: Final = re.compile(r"[\r\n]\s*\Z")

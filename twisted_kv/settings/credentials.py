@@ -17,11 +17,11 @@ from typing import Any, Final
 from twisted.logger import Logger
 
 from twisted_kv.errors import BadRequest
+from twisted_kv.storage.text_files import normalized_text
 from twisted_kv.transport.endpoints import TLS_MISSING
 from twisted_kv.transport.password_login import LOGIN as LOGIN
 from twisted_kv.transport.password_login import PROVE as PROVE
 from twisted_kv.transport.password_login import Password, PasswordLogin
-lazy from twisted_kv.storage.text_files import normalized_text
 lazy from twisted_kv.transport.handshake import Login
 lazy from twisted_kv.transport.tls import Files, TlsContext
 

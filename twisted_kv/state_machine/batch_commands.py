@@ -149,12 +149,13 @@ class Obstacle(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
             - "busy": other calls go first, and will soon be done.
             - "blocked": the keys are unavailable for an unknown time.
+            - "held": a long command has reserved one of its shards.
             - "moving": a shard is not served here.
             - "long": the part is too much work for a batch, or its results are too large.
         key: one of the keys that other calls use, or "".
     """
 
-    kind: Literal["busy", "blocked", "moving", "long"]
+    kind: Literal["busy", "blocked", "held", "moving", "long"]
     key: str = ""
 
 

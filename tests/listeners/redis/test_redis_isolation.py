@@ -184,7 +184,7 @@ def test_a_shared_write_is_coordinated_by_a_group_that_all_its_clients_need(
 
     def count_begun() -> list[int]:
         machines = [server.cluster.leading_member(gid).machine for gid in server.cluster.groups]
-        return [machine.cross_shard.begun for machine in machines]
+        return [machine.operations.two_phase_commits for machine in machines]
 
     before = count_begun()
     write_together(keys, first, second)

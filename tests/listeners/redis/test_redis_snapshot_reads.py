@@ -83,4 +83,4 @@ def test_a_multi_needs_two_phase_commit_only_if_a_missing_key_keeps_changing(ban
         reader.deliver(0)
         create_and_delete(bank, bank.keys[1])
     assert reader.finish() == [None, None]
-    assert sum(bank.state_of(gid).begun for gid in bank.cluster.groups) == commits
+    assert bank.count_commits() == commits

@@ -36,6 +36,7 @@ from twisted_kv.transport.protocol import Outcomes
 
 _BUSY: Final = Obstacle("busy")
 _BLOCKED: Final = Obstacle("blocked")
+_HELD: Final = Obstacle("held")
 _MOVING: Final = Obstacle("moving")
 _LONG: Final = Obstacle("long")
 
@@ -145,7 +146,7 @@ class BatchHandlers(Handlers):
             if obstacle is None and (held or not (admitted or may_release)):
                 call = self._call_of(part)
                 if not held.isdisjoint(call.shards):
-                    obstacle = _BLOCKED
+                    obstacle = _HELD
                 elif not may_release and self._machine.cross_shard.is_locked(call.access, call.shards):
                     obstacle = self._lock_obstacle(part)
             if (obstacle := obstacle or gate.find_obstacle(part)) is None:

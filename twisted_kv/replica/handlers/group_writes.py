@@ -302,6 +302,7 @@ class GroupWrites(Handlers):
             poll = self._long_polls.wait_until(None, self.batches.hold_seconds(seconds))
             attempts.on_done = partial(self._long_polls.release, poll)
             await poll
+            attempts.on_done = None
         outcomes = [*with_locked(logged, is_logged, UNDECIDED)]
         for index, each in added.items():
             outcome = each.outcome if isinstance(each, WaitingTransaction) else each

@@ -3,7 +3,7 @@
 Nothing about them is stored. If the leader changes, their Clerks send them again.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -40,7 +40,9 @@ class WaitingTransaction:
         batch_count: the number of batches that it has joined.
         is_serial: whether it has got no vote because an earlier transaction of its batch writes one of its keys.
         has_intents: whether it has lost to other calls, so that it declares intents.
-        is_long: whether a group has found it to be too long for a batch.
+        was_held: whether a long command has reserved one of its shards.
+        is_long: whether it needs stepwise commit.
+        voters: the other groups in its last batch.
         is_leaving: whether it is being aborted or passed on to stepwise commit.
         gid, reason, locked_key: the last group that it had to wait for, and either the reason or the key.
         outcome: its result once it has ended.
@@ -63,7 +65,9 @@ class WaitingTransaction:
     batch_count: int = 0
     is_serial: bool = False
     has_intents: bool = False
+    was_held: bool = False
     is_long: bool = False
+    voters: Iterable[int] = ()
     is_leaving: bool = False
     gid: int | None = None
     reason: str = ""
@@ -74,6 +78,10 @@ class WaitingTransaction:
     def note_delay(self, gid: int, reason: str = "", locked_key: str | None = None) -> None:
         """Record why the transaction could not commit."""
         self.gid, self.reason, self.locked_key = gid, reason, locked_key
+
+    def note_hold(self) -> None:
+        """Record that a shard is reserved. The second time, use stepwise commit, which can wait between two holds."""
+        self.is_long, self.was_held = self.is_long or self.was_held, True
 
     def back_off(self, now: float, seconds_min: float, seconds_max: float) -> None:
         """Keep a blocked transaction out of the next batches. It must not delay others meanwhile."""

@@ -174,6 +174,10 @@ class BatchCoordinator(Handlers):
 
     # ── for the Coordinator ────────────────────────────────────────────────────────────────────────
 
+    def waiting_sessions(self) -> set[tuple[int, int]]:
+        """Return the shard and the number of each session that has a transaction here."""
+        return {id_[:2] for id_ in self._waiting}
+
     def is_running(self, batch: BatchId) -> bool:
         """Return whether this leader may still commit a batch."""
         return batch == self._running
@@ -214,7 +218,7 @@ class BatchCoordinator(Handlers):
         self._blocked_count = plan.blocked_count
         if plan.is_full:
             self._batch_size = len(plan.chosen)
-        chosen = [each for each, _ in plan.chosen]
+        chosen = plan.chosen
         if (home := next((each.id[0] for each in chosen if self._machine.serves(each.id[0])), None)) is not None:
             fence, number = self._machine.batches.fence_of(home), self._random.getrandbits(_NUMBER_BITS)
             self._running = make_batch_id(home, fence, number)
@@ -249,16 +253,16 @@ class BatchCoordinator(Handlers):
         seconds = self._clock.seconds() - began
         self._batch_seconds = RECENT_WEIGHT * self._batch_seconds + (1 - RECENT_WEIGHT) * seconds
         self._schedule(any(committed.outcomes))
-        for each, _ in plan.chosen:
+        for each in plan.chosen:
             each.end_first_attempt()
 
     def _select(self, plan: BatchPlan, answers: dict[int, Exchanged]) -> list[tuple[int, WaitingTransaction]]:
         """Return the positions and transactions that can be decided with these answers. Record the others' delays."""
         candidates, now = [], self._clock.seconds()
         has_changed = bool(self._queue.turns.heads or self._machine.held)
-        for position, (each, gids) in enumerate(plan.chosen):
+        for position, each in enumerate(plan.chosen):
             has_all, has_failed = True, False
-            for gid in gids:
+            for gid in each.voters:
                 answer = answers.get(gid)
                 if answer is not None and (vote := answer.locked.votes.get(position)) is not None:
                     has_failed = has_failed or not vote.holds
@@ -278,7 +282,9 @@ class BatchCoordinator(Handlers):
         elif (obstacle := answer.obstacles.get(position)) is not None:
             each.note_delay(gid, SHARD_IS_MOVING if obstacle.kind == "moving" else BUSY_GROUP, obstacle.key or None)
             each.is_long = each.is_long or obstacle.kind == "long"
-            if obstacle.kind in ("blocked", "moving"):
+            if obstacle.kind == "held":
+                each.note_hold()
+            if obstacle.kind in ("blocked", "held", "moving"):
                 self._planner.back_off(each, now)
             elif each.retry_at <= now:
                 each.has_intents = True
@@ -338,8 +344,10 @@ class BatchCoordinator(Handlers):
         each.outcome, each.is_leaving = outcome, True
         if each.turn and outcome is not UNDECIDED:
             self._queue.end_turn(each.turn)
-        if each.gid is not None and (seconds := self._clock.seconds() - each.began) >= SLOW_SECONDS:
-            self._on_voted(Voted(each.id, each.caller, seconds, abs(each.gid), each.locked_key))
+        if (seconds := self._clock.seconds() - each.began) >= SLOW_SECONDS:
+            gid = each.gid or max(each.voters, key=self._exchanges.seconds_of, default=self._gid)
+            is_held = each.attempts is not None and each.attempts.on_done is not None
+            self._on_voted(Voted(each.id, each.caller, seconds, abs(gid), each.locked_key, is_held))
         each.end_first_attempt()
         for on_end in each.on_end:
             on_end()

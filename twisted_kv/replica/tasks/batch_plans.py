@@ -28,7 +28,7 @@ class BatchPlan:
     """One batch, before it is sent.
 
     Attributes:
-        chosen: its transactions with the other groups that each needs. The index is the position.
+        chosen: its transactions. The index is the position.
         offers: what to send to each other group.
         own_intents: the intents in the coordinator's group.
         delayed: the transactions that were examined, and cannot join.
@@ -43,7 +43,7 @@ class BatchPlan:
         keys_with_intents: the keys of each transaction whose intents are declared.
     """
 
-    chosen: list[tuple[WaitingTransaction, Iterable[int]]] = field(default_factory=list)
+    chosen: list[WaitingTransaction] = field(default_factory=list)
     offers: defaultdict[int, Offer] = field(default_factory=lambda: defaultdict(Offer))
     own_intents: list[Intent] = field(default_factory=list)
     delayed: list[WaitingTransaction] = field(default_factory=list)
@@ -145,7 +145,9 @@ class BatchPlanner:
     def is_delayed_here(self, each: WaitingTransaction, now: float) -> bool:
         """Return whether a transaction's keys in this group are unavailable, and if so, record why."""
         serving, held, queue = self._machine.shard_table.serving, self._machine.held, self._queue
-        if queue.is_paused() or (held and not held.isdisjoint(each.shards.values())):
+        if is_held := bool(held) and not held.isdisjoint(each.shards.values()):
+            each.note_hold()
+        if is_held or queue.is_paused():
             each.note_delay(self._gid, BUSY_GROUP)
             self.back_off(each, now)
             return True
@@ -189,7 +191,8 @@ class BatchPlanner:
             plan.offers[gid].parts.append(BatchPart(position, part, each.caller, each.birth, age, each.turn, is_late))
         for key, gid in gids.items():
             plan.offers[gid].shards.add(each.shards[key])
-        plan.chosen.append((each, parts))
+        plan.chosen.append(each)
+        each.voters = parts
         plan.size, plan.keys = plan.size + each.size, plan.keys + each.keys
         plan.retried_count += each.batch_count >= RETRIED_BATCHES
         each.batch_count += 1

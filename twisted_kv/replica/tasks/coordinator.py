@@ -32,7 +32,11 @@ _Locks = dict[AskHome, SeenLock]
 
 
 class Coordinator:
-    """Runs the two-phase commits of one member of a group while it leads."""
+    """Runs the two-phase commits of one member of a group while it leads.
+
+    Attributes:
+        waiting_sessions: as in BatchCoordinator.
+    """
 
     def __init__(
         self,
@@ -49,6 +53,7 @@ class Coordinator:
         self._sender = sender
         self._ages = ages
         self._batches = batches
+        self.waiting_sessions = batches.waiting_sessions
         self._stepwise = stepwise
         self._chores = Chores()
         self._has_led = False

@@ -130,6 +130,10 @@ class Exchanges:
         link = self._links[gid]
         return link.is_old and self._clock.seconds() < link.retry_at
 
+    def seconds_of(self, gid: int) -> float:
+        """Return how long a group's answers have recently taken."""
+        return self._links[gid].seconds
+
     def silence_of(self, gid: int) -> str:
         """Return why a group gets no parts, or "" if it does."""
         return self._links[gid].silence

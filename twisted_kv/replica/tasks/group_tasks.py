@@ -104,7 +104,7 @@ class GroupTasks(Tasks):
         self._ledger = ledger
         self._quota_watch = QuotaWatch(parts, replica, machine, ledger, ask)
         self._memory_watch = MemoryWatch(parts, replica, machine, self._quota_watch.eviction.evict_bytes)
-        self._session_eviction = SessionEviction(parts, replica, machine)
+        self._session_eviction = SessionEviction(parts, replica, machine, coordinator.waiting_sessions)
         self._pulls = ShardPulls(
             parts, replica, machine, ask, pauses, self._memory_watch, self._configuration, self._find_blocking
         )

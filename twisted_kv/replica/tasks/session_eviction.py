@@ -9,7 +9,7 @@ OutcomeUnknown.
 """
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from twisted.python.failure import Failure
@@ -35,7 +35,14 @@ CAPACITY_DIVISOR: Final = 32
 class SessionEviction(Periodic):
     """Periodically looks for unused sessions, and evicts them while its replica is the leader."""
 
-    def __init__(self, parts: MemberParts, replica: Replica, machine: GroupMachine) -> None:
+    def __init__(
+        self,
+        parts: MemberParts,
+        replica: Replica,
+        machine: GroupMachine,
+        waiting_sessions: Callable[[], set[tuple[int, int]]],
+    ) -> None:
+        self._waiting_sessions = waiting_sessions
         super().__init__(parts.clock, parts.settings.session_check_seconds, self._check)
         self._memory = parts.memory
         self._objects_max = parts.settings.evicted_objects
@@ -81,14 +88,14 @@ class SessionEviction(Periodic):
         A session with an open transaction is skipped, because it looks idle but is still needed.
         """
         found: list[tuple[int, int, int]] = []
-        objects = 0
+        objects, in_batches = 0, self._waiting_sessions()
         for copy in self._machine.served_copies:
             unused = copy.unchecked.sessions.unused_since(mark.get(copy.shard, 0), nonce_start)
             if not unused:
                 continue
             waiting = {number for _, number, _ in copy.unchecked.keys.coordinated.rows}
             for number, used, results in unused:
-                if number not in waiting:
+                if number not in waiting and (copy.shard, number) not in in_batches:
                     found.append((copy.shard, number, used))
                     objects += 1 + results
                     if objects >= self._objects_max:

@@ -18,6 +18,7 @@ class Voted(NamedTuple):
         seconds: the time from its Begin to its decision, as far as this leader saw it.
         gid: the group of ``locked_key``, or else the one for which it waited longest.
         locked_key: a key of the transaction that others had locked, or None if it waited only for responses.
+        is_held: whether its first request is still waiting for the result.
     """
 
     id: TransactionId
@@ -25,6 +26,7 @@ class Voted(NamedTuple):
     seconds: float
     gid: int
     locked_key: str | None
+    is_held: bool = False
 
 
 @dataclass(slots=True, eq=False)

@@ -295,7 +295,7 @@ class _GroupCoverage:
         for candidate, outcome in zip(command.candidates, committed.outcomes, strict=True):
             votes = [group.votes[candidate.position] for group in command.groups if candidate.position in group.votes]
             if any(vote.after for vote in votes):
-                self._coverage.reach("vote assumed wrongly" if outcome is None else "vote assumed rightly")
+                self._coverage.reach("vote assumed rightly" if outcome else "vote assumed wrongly")
             if candidate.refusal is not None and outcome == candidate.refusal:
                 self._coverage.reach("transaction aborted")
             elif is_refused_as_full(outcome) and any(is_refused_as_full(vote.then.refusal) for vote in votes):
