@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.scenarios.bank_cluster import opened_bank
+from tests.scenarios.bank_cluster import STEPWISE, opened_bank
 from tests.scenarios.test_hot_keys import run_callers
+from tests.support.settings import knobs_with
 from twisted_kv.errors import KVError
 from twisted_kv.transport.protocol import (
     ADM_PAUSE,
@@ -116,3 +117,22 @@ def test_a_pause_for_a_backup_begins_after_the_running_batch(bank):
     counts = bank.cluster.run(pausing)
     bank.cluster.run(transfer)
     assert bank.cluster.run(pause_for_backup(bank, 100, ends=True)) == counts
+
+
+@pytest.mark.parametrize("limits", [{}, STEPWISE], ids=["batches", "stepwise"])
+def test_a_pause_that_has_not_lasted_ends_with_other_counts(limits):
+    with opened_bank(knobs=knobs_with(**limits)) as bank:
+        bank.cluster.pass_time(1)
+        counts = bank.cluster.run(pause_for_backup(bank, 101))
+        bank.cluster.run(bank.transfer(bank.ann, bank.bob, timeout=20.0))
+        assert bank.cluster.run(pause_for_backup(bank, 101, ends=True)) != counts
+
+
+def test_a_pause_that_a_restart_has_interrupted_ends_with_other_counts(bank):
+    """The restarted server cannot tell whether the group has taken locks meanwhile."""
+    counts = bank.cluster.run(pause_for_backup(bank, 102))
+    bank.cluster.kill(*bank.cluster.groups[102])
+    bank.cluster.heal()
+    bank.cluster.pass_time(3.0)  # until it leads again
+    later = bank.cluster.run(pause_for_backup(bank, 102, ends=True))
+    assert type(later) is type(counts) and later != counts
