@@ -57,6 +57,7 @@ class Coordinator:
         self._stepwise = stepwise
         self._chores = Chores()
         self._has_led = False
+        self._ask_seconds = context.settings.contention.queue.silent_seconds / 3
         self._checks = Periodic(self._clock, context.settings.contention.coordinator.check_seconds, self._check)
 
     def start(self) -> None:
@@ -113,7 +114,11 @@ class Coordinator:
         for lock, seen in self._ages.update(self._clock.seconds()):
             old.setdefault(lock.id, {})[lock] = seen
         for id_, locks in old.items():
-            self._chores.start(self._resolve_batch if is_batch(id_) else self._resolve_transaction, id_, locks)
+            if not is_batch(id_):
+                self._chores.start(self._resolve_transaction, id_, locks)
+            # On slow servers all batches are old, and asking at every check would slow them further.
+            elif any(self._clock.seconds() - seen.answered_at >= self._ask_seconds for seen in locks.values()):
+                self._chores.start(self._resolve_batch, id_, locks)
 
     def _cancel(self) -> None:
         self._has_led = False
