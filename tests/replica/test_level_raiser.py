@@ -8,7 +8,7 @@ from twisted.logger import capturedLogs
 from twisted_kv.consensus.types import NotLeader
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.pending import LeadershipLost
-from twisted_kv.replica.tasks.level_raiser import CHECK_SECONDS, LevelRaiser
+from twisted_kv.replica.tasks.level_raiser import CHECK_SECONDS, WAITING_CHECKS_MAX, LevelRaiser
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdvanceClock, Done, RaiseLevel
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LEVEL_MIN
 
@@ -22,6 +22,7 @@ class FakeReplica:
         self.is_leader = True
         self.level = LEVEL_MIN
         self.error = None
+        self.waits_for_shards = False
         self.commands = []
 
     def submit_raise(self, command):
@@ -43,6 +44,7 @@ def env():
         clock,
         {"kind": "group", "gid": 1, "node": 1},
         NEXT,
+        lambda: replica.waits_for_shards,
     )
     raiser.start()
     yield clock, replica, levels
@@ -59,6 +61,18 @@ def test_the_level_is_raised_when_all_members_have_reported_it(env):
     levels[3] = NEXT + 1
     clock.pump([CHECK_SECONDS] * 3)
     assert [type(command) for command in replica.commands] == [RaiseLevel] and replica.level == NEXT
+
+
+@pytest.mark.parametrize(("reported", "level"), [({}, NEXT), ({3: LEVEL_MIN}, LEVEL_MIN)], ids=["silent", "old"])
+def test_a_group_that_waits_for_shards_soon_ignores_a_silent_member_but_not_an_old_one(env, reported, level):
+    clock, replica, levels = env
+    levels.update(reported)
+    clock.pump([CHECK_SECONDS] * 2 * WAITING_CHECKS_MAX)
+    replica.waits_for_shards = True
+    clock.pump([CHECK_SECONDS] * WAITING_CHECKS_MAX)
+    assert replica.level == LEVEL_MIN
+    clock.pump([CHECK_SECONDS] * 2)
+    assert replica.level == level
 
 
 def test_only_a_leader_raises_the_level_and_it_retries(env):

@@ -9,7 +9,7 @@ from tests.scenarios.bank_cluster import opened_bank
 from tests.scenarios.test_hot_keys import run_callers
 from twisted_kv import Get, Increment, Is, Put
 from twisted_kv.replica.handlers.batch_handlers import BatchHandlers
-from twisted_kv.transport.protocol import KV_WAIT, KV_WRITE, SHARD_ASK, SHARD_FINISH, SHARD_LOCK
+from twisted_kv.transport.protocol import KV_WAIT, KV_WRITE, SHARD_ASK, SHARD_FINISH, SHARD_LOCK, ErrorAnswer
 
 pytestmark = pytest.mark.slow
 LATENCY = 0.01
@@ -155,7 +155,9 @@ def test_a_group_that_does_not_know_batches_gets_stepwise_commit(bank, monkeypat
     exchange = BatchHandlers.exchange
 
     async def reject_in_101(handlers, request):
-        return await (handlers._reject("unknown tag") if handlers._gid == 101 else exchange(handlers, request))
+        if any(step.key == bank.keys[1] for part in request.parts for step in part.transaction.then):
+            return ErrorAnswer(1, "BadRequest", "unknown tag")
+        return await exchange(handlers, request)
 
     monkeypatch.setattr(BatchHandlers, "exchange", reject_in_101)
     for _ in range(3):

@@ -42,6 +42,7 @@ from twisted_kv.replica.tasks.level_raiser import LevelRaiser
 from twisted_kv.replica.tasks.reconciler import ClaimState, Reconciler, Tasks
 from twisted_kv.state_machine.feature_level import LEVEL_MIN
 from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.leader_tasks import Pull
 from twisted_kv.state_machine.members import PAIR, Members
 from twisted_kv.transport.protocol import Hello
 
@@ -129,6 +130,7 @@ class RunningMember:
             clock=parts.clock,
             log_fields=parts.log_fields,
             understood=parts.feature_level,
+            waits_for_shards=lambda: any(type(task) is Pull for task in parts.machine.tasks()),
         )
         self._background.append(self._raiser)
 

@@ -5,7 +5,8 @@ no requests, runs no tasks, and logs nothing else.
 
 A higher level needs the support of all members. A member that has sent no message since this process started counts as
 LEVEL_MIN. A group with a dead member therefore keeps its level until that member, or a learner in its place, is back,
-or until an administrator replaces it.
+or until an administrator replaces it. The exception is a group that waits for shards, since a group at a higher level
+may withhold them. After a few seconds, it goes on without the members that it has not heard from.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -26,6 +27,8 @@ from twisted_kv.state_machine.feature_level import FEATURE_LEVEL, LEVEL_MIN
 
 _log: Final = Logger(__name__)
 CHECK_SECONDS: Final = 0.2
+WAITING_CHECKS_MAX: Final = 25
+"""The number of checks for which a group waits for shards before it ignores silent members."""
 
 
 class LevelRaiser:
@@ -37,6 +40,7 @@ class LevelRaiser:
         others: returns the group's other nodes.
         log_fields: fields that name this member in log messages.
         understood: the level that this program supports.
+        waits_for_shards: returns whether shards are moving to the group.
     """
 
     def __init__(
@@ -48,6 +52,7 @@ class LevelRaiser:
         clock: IReactorTime,
         log_fields: Mapping[str, Any],
         understood: int = FEATURE_LEVEL,
+        waits_for_shards: Callable[[], bool] = lambda: False,
     ) -> None:
         self._replica = replica
         self._level = level
@@ -55,6 +60,8 @@ class LevelRaiser:
         self._others = others
         self._log_fields = log_fields
         self._supported = understood
+        self._waits_for_shards = waits_for_shards
+        self._waiting_checks = 0
         self._stopped = False
         self._timer = Timer(clock)
 
@@ -74,7 +81,10 @@ class LevelRaiser:
         self._timer.stop()
 
     def _check(self) -> None:
-        understood = min([self._supported, *(self._peer_levels().get(node, LEVEL_MIN) for node in self._others())])
+        is_waiting = self._replica.is_leader and self._waits_for_shards()
+        self._waiting_checks = self._waiting_checks + 1 if is_waiting else 0
+        unheard = self._supported if self._waiting_checks > WAITING_CHECKS_MAX else LEVEL_MIN
+        understood = min([self._supported, *(self._peer_levels().get(node, unheard) for node in self._others())])
         if not self._replica.is_leader or understood <= self._level():
             self.start()
             return

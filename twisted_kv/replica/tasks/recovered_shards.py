@@ -164,7 +164,17 @@ class RecoveredShards:
         member = newest_member(newest, destination.gid)
         if member is None:
             return False
-        request = PullRows(shard, destination.num, NO_ROWS, 0, False, destination.gid, self._gid, self._machine.cluster)
+        request = PullRows(
+            shard,
+            destination.num,
+            NO_ROWS,
+            0,
+            False,
+            destination.gid,
+            self._gid,
+            self._machine.cluster,
+            level=self._machine.level,
+        )
         try:
             answer = await self._ask(member.endpoints, SHARD_PULL, PULLS.encode(request), ASK_SECONDS)
         except KVError:
