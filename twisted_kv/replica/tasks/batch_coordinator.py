@@ -216,8 +216,7 @@ class BatchCoordinator(Handlers):
         plan = self._planner.plan(self._waiting.values(), now, now + self._batch_seconds * has_backlog)
         self._queue.intents.declare(self._gid, plan.own_intents)
         self._blocked_count = plan.blocked_count
-        if plan.is_full:
-            self._batch_size = len(plan.chosen)
+        self._batch_size = max(len(plan.chosen), 0 if plan.is_full else self._batch_size)
         chosen = plan.chosen
         if (home := next((each.id[0] for each in chosen if self._machine.serves(each.id[0])), None)) is not None:
             fence, number = self._machine.batches.fence_of(home), self._random.getrandbits(_NUMBER_BITS)
@@ -362,7 +361,7 @@ class BatchCoordinator(Handlers):
         for each in (
             self._waiting.values() if len(self._waiting) > count_left or self._waiting_bytes > bytes_left else ()
         ):
-            if each.retry_at > now:
+            if each.retry_at > now or each.is_serial:
                 count_left, bytes_left = count_left - 1, bytes_left - each.size
                 if min(count_left, bytes_left) < 0:
                     self._abort_soon(each)
