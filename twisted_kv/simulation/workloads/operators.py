@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from twisted.internet.task import deferLater
 
+from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.errors import CommandRefused, KVError, Unavailable
@@ -45,7 +46,14 @@ class Operator(Actor):
         self._world = world
         self._cluster = cluster
         self._call_leader = LeaderPool(host.clock, random, cluster.hub.at(host))
-        self._clerk = cluster.controller_clerk("operator of servers")
+        self._controllers: Sequence[str] = ()
+
+    @property
+    def _clerk(self) -> ControllerClerk:
+        """A client with the current list of controllers. A new client refuses a list of mostly removed servers."""
+        if (controllers := self._cluster.endpoints(CONTROLLERS)) != self._controllers:
+            self._controllers, self._current_clerk = controllers, self._cluster.controller_clerk("operator of servers")
+        return self._current_clerk
 
     async def _act(self) -> None:
         await deferLater(self._clock, between(self._random, *self.pause_seconds))
