@@ -158,9 +158,9 @@ def test_paxos_combines_the_slots_of_all_directories():
     two = survivor(2, [(1, 1001), (2, 1001), (3, 1001), (4, 2001)], "paxos")
     recovery = recover([one, two], "new", "identity")
     assert recovery.survivor is one
-    assert places(recovery) == [(3, 2001), (4, 2001), (5, None), (6, 2001)]
+    assert places(recovery) == [(3, 2001), (4, 2001)], "without slot 5, slot 6 could execute a write that had failed"
     assert recovery.empty_slots == (5,)
-    assert recovery.hard_state == HardState(4001, 7), "all slots count as decided"
+    assert recovery.hard_state == HardState(4001, 5), "all slots count as decided"
 
 
 @pytest.mark.parametrize(

@@ -235,7 +235,7 @@ def warnings(report: Mapping[str, Any]) -> list[str]:
     if report["group"] != "controller":
         lines.append("So are all keys of shards that have moved to this group since the directory was written.")
     if report["empty_slots"]:
-        lines.append(f"{report['empty_slots']} entries before the last one are in none of the directories.")
+        lines.append(f"Entry {report['index'] + 1} is in none of the directories, so all later ones are discarded.")
     return [
         *lines,
         "The lost servers can never come back: make sure that they stay off.",

@@ -125,7 +125,7 @@ class Recovery(NamedTuple):
         survivor: the directory.
         facts, hard_state: the new facts and hard state of its log.
         entries: the entries that replace its log from their first index on.
-        empty_slots: slots that were in none of the directories; only with Paxos.
+        empty_slots: slots that were in none of the directories; only with Paxos. The log ends before the first.
         identity: the identity of the recovered group.
     """
 
@@ -202,7 +202,7 @@ def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> R
     empty: tuple[int, ...] = ()
     if is_paxos:
         term = next_ballot(chosen.node, term)
-        combined, empty = _combine_slots(chosen, survivors, term)
+        combined, empty = _combine_slots(chosen, survivors)
         entries, members = chosen.end_epoch(combined)
         replaced = tuple(entries)
     else:
@@ -276,8 +276,11 @@ def _rank(survivor: Survivor) -> tuple[int, int]:
     return last.term, last.index
 
 
-def _combine_slots(chosen: Survivor, survivors: Sequence[Survivor], ballot: int) -> tuple[list[Entry], tuple[int, ...]]:
-    """Return the entries after the data of ``chosen``, without gaps, and the slots that no directory has."""
+def _combine_slots(chosen: Survivor, survivors: Sequence[Survivor]) -> tuple[list[Entry], tuple[int, ...]]:
+    """Return the entries after the data of ``chosen`` up to the first gap, and the slots that no directory has.
+
+    An entry after a gap is discarded. Without the missing one, it could have another result than its client was told.
+    """
     accepted: dict[int, Entry] = {}
     decided: set[int] = set()
     for survivor in _with_slots_for(chosen, survivors):
@@ -292,7 +295,7 @@ def _combine_slots(chosen: Survivor, survivors: Sequence[Survivor], ballot: int)
                 accepted[entry.index] = entry
     first, last = chosen.position.index + 1, max(accepted, default=chosen.position.index)
     empty = tuple([index for index in range(first, last + 1) if index not in accepted])
-    return [accepted.get(index) or Entry(index, ballot) for index in range(first, last + 1)], empty
+    return [accepted[index] for index in range(first, min(empty, default=last + 1))], empty
 
 
 def _members_in(entry: Entry) -> Iterator[Members]:
