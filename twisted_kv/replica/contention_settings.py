@@ -4,6 +4,7 @@ They affect only speed and fairness. The margins before a call's deadline are in
 """
 
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final
 
 from twisted_kv.common.constants import KIB, LOCK_POLL_SECONDS, LONG_POLLS_MAX, MIB, VALUE_BYTES_CEILING
@@ -48,6 +49,8 @@ class BatchSettings:
 
     Attributes:
         batch_transactions, batch_bytes: the size limits of a batch. A larger transaction uses stepwise commit.
+        batch_seconds, slow_batch_transactions: batches that take longer shrink, down to this size. Otherwise slow
+            servers would answer every request too late.
         waiting_max, waiting_bytes_max: the limits of all transactions in a leader's memory. Others wait in their
             Clerks.
         intents_max: the number of transactions with different keys for which a coordinator declares intents.
@@ -62,6 +65,8 @@ class BatchSettings:
     """
 
     batch_transactions: int = 256
+    batch_seconds: float = 1.0
+    slow_batch_transactions: int = 32
     batch_bytes: int = 512 * KIB
     waiting_max: int = 4096
     waiting_bytes_max: int = 8 * MIB
@@ -80,6 +85,15 @@ class BatchSettings:
     def __post_init__(self) -> None:
         assert self.waiting_bytes_max < VALUE_BYTES_CEILING, "all waiting transactions can be aborted in one command"
         assert self.pause_seconds_min <= self.pause_seconds_max < self.intent_seconds
+
+    def fit_batch(self, count: int, seconds: float) -> int:
+        """Return the size limit of the next batch, after one with ``count`` transactions has taken this long.
+
+        >>> [BatchSettings().fit_batch(200, seconds) for seconds in (0.05, 2.0, 10.0)]
+        [256, 100, 32]
+        """
+        fitting = count * self.batch_seconds / seconds if seconds > 0 else inf
+        return int(min(self.batch_transactions, max(self.slow_batch_transactions, fitting)))
 
     def patience(self, usual_seconds: float) -> float:
         """Return how long a batch waits for a group that has recently answered within this time."""

@@ -47,6 +47,11 @@ class GroupClient:
         self._read_estimator, self._write_estimator = QueueEstimator(clock), QueueEstimator(clock)
         self._large_estimator = QueueEstimator(clock)
 
+    @property
+    def waiting_writes(self) -> int:
+        """The number of small writes that are queued or in flight."""
+        return self._write_estimator.waiting
+
     def submit(self, call: Call) -> None:
         """Queue a call. A new call that could not be answered in time fails with Overloaded.
 

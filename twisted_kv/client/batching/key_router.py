@@ -19,6 +19,7 @@ from twisted.python.failure import Failure
 from twisted_kv._version import mypyc_attr
 from twisted_kv.client.batching.aborts import Aborts
 from twisted_kv.client.batching.group_client import GroupClient
+from twisted_kv.client.batching.load_shedding import QUEUE_CALLS_MIN
 from twisted_kv.client.batching.pending_calls import (
     CONFIGURATION,
     READ_VERBS,
@@ -60,6 +61,7 @@ from twisted_kv.transport.protocol import KV_SCAN, ErrorAnswer
 SOURCE_ANSWER_SECONDS: Final = 4.0
 SOURCE_IN_VAIN_SECONDS: Final = 5.0
 """A source that serves none of the shards is not asked again for this long, unless the configuration changes."""
+_COMPARED_KEYS_MAX: Final = 16
 _NEVER_REACHED: Final = (
     "; the controllers answered, but no server of group {} did: check that the group is running, and that this client "
     "can reach the addresses that its servers advertise (one forwarded port is not enough for a cluster)"
@@ -204,6 +206,16 @@ class KeyRouter:
         """Return the group to which a call on a key would go; 0 if there is none."""
         group = self._group_of_shard[shard_of(key, len(self._group_of_shard))] if self._group_of_shard else None
         return 0 if group is None else group.gid
+
+    def least_busy(self, key: str, keys: Collection[str]) -> str:
+        """Return ``key``, unless a long queue of writes waits for its group. Then choose the key with the shortest."""
+        if self._waiting_writes(key) < QUEUE_CALLS_MIN or len(keys) > _COMPARED_KEYS_MAX:
+            return key
+        return min(sorted(keys), key=self._waiting_writes)
+
+    def _waiting_writes(self, key: str) -> int:
+        group = self._group_of_shard[shard_of(key, len(self._group_of_shard))]
+        return 0 if group is None else group.waiting_writes
 
     def leaders_of(self, shards: Collection[int]) -> Mapping[LeaderClient, tuple[int, ...]]:
         """Return the shards, in ascending order, by the client of the group that probably serves them."""

@@ -15,6 +15,7 @@ from twisted_kv.client.batching.batcher import (
     count_answers,
 )
 from twisted_kv.client.batching.pending_calls import Call, Session, unsettled
+from twisted_kv.client.batching.transaction_backlog import TransactionBacklog
 from twisted_kv.client.routing.failed_attempts import (
     RATE_LIMITED,
     RATE_LIMITED_SECONDS,
@@ -79,9 +80,10 @@ class WriteBatcher(Batcher):
         self._throttled_bytes = 0
         # Runs after the leader had no room for a throttled write.
         self._pause = Timer(clock)
+        self._backlog = TransactionBacklog(clock, self.request_time, self._send_admitted)
 
     def take_queued(self) -> list[Call]:
-        queued = [*unsettled(self._deferred), *super().take_queued()]
+        queued = [*unsettled(self._deferred), *self._backlog.take_all(), *super().take_queued()]
         self._deferred.clear()
         self._pause.stop()
         for session in self._sessions_to_open:
@@ -178,7 +180,14 @@ class WriteBatcher(Batcher):
             ReadDecisions(tuple(ids), self._router.caller, self._router.cluster, tuple(seconds))
         )
 
+    def _send_admitted(self, call: Call) -> None:
+        self._queue.append(call)
+        if not self._in_answer:
+            self._flush_in(0)
+
     def _can_send(self, call: Call) -> bool:
+        if self._backlog.refusal and call.verb == TRANSACT_CROSS_SHARD and not self._backlog.may_send(call):
+            return False
         if call.sequence:
             return True
         session = self._router.session_of(call.shard)
@@ -201,6 +210,8 @@ class WriteBatcher(Batcher):
             call.in_flight = False
             if isinstance(outcome, Done):
                 executed += 1
+                if self._backlog.refusal and call.verb == TRANSACT_CROSS_SHARD:
+                    self._backlog.on_ended(call)
                 call.succeed(outcome.value)
             elif isinstance(outcome, Undecided):
                 call.maybe_executed = True
@@ -213,7 +224,7 @@ class WriteBatcher(Batcher):
                 self._on_expired(call)
             else:
                 self._on_error(call, outcome)
-        count_answers(calls, executed)
+        count_answers(calls, executed + len(undecided))
         if locked:
             self._long_poll(locked, KEY_LOCKED, "write", self._encode)
         if throttled:
@@ -246,6 +257,10 @@ class WriteBatcher(Batcher):
             return
         if abort.kind is AbortKind.COORDINATOR_FULL:
             abort = abort._replace(text=f"{abort.text} (the shard of {quote(call.key)})")
+            if not (call.maybe_executed or self._stopped):
+                call.mark_waited()
+                self._backlog.on_refused(call, abort.text)
+                return
         self._router.on_aborted(call, abort, self.request_time.seconds)
 
     def _on_expired(self, call: Call) -> None:

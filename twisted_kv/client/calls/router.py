@@ -205,7 +205,8 @@ class Router(KeyRouter):
         if refused := finish(check_cross_shard_limits(transaction, len(encoded), self.known_shards)):
             return fail(by_name(refused.error, refused.text))
         self.coordinator_keys.count(keys)
-        return self.begin(TRANSACT_CROSS_SHARD, self.coordinator_keys.hottest(keys) or key, encoded, None, timeout)
+        key = self.coordinator_keys.hottest(keys) or self.least_busy(key, keys)
+        return self.begin(TRANSACT_CROSS_SHARD, key, encoded, None, timeout)
 
     async def _send_when_configured(
         self, key: str, transaction: Transaction, encoded: bytes, timeout: float | None

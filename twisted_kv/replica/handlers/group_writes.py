@@ -274,7 +274,7 @@ class GroupWrites(Handlers):
     async def _execute_with_batches(self, write: CheckedWrite, budget: WaitBudget) -> Any:
         """Pass a request's cross-group transactions to the batch coordinator, and log its other operations.
 
-        A request with nothing else waits for the transactions' first attempt, if it has a deadline. The client
+        A request with only cross-shard transactions waits for their first attempt, if it has a deadline. The client
         asks again for those that are still undecided, and then sends the deadline of each.
         """
         await self.prepare(write.extents.values())
@@ -298,7 +298,8 @@ class GroupWrites(Handlers):
                 return answer
             # Any other refusal would tell the client that the transactions have no effect either.
             logged = answer.outcomes if isinstance(answer, Outcomes) else (LOCKED,) * sum(is_logged)
-        elif seconds and attempts.left and self.batches is not None:
+        has_others = len(write.cross_shard) < len(command.operations)
+        if seconds and attempts.left and self.batches is not None and not has_others:
             poll = self._long_polls.wait_until(None, self.batches.hold_seconds(seconds))
             attempts.on_done = partial(self._long_polls.release, poll)
             await poll

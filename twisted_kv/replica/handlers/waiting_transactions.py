@@ -3,8 +3,10 @@
 Nothing about them is stored. If the leader changes, their Clerks send them again.
 """
 
-from collections.abc import Callable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import count
 from typing import Final
 
 from twisted_kv.state_machine.abort_reasons import KEY_IS_LOCKED, QUEUE_IS_FULL, no_vote_text
@@ -35,6 +37,8 @@ class WaitingTransaction:
         keys: the number of keys that it is known to visit.
         birth, turn: as in BatchPart.
         deadline: when it is aborted, so that its client learns the outcome in time.
+        party: its user, or its connection if users are not distinguished (common/scheduling/callers).
+        is_polled: whether its client has sent its deadline.
         attempts: the request that waits for its first attempt.
         retry_at: the time before which it joins no batch.
         batch_count: the number of batches that it has joined.
@@ -60,7 +64,9 @@ class WaitingTransaction:
     turn: int
     began: float
     deadline: float
+    party: object
     attempts: FirstAttempts | None = None
+    is_polled: bool = False
     retry_at: float = 0.0
     batch_count: int = 0
     is_serial: bool = False
@@ -105,3 +111,9 @@ class WaitingTransaction:
         if self.locked_key is not None:
             return ErrorOutcome(ABORTED, KEY_IS_LOCKED + quote(self.locked_key))
         return ErrorOutcome(ABORTED, no_vote_text(self.gid, self.reason))
+
+
+def in_turns(waiting: Iterable[WaitingTransaction]) -> list[WaitingTransaction]:
+    """Return each party's first transaction, then each party's second, and so on."""
+    places: defaultdict[object, Iterator[int]] = defaultdict(count)
+    return sorted(waiting, key=lambda each: next(places[each.party]))

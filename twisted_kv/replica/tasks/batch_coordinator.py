@@ -4,22 +4,24 @@ A batch has three stages. ``BatchPlanner`` chooses its transactions, ``Exchanges
 one CommitBatch decides it. A transaction that could not commit joins a later batch. Only its deadline aborts it.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import count
 from math import inf
 from typing import Final
 
-from twisted_kv.common.scheduling.budget import poll_seconds
+from twisted_kv.common.scheduling.budget import poll_seconds, queue_seconds
+from twisted_kv.common.scheduling.callers import CALLER
 from twisted_kv.common.scheduling.deadlines import Deadlines
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.interfaces import Random
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
 from twisted_kv.replica.handlers.lock_queue import LockQueue
-from twisted_kv.replica.handlers.waiting_transactions import FirstAttempts, WaitingTransaction
+from twisted_kv.replica.handlers.waiting_transactions import FirstAttempts, WaitingTransaction, in_turns
 from twisted_kv.replica.slow_requests import SLOW_SECONDS
 from twisted_kv.replica.tasks.batch_plans import BUSY_GROUP, BatchPlan, BatchPlanner
 from twisted_kv.replica.tasks.chores import Chores
-from twisted_kv.replica.tasks.exchanges import RECENT_WEIGHT, Exchanges, Offer
+from twisted_kv.replica.tasks.exchanges import Exchanges, Offer
 from twisted_kv.replica.tasks.step_sender import NO_ANSWER, StepSender
 from twisted_kv.replica.tasks.stepwise_coordinator import SUBSCRIBERS_MAX
 from twisted_kv.replica.tasks.voting import Voted
@@ -53,6 +55,8 @@ from twisted_kv.state_machine.transactions import Transaction, turn_of
 from twisted_kv.transport.protocol import Busy
 
 _NUMBER_BITS: Final = 62
+_NEW_WEIGHT: Final = 0.25
+"""The weight of the last batch in the estimate of a batch's duration."""
 
 
 class BatchCoordinator(Handlers):
@@ -77,11 +81,13 @@ class BatchCoordinator(Handlers):
         self._queue = queue
         self._random = random
         self._on_voted = on_voted
-        self._unknown_seconds = self._limits.unknown_seconds + sender.seconds_for(0)
+        self._extra_seconds = sender.seconds_for(0)
+        self._unknown_seconds = self._limits.unknown_seconds + self._extra_seconds
         self._exchanges = Exchanges(self._gid, machine, sender, queue.intents, self._clock, self._limits)
         self._planner = BatchPlanner(self._gid, machine, sender, self._exchanges, queue, context.settings)
         self._waiting: dict[TransactionId, WaitingTransaction] = {}
         self._waiting_bytes = self._blocked_count = 0
+        self._party_counts: Counter[object] = Counter()
         self._has_arrivals = False
         self._deadlines: Deadlines[WaitingTransaction] = Deadlines(self._clock, self._abort_soon)
         self._aborting: list[WaitingTransaction] = []
@@ -89,7 +95,7 @@ class BatchCoordinator(Handlers):
         self._next_batch, self._next_aborts = Timer(self._clock), Timer(self._clock)
         self._running: BatchId | None = None
         self._pause_seconds = self._batch_seconds = 0.0
-        self._batch_size = self._limits.batch_transactions
+        self._batch_size = self._batch_limit = self._limits.batch_transactions
 
     # ── requests of clients ────────────────────────────────────────────────────────────────────────
 
@@ -128,15 +134,17 @@ class BatchCoordinator(Handlers):
             return None
         if caller and finish(check_permissions(machine.users, operation, caller)) is not None:
             return None
-        if not self._has_room(size, seconds or inf):
+        party = None if (sender := CALLER.get()) is None else sender.user or sender
+        if not self._has_room(party, size, seconds or inf):
             return ErrorOutcome("Overloaded", f"{len(self._waiting)}{TOO_MANY_OPEN}")
         deadline = now + self.hold_seconds(seconds) + self._unknown_seconds
         birth, turn = self._queue.intents.time, turn_of(operation.value)
         each = self._waiting[id_] = WaitingTransaction(
-            id_, operation, caller, transaction, shards, size, keys, birth, turn, now, deadline, attempts
+            id_, operation, caller, transaction, shards, size, keys, birth, turn, now, deadline, party, attempts
         )
         attempts.left += 1
         self._waiting_bytes += size
+        self._party_counts[party] += 1
         self._has_arrivals = True
         self._deadlines.add(each, deadline)
         if self._running is None and (self._pause_seconds or not self._next_batch.is_running):
@@ -144,17 +152,21 @@ class BatchCoordinator(Handlers):
             self._next_batch.start(0, self._start_batch)
         return each
 
-    def _has_room(self, size: int, seconds: float) -> bool:
-        """Return whether a new transaction fits, and can commit in time at the rate of the recent full batches."""
+    def _has_room(self, party: object, size: int, seconds: float) -> bool:
+        """Return whether a new transaction fits, and would soon get its place at the rate of the recent full batches.
+
+        Waiting is cheaper in a Clerk than here, and a call that times out there has a known outcome.
+        """
         waiting = len(self._waiting)
         if waiting >= self._limits.waiting_max or self._waiting_bytes + size > self._limits.waiting_bytes_max:
             return False
-        batches = (waiting - self._blocked_count) / self._batch_size
-        return batches < 1 or (batches + 1) * self._batch_seconds < seconds
+        ahead = min(waiting - self._blocked_count, (self._party_counts[party] + 1) * len(self._party_counts))
+        batches = ahead / self._batch_size
+        return batches < 1 or batches * self._batch_seconds < queue_seconds(seconds)
 
     def hold_seconds(self, seconds: float) -> float:
         """Return how long a request waits for its first attempts. Meanwhile, it may delay its Clerk's other writes."""
-        return min(poll_seconds(seconds), self._limits.patience(self._batch_seconds))
+        return min(poll_seconds(seconds), self._limits.patience(self._batch_seconds) + self._batch_seconds)
 
     def read_decision(self, id_: TransactionId, caller: str) -> Outcome:
         """Return a transaction's outcome as in ReadDecisions, however it is committed."""
@@ -168,7 +180,11 @@ class BatchCoordinator(Handlers):
             return False
         each.on_end = (*each.on_end[-SUBSCRIBERS_MAX + 1 :], on_end)
         if not each.is_leaving:
-            each.deadline = min(deadline, each.began + self._limits.wait_seconds_max)
+            # A request that has spent a long time on its way gives a deadline that is too late by as much.
+            each.deadline = min(
+                deadline, each.deadline if each.is_polled else each.began + self._limits.wait_seconds_max
+            )
+            each.is_polled = True
             self._deadlines.add(each, each.deadline)
         return True
 
@@ -213,7 +229,10 @@ class BatchCoordinator(Handlers):
         now, self._has_arrivals = self._clock.seconds(), False
         # Under overload, the oldest transactions would otherwise use up every batch and be aborted before it commits.
         has_backlog = len(self._waiting) - self._blocked_count > self._batch_size
-        plan = self._planner.plan(self._waiting.values(), now, now + self._batch_seconds * has_backlog)
+        waiting: Iterable[WaitingTransaction] = self._waiting.values()
+        if has_backlog and len(self._party_counts) > 1:
+            waiting = in_turns(waiting)
+        plan = self._planner.plan(waiting, self._batch_limit, now, now + self._batch_seconds * has_backlog)
         self._queue.intents.declare(self._gid, plan.own_intents)
         self._blocked_count = plan.blocked_count
         self._batch_size = max(len(plan.chosen), 0 if plan.is_full else self._batch_size)
@@ -250,7 +269,8 @@ class BatchCoordinator(Handlers):
             return
         self._exchanges.finish(batch, [token for group in groups for token in group.tokens], committed.branches)
         seconds = self._clock.seconds() - began
-        self._batch_seconds = RECENT_WEIGHT * self._batch_seconds + (1 - RECENT_WEIGHT) * seconds
+        self._batch_seconds += _NEW_WEIGHT * (seconds - self._batch_seconds)
+        self._batch_limit = self._limits.fit_batch(len(plan.chosen), seconds - self._extra_seconds)
         self._schedule(any(committed.outcomes))
         for each in plan.chosen:
             each.end_first_attempt()
@@ -339,6 +359,9 @@ class BatchCoordinator(Handlers):
             return
         del self._waiting[each.id]
         self._waiting_bytes -= each.size
+        self._party_counts[each.party] -= 1
+        if not self._party_counts[each.party]:
+            del self._party_counts[each.party]
         self._deadlines.drop(each)
         each.outcome, each.is_leaving = outcome, True
         if each.turn and outcome is not UNDECIDED:

@@ -28,6 +28,7 @@ class BatchPlan:
     """One batch, before it is sent.
 
     Attributes:
+        limit: the most transactions that it may have.
         chosen: its transactions. The index is the position.
         offers: what to send to each other group.
         own_intents: the intents in the coordinator's group.
@@ -43,6 +44,7 @@ class BatchPlan:
         keys_with_intents: the keys of each transaction whose intents are declared.
     """
 
+    limit: int
     chosen: list[WaitingTransaction] = field(default_factory=list)
     offers: defaultdict[int, Offer] = field(default_factory=lambda: defaultdict(Offer))
     own_intents: list[Intent] = field(default_factory=list)
@@ -79,16 +81,18 @@ class BatchPlanner:
         self._queue = queue
         self._settings, self._slicing = settings.contention.batches, settings.machine
 
-    def plan(self, waiting: Iterable[WaitingTransaction], now: float, earliest_deadline: float) -> BatchPlan:
-        """Plan a batch, which will end at about ``earliest_deadline``."""
-        plan, settings = BatchPlan(), self._settings
+    def plan(
+        self, waiting: Iterable[WaitingTransaction], limit: int, now: float, earliest_deadline: float
+    ) -> BatchPlan:
+        """Plan a batch of up to ``limit`` transactions, which will end at about ``earliest_deadline``."""
+        plan, settings = BatchPlan(limit), self._settings
         for each in waiting:
             if each.retry_at > now or each.is_leaving:
                 plan.blocked_count += 1
             elif each.deadline < earliest_deadline:
                 plan.late.append(each)
             elif plan.chosen and (
-                len(plan.chosen) == settings.batch_transactions
+                len(plan.chosen) == limit
                 or plan.size + each.size > settings.batch_bytes
                 or self._slicing.is_long(plan.keys + each.keys)
             ):
@@ -107,7 +111,7 @@ class BatchPlanner:
             if key in plan.locked_keys:
                 each.note_delay(self._gid, locked_key=key)
                 return True
-        if each.batch_count >= RETRIED_BATCHES and 2 * plan.retried_count >= self._settings.batch_transactions:
+        if each.batch_count >= RETRIED_BATCHES and 2 * plan.retried_count >= plan.limit:
             return True
         return each.is_serial and not plan.serial_keys.isdisjoint(each.shards)
 
