@@ -24,7 +24,7 @@ COMPILED = {
     ),
     "twisted_kv/client/routing": "controller_list failed_attempts leader_client leader_monitor",
     "twisted_kv/common": "codec",
-    "twisted_kv/common/scheduling": "callers deadlines twisted_internals",
+    "twisted_kv/common/scheduling": "callers deadlines fair_order twisted_internals",
     "twisted_kv/consensus": "core leadership progress quorum read_index roles state",
     "twisted_kv/consensus/paxos": (
         "acceptor ballots dispatch election learner node progress promise proposer roles slots state"

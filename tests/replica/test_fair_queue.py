@@ -7,7 +7,7 @@ from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.task import Clock, deferLater
 
 from twisted_kv.common.constants import KIB, MIB
-from twisted_kv.common.scheduling.callers import Share, UserShare
+from twisted_kv.common.scheduling.fair_order import Share
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.fair_queue import ALL_SMALL_BYTES, WAIT_SECONDS, FairQueue
 
@@ -54,13 +54,12 @@ class Server:
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [KIB, 20 * KIB])
 def test_a_user_gets_no_more_by_opening_more_connections(size):
-    server, users = Server(rate=2 * MIB), {"many": UserShare(), "one": UserShare()}
+    server, users = Server(rate=2 * MIB), {"many": Share(), "one": Share()}
     for _ in range(30):
         server.add_caller("many", size, at_once=6, user=users["many"])
     server.add_caller("one", size, at_once=180, user=users["one"])
     server.run(1 if size == KIB else 10)
     assert server.executed["one"] > server.executed.total() / 3  # by connections, it would get 1/31
-    assert users["many"].callers <= 30 and users["one"].callers <= 1
 
 
 def test_a_caller_gets_no_more_by_sending_more_or_larger_requests():

@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import Clock
 
-from twisted_kv.common.scheduling.callers import Caller, UserUsage
+from twisted_kv.common.scheduling.callers import Caller
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers import long_work
 from twisted_kv.replica.handlers.long_poll import LongPolls
@@ -42,7 +42,7 @@ class Leader:
 
 
 def test_users_take_turns_however_many_connections_they_have():
-    leader, many, one = Leader(), UserUsage(), Caller(UserUsage())
+    leader, many, one = Leader(), Caller(), Caller(Caller())
     for caller, name in [(Caller(many), "a1"), (Caller(many), "a2"), (Caller(many), "a3"), (one, "b1"), (one, "b2")]:
         leader.ask(caller, name)
     assert leader.order() == ["a1", "a2", "b1", "a3", "b2"]

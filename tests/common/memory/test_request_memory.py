@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 from twisted_kv.common.constants import MIB, WIRE_PART_BYTES
 from twisted_kv.common.memory.process_memory import ProcessMemory
 from twisted_kv.common.memory.request_memory import ALWAYS_BYTES, request_memory
-from twisted_kv.common.scheduling.callers import Share
+from twisted_kv.common.scheduling.fair_order import Share
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.fair_queue import FairQueue
 from twisted_kv.transport.chunks import MemoryBudget, Uploads, UploadSlots

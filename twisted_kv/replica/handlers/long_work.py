@@ -1,8 +1,8 @@
 """Limits how much long work a leader runs at a time (docs/internals/design.md).
 
 A request is long if it has many keys or many bytes. It waits for a *permit* before it is even validated, so waiting
-costs the leader little, and the request has no effect until then. Permits are granted round-robin to users, then to
-each user's callers, and to each caller's requests in arrival order.
+costs the leader little, and the request has no effect until then. Users and their callers take turns
+(common/scheduling/fair_order), and each caller's oldest call goes first.
 
 Requests compete only within their *lane*. Work on many keys uses the CPU, whereas a large value uses links and disks,
 so they have separate lanes. Large values in cross-group transactions have a third lane, because other groups may be
@@ -25,6 +25,7 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.common.scheduling.budget import CallBudget
 from twisted_kv.common.scheduling.callers import Caller
+from twisted_kv.common.scheduling.fair_order import FairOrder
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.replica.settings import MEMBER_SETTINGS, MemberSettings
@@ -67,7 +68,6 @@ class _LongRequest:
     caller: Caller
     name: Hashable
     weight: int
-    since: float
     blocks_locks: bool
     lane: Lane
 
@@ -83,7 +83,7 @@ class LongWork:
         self._is_leader = is_leader
         self._own = Caller()
         self._permitted: list[_LongRequest] = []
-        self._waiting: dict[_LongRequest, None] = {}
+        self._waiting: FairOrder[_LongRequest] = FairOrder()
 
     def note_arrival(self, caller: Caller | None, name: Hashable, keys: int = 0, since: float = inf) -> float:
         """Record that a call needs a permit, and return when it first arrived.
@@ -108,11 +108,9 @@ class LongWork:
             Overloaded: the call has too little time left.
         """
         clock, caller = self._long_polls.clock, caller or self._own
-        request = _LongRequest(caller, name, weight, self.note_arrival(caller, name), budget.blocks_locks, lane)
-        for each in (caller, caller.user or caller):
-            each.permitted_at = min(each.permitted_at, clock.seconds())
-        latest = CallBudget(budget.deadline, budget.deadline - request.since).admission_deadline()
-        self._waiting[request] = None
+        request, since = _LongRequest(caller, name, weight, budget.blocks_locks, lane), self.note_arrival(caller, name)
+        latest = CallBudget(budget.deadline, budget.deadline - since).admission_deadline()
+        self._waiting.add(caller.permits, request, since)
         self._give_permits()
         try:
             if request in self._waiting and (seconds := min(budget.until, latest) - clock.seconds()) > 0:
@@ -126,7 +124,7 @@ class LongWork:
             raise
         finally:
             has_permit = request not in self._waiting
-            self._waiting.pop(request, None)
+            self._waiting.discard(request)
         if not has_permit and clock.seconds() >= latest:
             raise Overloaded("the leader has more long work than it can begin in time")
         return has_permit
@@ -149,24 +147,19 @@ class LongWork:
         return keys < self._lane_keys and any(each.lane is Lane.KEYS for each in self._waiting)
 
     def _give_permits(self) -> None:
-        while ready := self._find_ready():
-            request = min(ready, key=_priority)
-            del self._waiting[request]
+        while (request := self._find_ready()) is not None:
+            self._waiting.take(request)
             self._permitted.append(request)
             request.caller.long_calls.pop(request.name, None)
-            for each in (request.caller, request.caller.user or request.caller):
-                each.permitted_at = self._long_polls.clock.seconds()
 
-    def _find_ready(self) -> list[_LongRequest]:
-        """Return the waiting requests whose lanes are not full."""
+    def _find_ready(self) -> _LongRequest | None:
+        """Return the first waiting request whose lane is not full."""
         full = _full_lanes(self._permitted, self._lane_keys)
         full_for_blockers = _full_lanes([each for each in self._permitted if each.blocks_locks], self._lane_keys)
-        return [each for each in self._waiting if each.lane not in (full_for_blockers if each.blocks_locks else full)]
-
-
-def _priority(request: _LongRequest) -> tuple[float, float, float]:
-    caller = request.caller
-    return (caller.user or caller).permitted_at, caller.permitted_at, request.since
+        for each in self._waiting:
+            if each.lane not in (full_for_blockers if each.blocks_locks else full):
+                return each
+        return None
 
 
 def _full_lanes(permitted: list[_LongRequest], lane_keys: int) -> list[Lane]:

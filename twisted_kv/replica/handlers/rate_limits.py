@@ -1,8 +1,7 @@
 """Assigns each client request to its user, and enforces the users' rate limits (docs/operate/security.md).
 
-The leader keeps a token bucket for each limited user, its *allowance*. A request is admitted while the balance is
-positive, and is then charged in full (request_costs). A large request therefore never starves, and later requests
-wait until the debt is paid.
+The leader keeps a token bucket (common/scheduling/pace) for each limited user, its *allowance*. request_costs says what
+a request is charged.
 
 A read waits in its first attempt. A write gets THROTTLED and waits in a long poll, like a write whose key is locked. It
 then occupies none of its client's few batches in flight, which lease renewals need, and its client ends the wait early
@@ -11,10 +10,9 @@ enough for a definite error.
 These handlers wrap the measured ones, so that throttling triggers no alert for latency or overload.
 """
 
-import heapq
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import compress, count
+from itertools import compress
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -25,7 +23,9 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.common.constants import COMMAND_BYTES_MAX, KIB
-from twisted_kv.common.scheduling.callers import CALLER, Caller, UserUsage
+from twisted_kv.common.scheduling.callers import CALLER, Caller
+from twisted_kv.common.scheduling.fair_order import FairOrder
+from twisted_kv.common.scheduling.pace import Pace
 from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers import request_costs
@@ -87,19 +87,16 @@ class Allowance:
         self.rate = rate
         self._waiting_bytes_max = waiting_bytes_max
         self._clock = clock
-        self._balance, self._refilled_at = rate * BURST_SECONDS, clock.seconds()
-        self._waiting: dict[Caller, dict[Deferred[bool], tuple[int, IDelayedCall]]] = {}
+        self._pace = Pace(clock, BURST_SECONDS)
+        self._order: FairOrder[Deferred[bool]] = FairOrder()
+        self._waiting: dict[Deferred[bool], tuple[int, IDelayedCall]] = {}
         self._waiting_bytes = 0
-        # A heap of the callers by their last admission. It can include callers that have stopped waiting.
-        self._order: list[tuple[float, int, Caller]] = []
-        self._ordered: set[Caller] = set()
-        self._numbers = count()
         self._timer = Timer(clock)
 
     @property
     def is_available(self) -> bool:
         """Whether a new request may start now."""
-        return not self._waiting and self._refill() > 0
+        return not self._waiting and self._pace.balance() > 0
 
     @property
     def is_full(self) -> bool:
@@ -108,13 +105,13 @@ class Allowance:
 
     def set_rate(self, rate: int) -> None:
         """Change the rate, which also applies to the current debt."""
-        self._refill()
+        self._pace.charge(self._pace.balance() * (1 - self.rate / rate))
         self.rate = rate
         self._schedule()
 
     def charge(self, cost: int) -> None:
         """Subtract a cost from the balance. A negative cost is a refund."""
-        self._balance = self._refill() - cost
+        self._pace.charge(cost / self.rate)
         if cost < 0:
             self._schedule()
 
@@ -123,60 +120,42 @@ class Allowance:
 
         An admitted request must be charged before its callback returns.
         """
-        waiting: Deferred[bool] = Deferred(partial(self._remove, caller))
-        size, is_first = max(size, REQUEST_BYTES_MIN), not self._waiting
-        timeout = self._clock.callLater(seconds, self._end, caller, waiting, False)
-        self._waiting.setdefault(caller, {})[waiting] = size, timeout
+        waiting: Deferred[bool] = Deferred(self._remove)
+        size = max(size, REQUEST_BYTES_MIN)
+        self._waiting[waiting] = size, self._clock.callLater(seconds, self._end, waiting, False)
         self._waiting_bytes += size
-        self._enter_order(caller)
-        if is_first:
+        self._order.add(caller.allowance, waiting)
+        if len(self._waiting) == 1:
             self._schedule()
         return waiting
 
     def release_all(self) -> None:
         """Admit all waiting requests."""
-        for caller, waiting in [(caller, each) for caller, own in self._waiting.items() for each in own]:
-            self._end(caller, waiting, True)
-
-    def _refill(self) -> float:
-        now = self._clock.seconds()
-        earned = max(0.0, now - self._refilled_at) * self.rate
-        self._balance, self._refilled_at = min(self.rate * BURST_SECONDS, self._balance + earned), now
-        return self._balance
+        while self._waiting:
+            self._end(next(iter(self._waiting)), True)
 
     def _schedule(self) -> None:
         self._timer.stop()
         if self._waiting:
-            self._timer.start(max(0.0, -self._refill() / self.rate) + TICK_SECONDS, self._admit)
+            self._timer.start(max(0.0, -self._pace.balance()) + TICK_SECONDS, self._admit)
 
     def _admit(self) -> None:
-        while self._waiting and self._refill() > 0:
-            _, _, caller = heapq.heappop(self._order)
-            self._ordered.remove(caller)
-            if caller in self._waiting:
-                caller.admitted_at = self._clock.seconds()
-                self._enter_order(caller)
-                self._end(caller, next(iter(self._waiting[caller])), True)
+        while self._waiting and self._pace.balance() > 0:
+            self._order.take(waiting := self._order.first())
+            self._end(waiting, True)
         self._schedule()
 
-    def _enter_order(self, caller: Caller) -> None:
-        if caller not in self._ordered:
-            self._ordered.add(caller)
-            heapq.heappush(self._order, (caller.admitted_at, next(self._numbers), caller))
-
-    def _end(self, caller: Caller, waiting: Deferred[bool], is_admitted: bool) -> None:
-        self._remove(caller, waiting)
+    def _end(self, waiting: Deferred[bool], is_admitted: bool) -> None:
+        self._remove(waiting)
         waiting.callback(is_admitted)
 
-    def _remove(self, caller: Caller, waiting: Deferred[bool]) -> None:
-        size, timeout = self._waiting[caller].pop(waiting)
+    def _remove(self, waiting: Deferred[bool]) -> None:
+        size, timeout = self._waiting.pop(waiting)
         self._waiting_bytes -= size
+        self._order.discard(waiting)
         if timeout.active():
             timeout.cancel()
-        if not self._waiting[caller]:
-            del self._waiting[caller]
         if not self._waiting:
-            self._order, self._ordered = [], set()
             self._timer.stop()
 
 
@@ -211,7 +190,7 @@ class RateLimits:
         self._machine = machine
         self._users = Users()
         self._is_active = False
-        self._usages: dict[str, UserUsage] = {}
+        self._usages: dict[str, Caller] = {}
         self._allowances: dict[str, Allowance] = {}
         context.long_polls.on_close(partial(self._adopt, Users()))
 
@@ -250,7 +229,7 @@ class RateLimits:
         """Follow a new user table, and forget the users that it does not have."""
         self._users, self._is_active = users, len(users.users) > 1 or bool(users.rates)
         names = [USER_PREFIX + user.name for user in users.users]
-        self._usages = {name: self._usages.get(name) or UserUsage() for name in names}
+        self._usages = {name: self._usages.get(name) or Caller() for name in names}
         before, self._allowances = self._allowances, {}
         for user, rate in users.rate_by_caller.items():
             self._allowances[user] = (

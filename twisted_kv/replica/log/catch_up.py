@@ -1,8 +1,7 @@
 """Slows writes down while a member that is catching up from a snapshot falls too far behind.
 
 The leader keeps only a limited amount of log for such a member (retention). Near that limit, writes are throttled so
-that the remaining allowance lasts until the member is expected to have caught up. Small and large commands have
-separate rates, so that a large command does not delay small ones.
+that the remaining allowance lasts until the member is expected to have caught up.
 
 Writes are slowed down only while the member makes progress. A member that is stalled, or that restarts its transfer and
 gets no further than before, does not affect them.
@@ -14,7 +13,7 @@ from typing import Final
 from twisted.logger import Logger
 
 from twisted_kv.common.constants import KIB
-from twisted_kv.errors import Overloaded
+from twisted_kv.common.scheduling.pace import WritePace
 from twisted_kv.replica.log.retention import GIVEN_UP_FROM, Lag, LogRetention, TransferId
 from twisted_kv.replica.member_parts import MemberParts
 
@@ -30,9 +29,7 @@ assert SLOWED_UNTIL < SLOWED_FROM < KEPT_TIMES < GIVEN_UP_FROM
 
 BYTES_PER_SECOND_MIN: Final = 32 * KIB
 """The lowest rate, for small and for large commands each. A minority must not be able to stop the group."""
-SMALL_BYTES: Final = 4 * KIB
 BURST_SECONDS: Final = 0.2
-RETRY_SECONDS_MAX: Final = 0.5
 
 
 class CatchUpThrottle:
@@ -43,21 +40,19 @@ class CatchUpThrottle:
         self._clock = parts.clock
         self._retention = retention
         self._slowed_for: set[TransferId] = set()
-        # For small and for large commands: when the accepted ones have used up their time.
-        self._free_at = [0.0, 0.0]
+        self._pace = WritePace(parts.clock, BURST_SECONDS, "writes are slowed down until a member has caught up")
 
     def throttle_write(self, size: int) -> None:
         """Count a command of this size, or raise Overloaded if it must not be appended now."""
         if not self._retention.has_transfers:
             return
         self._retention.update()
-        now, lags, is_large = self._clock.seconds(), self._retention.lags(), size > SMALL_BYTES
+        now, lags = self._clock.seconds(), self._retention.lags()
         self._update_slowed(lags)
-        rates = [_rate(lag, now) for lag in lags if lag.is_advancing and lag.transfer in self._slowed_for]
-        wait = self._free_at[is_large] - now
-        if rates and wait > BURST_SECONDS:
-            raise Overloaded("writes are slowed down until a member has caught up", min(wait, RETRY_SECONDS_MAX))
-        self._free_at[is_large] = now + (max(0.0, wait) + size / min(rates) if rates else 0.0)
+        if rates := [_rate(lag, now) for lag in lags if lag.is_advancing and lag.transfer in self._slowed_for]:
+            self._pace.admit(size, min(rates))
+        else:
+            self._pace.reset()
 
     def _update_slowed(self, lags: Sequence[Lag]) -> None:
         """Start or stop throttling for each transfer. Between the two thresholds, the previous decision stays."""

@@ -13,9 +13,9 @@ from typing import Final
 
 from twisted_kv.common.constants import KIB
 from twisted_kv.common.memory.disk_space import DATA_DIVISOR
+from twisted_kv.common.scheduling.pace import SMALL_WRITE_BYTES, WritePace
 from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.errors import Overloaded
-from twisted_kv.replica.log.catch_up import RETRY_SECONDS_MAX, SMALL_BYTES
 from twisted_kv.replica.log.checkpoints import NEVER, Checkpoints
 from twisted_kv.replica.log.retention import LogRetention
 from twisted_kv.replica.member_parts import MemberParts
@@ -61,17 +61,16 @@ class DiskPressure(Periodic):
         # When the current compaction started, and the live and applied bytes at that time.
         self._started: tuple[float, int, int] | None = None
         self._next_compaction_at = 0.0
-        # Small and large writes are limited separately, so that locks do not wait for bulk data.
-        self._free_at = {False: 0.0, True: 0.0}
+        self._pace = WritePace(parts.clock, BURST_SECONDS, "writes are slowed down until disk space is reclaimed")
 
     def throttle_write(self, size: int) -> None:
         """Raise Overloaded if the leader must not log a client's write of this size yet."""
-        if size > SMALL_BYTES:
+        if size > SMALL_WRITE_BYTES:
             self._check_window()
             if self._memory.evicted_bytes and self._needs_space_back():
                 raise Overloaded("writes wait until the disk space of evicted keys is reclaimed", BURST_SECONDS)
         if self._memory.disk_spare_bytes < 0 and self._is_behind():
-            self._check_rate(size)
+            self._pace.admit(size, max(BYTES_PER_SECOND_MIN, self._disk.reading.free_bytes / FILLING_SECONDS))
         self._admitted_bytes = max(self._admitted_bytes, self._retention.applied_bytes) + size
 
     def _needs_space_back(self) -> bool:
@@ -95,13 +94,6 @@ class DiskPressure(Periodic):
         # The window exceeds the size at which a checkpoint starts, so it always opens again.
         if pending_bytes > max(2 * checkpoints.log_bytes_max, free_bytes // WINDOW_DIVISOR):
             raise Overloaded("writes wait for a checkpoint, because disk space is short", BURST_SECONDS)
-
-    def _check_rate(self, size: int) -> None:
-        now, is_large = self._now(), size > SMALL_BYTES
-        if (wait := self._free_at[is_large] - now) > BURST_SECONDS:
-            raise Overloaded("writes are slowed down until disk space is reclaimed", min(wait, RETRY_SECONDS_MAX))
-        rate = max(BYTES_PER_SECOND_MIN, self._disk.reading.free_bytes / FILLING_SECONDS)
-        self._free_at[is_large] = now + max(0.0, wait) + size / rate
 
     def _obsolete_bytes(self) -> int:
         return self._disk.reading.file_bytes - self._live_bytes - self._overhead_bytes
@@ -145,4 +137,4 @@ class DiskPressure(Periodic):
             # Anything that was written meanwhile may have made records obsolete again.
             written_bytes = 2 * (self._retention.applied_bytes - applied_bytes)
             self._overhead_bytes = max(0, self._disk.reading.file_bytes - live_bytes - written_bytes)
-            self._free_at = {False: 0.0, True: 0.0}
+            self._pace.reset()

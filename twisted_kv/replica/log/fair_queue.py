@@ -4,9 +4,7 @@ There are three ranks, from the highest priority to the lowest:
 
 1. The group's own *system commands*, and commands that reached the front of the queue while they were blocked.
 2. *Pieces*, which are the portions of a long operation that has already started. They run in order of arrival.
-3. The commands of callers. The caller that has used the least goes first, however many commands the other callers have
-   sent. This is start-time fair queueing (Goyal, Vin and Cheng, 1996). The callers of one user together get as much
-   as a single caller.
+3. The commands of callers, whose bytes are shared fairly (common/scheduling/fair_order).
 
 Pieces and callers' commands each have a *window*, which limits their bytes in progress. So neither kind can starve the
 other, and a small command never waits long. The windows do not adapt to the measured delay, because a leader cannot
@@ -26,7 +24,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from twisted_kv.common.constants import KIB, MIB
 from twisted_kv.common.memory.request_memory import request_memory
-from twisted_kv.common.scheduling.callers import Share
+from twisted_kv.common.scheduling.fair_order import FairOrder, Share
 from twisted_kv.errors import Overloaded
 from twisted_kv.replica.log.work_queue import Conflicts, never
 
@@ -50,24 +48,20 @@ QUIET_WINDOWS: Final = 2
 RETRY_SECONDS: Final = 0.05
 _OVERLOADED: Final = "the leader has more requests than it can execute"
 _SYSTEM: Final = 0
-_PIECE: Final = 1
-_CALLER: Final = 2
+_WAS_BLOCKED: Final = 1
+_PIECE: Final = 2
 
 Start = Callable[[], "Deferred[Any]"]
 
 
 class _Waiting:
-    """A request in the queue. ``start`` becomes None once the request has started, or was canceled or refused.
-
-    ``charge`` is the virtual time that it has added to its share.
-    """
+    """A request in the queue. ``start`` becomes None once the request has started, or was canceled or refused."""
 
     def __init__(
         self, share: Share | None, cost: int, start: Start, is_blocked: Conflicts, cancel: Callable[[_Waiting], None]
     ) -> None:
         self.share = share
         self.cost = cost
-        self.charge = 0
         self.start: Start | None = start
         self.is_blocked = is_blocked
         self.timer: IDelayedCall | None = None
@@ -89,22 +83,21 @@ class FairQueue:
         self._window = window_bytes
         self._running_bytes = self._piece_bytes = self._small_bytes = self._waiting_bytes = 0
         self._halved_for_bytes = 0
-        # The virtual time: what a caller would have used if it had always been waiting.
-        self._now = 0
         self._count = 0
-        # A heap of (rank, virtual time of its start, its position among equals, a unique number, request).
-        self._waiting: list[tuple[int, int, int, int, _Waiting]] = []
+        # The requests that go before the callers', as a heap of (rank, arrival number, request).
+        self._ahead: list[tuple[int, int, _Waiting]] = []
+        self._callers: FairOrder[_Waiting] = FairOrder()
         self._is_advancing = self._has_changed = False
 
     def run_system_command(self, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
         """Run a system command, as soon as it is not blocked."""
-        return self._add(_SYSTEM, None, 0, start, is_blocked).done if is_blocked() else start()
+        return self._add_ahead(_SYSTEM, 0, start, is_blocked) if is_blocked() else start()
 
     def run_piece(self, size: int, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
         """Run the next portion of a long operation that has already started. If ``size`` is 0, ignore the window."""
-        request = self._add(_PIECE, None, size, start, is_blocked)
+        done = self._add_ahead(_PIECE, size, start, is_blocked)
         self.advance()
-        return request.done
+        return done
 
     def run(self, share: Share, size: int, start: Start, is_blocked: Conflicts = never) -> Deferred[Any]:
         """Run a request of a caller. The Deferred fails with Overloaded if it waits too long.
@@ -126,19 +119,16 @@ class FairQueue:
             if user is not None:
                 user.small_bytes += cost
             return done.addBoth(self._end_small, share, cost)
-        # An idle caller accumulates no credit, but one whose request was rejected keeps its position.
-        begins_at = share.used_until if share.kept_number else max(share.used_until, self._now)
-        charge = cost * share.weight
-        number, share.kept_number, share.used_until = share.kept_number or self._count + 1, 0, begins_at + charge
         if not self._waiting_bytes and self._running_bytes < self._window and not is_blocked():
-            return self._start(begins_at, share, cost, start)
-        request = self._add(_CALLER, share, cost, start, is_blocked, begins_at, number)
-        request.charge = charge
+            self._callers.charge(share, cost)
+            return self._start(share, cost, start)
+        request = _Waiting(share, cost, start, is_blocked, self._withdraw)
+        self._callers.add(share, request)
+        self._waiting_bytes += cost
         if request_memory.exceeds(self._waiting_bytes, WAITING_BYTES_MAX):
-            self._refuse(request, share, number)
+            self._refuse(request)
         else:
-            seconds = WAIT_SECONDS + cost / WAIT_BYTES_PER_SECOND
-            request.timer = self._clock.callLater(seconds, self._refuse, request, share, number)
+            request.timer = self._clock.callLater(WAIT_SECONDS + cost / WAIT_BYTES_PER_SECOND, self._refuse, request)
             self.advance()
         return request.done
 
@@ -157,80 +147,61 @@ class FairQueue:
 
     def _start_some(self) -> None:
         """Start waiting requests in order of priority, until the callers' window is full or the queue changes."""
-        waiting, passed = self._waiting, []
-        while waiting and not self._has_changed:
-            rank, begins_at, number, count, request = waiting[0]
-            if rank == _CALLER and self._running_bytes >= self._window:
+        passed = []
+        while not self._has_changed:
+            if self._ahead:
+                rank, number, request = heapq.heappop(self._ahead)
+            elif self._callers and self._running_bytes < self._window:
+                self._count += 1
+                rank, number, request = _WAS_BLOCKED, self._count, self._callers.first()
+                self._callers.take(request, request.cost)
+                _stop_timer(request)
+            else:
                 break
-            heapq.heappop(waiting)
             if (start := request.start) is None:
                 continue
-            _stop_timer(request)
             piece_window = self._window // 2 if self._halved_for_bytes > 0 else self._window
             is_full = rank == _PIECE and request.cost > 0 and self._piece_bytes >= piece_window
             if is_full or request.is_blocked():
-                passed.append((_PIECE if rank == _PIECE else _SYSTEM, begins_at, number, count, request))
+                passed.append((rank, number, request))
             else:
-                self._stop_waiting(request)
-                started = maybeDeferred(self._start, begins_at, request.share, request.cost, start)
-                started.addBoth(_pass_on, request.done)
+                self._withdraw(request)
+                maybeDeferred(self._start, request.share, request.cost, start).addBoth(_pass_on, request.done)
         for each in passed:
-            heapq.heappush(waiting, each)
+            heapq.heappush(self._ahead, each)
 
-    def _add(
-        self,
-        rank: int,
-        share: Share | None,
-        cost: int,
-        start: Start,
-        is_blocked: Conflicts,
-        at: int = 0,
-        position: int = 0,
-    ) -> _Waiting:
-        request = _Waiting(share, cost, start, is_blocked, self._withdraw)
+    def _add_ahead(self, rank: int, cost: int, start: Start, is_blocked: Conflicts) -> Deferred[Any]:
+        request = _Waiting(None, cost, start, is_blocked, self._withdraw)
         self._count += 1
-        if share is not None:
-            self._waiting_bytes += cost
-            share.add_pending(cost)
-        heapq.heappush(self._waiting, (rank, at, position, self._count, request))
-        return request
+        heapq.heappush(self._ahead, (rank, self._count, request))
+        return request.done
 
-    def _refuse(self, request: _Waiting, share: Share, number: int) -> None:
+    def _refuse(self, request: _Waiting) -> None:
         self._withdraw(request)
-        share.kept_number = number
         request.done.errback(Overloaded(_OVERLOADED, RETRY_SECONDS))
 
     def _withdraw(self, request: _Waiting) -> None:
-        if request.start is not None:
-            self._stop_waiting(request)
-            if request.share is not None:
-                request.share.used_until -= request.charge
-
-    def _stop_waiting(self, request: _Waiting) -> None:
-        request.start = None
-        if request.share is not None:
+        if request.start is not None and request.share is not None:
             self._waiting_bytes -= request.cost
-            request.share.add_pending(-request.cost)
-        _stop_timer(request)
+            self._callers.discard(request)
+            _stop_timer(request)
+        request.start = None
 
-    def _start(self, begins_at: int, share: Share | None, cost: int, start: Start) -> Deferred[Any]:
+    def _start(self, share: Share | None, cost: int, start: Start) -> Deferred[Any]:
         done = start()
-        self._now = max(self._now, begins_at)
-        self._count_running(share, cost)
-        return done.addBoth(self._end, share, cost)
-
-    def _count_running(self, share: Share | None, cost: int) -> None:
         if share is None:
             self._piece_bytes += cost
         else:
             self._running_bytes += cost
-            share.add_pending(cost)
+        return done.addBoth(self._end, share, cost)
 
     def _end(self, result: Any, share: Share | None, cost: int) -> Any:
-        self._count_running(share, -cost)
         if share is None:
+            self._piece_bytes -= cost
             self._halved_for_bytes -= cost
-        if self._waiting:
+        else:
+            self._running_bytes -= cost
+        if self._ahead or self._waiting_bytes:
             self.advance()
         return result
 
