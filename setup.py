@@ -34,7 +34,7 @@ COMPILED = {
     "twisted_kv/listeners/redis/commands": "table",
     "twisted_kv/listeners/redis/execution": "batches command_queue commits key_reader shard_reads view",
     "twisted_kv/replica": "stats",
-    "twisted_kv/replica/handlers": "base group_handlers group_writes",
+    "twisted_kv/replica/handlers": "base group_base group_handlers group_writes write_checks",
     "twisted_kv/replica/log": "fair_queue log_writer peer_messages pending proposals ready_loop",
     "twisted_kv/state_machine": "key_shards operations parted_dict sessions",
     "twisted_kv/state_machine/group": "client_requests range_reads shard_group shard_moves",

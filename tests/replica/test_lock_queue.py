@@ -220,15 +220,6 @@ def test_the_index_finds_the_same_turns_as_a_full_search():
     assert not index._heads_at
 
 
-def test_a_write_that_cannot_wait_in_the_queue_ends_a_turn():
-    key = Key(is_locked=False)
-    key.send("turn 1", seconds=5.0)
-    for seconds in (0.3, 0):
-        assert key.queue.is_behind_turn(make_call(CallKind.WRITE))
-        key.clock.advance(seconds)
-    assert not key.queue.is_behind_turn(make_call(CallKind.WRITE))
-
-
 def test_a_pass_does_not_examine_parked_turns(monkeypatch):
     key, examined = Key(is_locked=False), []
     key.send(*[f"turn {number}" for number in range(1, 501)])

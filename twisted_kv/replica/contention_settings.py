@@ -21,7 +21,6 @@ class QueueSettings:
             coordinator with one caller.
         lock_seconds_left: the most remaining time that is assumed for a lock. Its transaction may have
             more, but a single attempt does not wait longer.
-        unpolled_seconds: how long a turn delays a write whose client is too old to wait in the queue.
         turns_max: the maximum number of turns that are waiting or granted. Further requests get no turn.
         old_lock_seconds: the age at which a lock is old (replica/handlers/lock_ages).
         silent_seconds: a coordinator is unresponsive if it has not answered about a lock for this long.
@@ -29,7 +28,6 @@ class QueueSettings:
 
     age_seconds_max: float = 0.5
     lock_seconds_left: float = 2.0
-    unpolled_seconds: float = 0.25
     turns_max: int = LONG_POLLS_MAX
     old_lock_seconds: float = 0.5
     silent_seconds: float = 1.0

@@ -26,7 +26,7 @@ OVERLOAD_MIN: Final = 8
 """When this many transactions want the same key, each stops waiting well before its deadline. Otherwise the key would
 always go to a transaction that has no time left to commit."""
 OVERLOADED_TURN: Final = Done("crowded")
-"""A turn was granted after a wait, and OVERLOAD_MIN others still wait. Clients before 0.4 treat it as Done(True)."""
+"""A turn was granted after a wait, and OVERLOAD_MIN others still wait."""
 CONTENDED: Final = "Contended"
 
 TransactionId = tuple[int, int, int]
@@ -155,7 +155,7 @@ class CommitSteps(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
     Attributes:
         seconds: how long the leader may delay its response to LockParts while none of them can be locked.
         is_probe: unused.
-        explains: whether the sender accepts the more detailed outcome ``contended`` instead of LOCKED.
+        explains: unused here. Without it, a server of 0.5.0 answers LOCKED instead of ``contended``.
         age: how long the transactions of the LockParts have already waited at their coordinator shard.
         seconds_left: the time until the first of these transactions must be decided, or 0 if that is not known.
     """
@@ -322,7 +322,7 @@ class WaitRequest(msgspec.Struct, frozen=True, array_like=True):
         body: an encoded Write, Read, ReadDecisions, TakeTurn or query of KV_SCAN, as ``kind`` says.
         seconds: how long the leader may hold the request, up to LOCK_POLL_SECONDS.
         caller: replaces the caller in the body.
-        seconds_left: the time until the first of its calls times out, or 0 from an older client.
+        seconds_left: the time until the first of its calls times out, or 0 if that is not known.
     """
 
     kind: WaitKind

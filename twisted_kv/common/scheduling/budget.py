@@ -11,8 +11,6 @@ call stops waiting early (``give_up_at``) only if its key is overloaded, as defi
 from math import ceil, inf
 from typing import Final, NamedTuple
 
-from twisted_kv.common.constants import LOCK_POLL_SECONDS
-
 SEND_SECONDS: Final = 0.01
 """No request is sent this close to a deadline. A batch also ends this early, since its response decides the errors."""
 JITTER_SECONDS: Final = 0.05
@@ -152,13 +150,3 @@ def turn_wait_seconds(seconds_left: float) -> float:
 def lock_wait_seconds(abort_at: float, now: float) -> float:
     """Return how long a transaction may wait for a lock. A lock that it got any later would only be wasted."""
     return abort_at - now - VOTE_SECONDS
-
-
-def can_be_served(calls_ahead: int, seconds_each: float, seconds_left: float) -> bool:
-    """Return whether a call can pass through a queue and respond in time, at the queue's recent rate."""
-    return (calls_ahead + 2) * seconds_each < seconds_left
-
-
-def seconds_left_of_poll(seconds: float) -> float:
-    """Return a call's remaining time, given the length of its long poll, for a Clerk that sends only the latter."""
-    return seconds / POLL_SHARE if seconds < LOCK_POLL_SECONDS else inf

@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 
-from twisted_kv.replica.handlers.base import HandlerContext, Handlers
+from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.conflicts import CallKind, QueuedCall, shards_used
-from twisted_kv.replica.handlers.group_handlers import GroupHandlers
+from twisted_kv.replica.handlers.group_base import GroupBase
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.part_gate import PartGate
 from twisted_kv.replica.log.work_queue import never
@@ -41,26 +41,20 @@ _MOVING: Final = Obstacle("moving")
 _LONG: Final = Obstacle("long")
 
 
-class BatchHandlers(Handlers):
+class BatchHandlers(GroupBase):
     """Answers ExchangeBatch and ResolveBatch for one member of a group.
-
-    Args:
-        keys: sorts and counts the keys in ranges.
 
     Attributes:
         is_running: returns whether this member's coordinator may still commit a batch.
     """
 
-    def __init__(self, context: HandlerContext, machine: GroupMachine, keys: GroupHandlers, queue: LockQueue) -> None:
-        super().__init__(context)
-        self._machine = machine
-        self._keys = keys
+    _machine: GroupMachine
+
+    def __init__(self, context: HandlerContext, machine: GroupMachine, queue: LockQueue) -> None:
+        super().__init__(context, machine)
         self._queue = queue
         self._finishing_count = 0
         self.is_running: Callable[[BatchId], bool] = lambda _: False
-
-    def _group_facts(self) -> tuple[int, int]:
-        return self._machine.servers_num, self._machine.level
 
     def _refuse(self, batch: BatchId) -> Deferred[Any] | None:
         if referred := self._refer_to_leader():
@@ -91,7 +85,7 @@ class BatchHandlers(Handlers):
         if refused := self._refuse(request.batch):
             return await refused
         if (invalid := self._check(request)) is not None:
-            return await self._keys.refuse(invalid)
+            return await self._reject_invalid(invalid)
         intents, obstacles = self._queue.intents, dict[int, Obstacle]()
         intents.time = max(intents.time, request.time)
         intents.declare(request.coordinator, request.intents)
@@ -120,7 +114,7 @@ class BatchHandlers(Handlers):
         if all(each.end is None for part in parts for each in part.transaction.outer_parts):
             return parts
         extents, is_long = [extent_of(part.transaction) for part in parts], self._settings.machine.is_long
-        await self._keys.prepare(extents)
+        await self._prepare(extents)
         fitting, total = [], 0
         for part, extent in zip(parts, extents, strict=True):
             if is_long(total + extent.keys):

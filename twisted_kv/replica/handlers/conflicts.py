@@ -35,7 +35,7 @@ WAITS_FOR: Final[Mapping[CallKind, frozenset[CallKind]]] = {
 """The conflict table. A call waits for an admitted call of these kinds if either writes a key that the other uses.
 
 The table applies to calls in the queue. A read enters the queue only if it finds a lock, and a write only if it finds a
-lock or a turn (``LockQueue.is_behind_turn``).
+lock or a turn.
 """
 EXCLUSIVE: Final = frozenset(kind for kind in CallKind if kind in WAITS_FOR[kind])
 """The kinds that wait for their own kind, and are therefore admitted one at a time for each key."""

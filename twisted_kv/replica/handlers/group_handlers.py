@@ -19,7 +19,8 @@ from twisted_kv.replica.handlers.base import (
     unchanged,
 )
 from twisted_kv.replica.handlers.follower_reads import FollowerReads
-from twisted_kv.replica.handlers.group_writes import CHECKED_AT_ONCE_BYTES, GroupWrites, IGroupMachine, with_locked
+from twisted_kv.replica.handlers.group_base import IGroupMachine, with_locked
+from twisted_kv.replica.handlers.group_writes import CHECKED_AT_ONCE_BYTES, GroupWrites
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.long_work import Lane, NeedsPermit, WaitBudget
 from twisted_kv.replica.handlers.move_commits import Commit
@@ -260,7 +261,7 @@ class GroupHandlers(GroupWrites):
             if isinstance(checked, ErrorOutcome):
                 return ErrorAnswer(self._node, checked.error, checked.text)
             extent = extent_of(checked, key)
-            await self.prepare([extent])
+            await self._prepare([extent])
             if has_permit and shards:
                 return await self._read_long(query)
             if self._settings.machine.is_long(extent.keys) and shards:

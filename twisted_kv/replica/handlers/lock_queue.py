@@ -195,16 +195,6 @@ class LockQueue:
 
     # ── turns ──────────────────────────────────────────────────────────────────────────────────────
 
-    def is_behind_turn(self, call: QueuedCall) -> bool:
-        """Return whether a write that is about to be logged must wait for a turn instead."""
-        now, turns = self._clock.seconds(), [*self.turns.delaying(call)]
-        for turn in turns:
-            if turn.met_at is None:
-                turn.met_at = now
-            elif now - turn.met_at > self.settings.unpolled_seconds:
-                self._end_turn_by(turn, now)
-        return bool(turns)
-
     def begin_turn(self, turn: QueuedTurn) -> None:
         """Start counting the length of an admitted turn, unless it has already ended."""
         if turn in self._turn_ends.waiting:
@@ -224,10 +214,6 @@ class LockQueue:
             self._turn_ends.stop()
         self._admit_soon()
 
-    def _end_turn_by(self, turn: QueuedTurn, time: float) -> None:
-        turn.ends_by = min(turn.ends_by, time)
-        self._turn_ends.add(turn, min(time, self._turn_ends.waiting.get(turn, time)))
-
     def _line_up_turns(self, heads: Iterable[QueuedTurn]) -> None:
         for turn in heads:
             turn.since = self._clock.seconds()
@@ -240,12 +226,10 @@ class LockQueue:
         """
         seconds = turn_wait_seconds(call.deadline - self._clock.seconds())
         for turn in turns:
-            if not isinstance(call, QueuedTurn):
-                turn.met_at = inf
-            elif turn.seconds <= 2 * call.seconds:
-                continue
-            if turn.admitted_at + seconds <= until:
-                self._end_turn_by(turn, turn.admitted_at + seconds)
+            may_shorten = not isinstance(call, QueuedTurn) or turn.seconds > 2 * call.seconds
+            if may_shorten and (time := turn.admitted_at + seconds) <= until:
+                turn.ends_by = min(turn.ends_by, time)
+                self._turn_ends.add(turn, min(time, self._turn_ends.waiting.get(turn, time)))
 
     # ── admission ──────────────────────────────────────────────────────────────────────────────────
 

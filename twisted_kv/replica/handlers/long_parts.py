@@ -22,9 +22,10 @@ from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted_kv.common.constants import MIB
 from twisted_kv.common.scheduling.callers import BEGUN_WORK
 from twisted_kv.common.scheduling.waiting import wait_for_all
-from twisted_kv.replica.handlers.base import HandlerContext, Handlers, unchanged
+from twisted_kv.replica.handlers.base import HandlerContext, unchanged
 from twisted_kv.replica.handlers.conflicts import QueuedCall
-from twisted_kv.replica.handlers.group_handlers import NOTHING, GroupHandlers
+from twisted_kv.replica.handlers.group_base import GroupBase
+from twisted_kv.replica.handlers.group_handlers import NOTHING
 from twisted_kv.replica.log.proposals import Hold
 from twisted_kv.replica.log.work_queue import run_in_slices
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, LOCKED, UNDECIDED, Done, Outcome
@@ -74,23 +75,16 @@ class CheckedPart:
         self.votes = ShardVotes()
 
 
-class LongParts(Handlers):
-    """Executes two-phase commit steps in pieces. The methods return the answer to the request.
+class LongParts(GroupBase):
+    """Executes two-phase commit steps in pieces. The methods return the answer to the request."""
 
-    Args:
-        keys: sorts and counts the keys in ranges.
-    """
+    _machine: GroupMachine
 
-    def __init__(self, context: HandlerContext, machine: GroupMachine, keys: GroupHandlers) -> None:
-        super().__init__(context)
-        self._machine = machine
+    def __init__(self, context: HandlerContext, machine: GroupMachine) -> None:
+        super().__init__(context, machine)
         self._cross_shard = machine.cross_shard
-        self._keys = keys
         self._unfinished: dict[TransactionId, CheckedPart] = {}
         self._long_polls.observe(self._forget_ended)
-
-    def _group_facts(self) -> tuple[int, int]:
-        return self._machine.servers_num, self._machine.level
 
     def take_unfinished(self, step: LockPart) -> CheckedPart | None:
         """Remove and return the partly locked part that this repeated step continues, or None if there is none.
@@ -118,7 +112,7 @@ class LongParts(Handlers):
         steps = [part.step for part in parts]
         failed, admitted = dict(refused), [position not in refused for position in range(len(parts))]
         work = await run_in_slices(self._divide(parts, admitted), self._clock, self._settings.machine)
-        await self._keys.prepare([each.extent for each in work])
+        await self._prepare([each.extent for each in work])
         # After a leader change, some shards have a lock but no vote. Take the missing locks first.
         work.sort(key=lambda each: self._cross_shard.has_lock(steps[each.position].id, (each.shard,)))
 
@@ -189,7 +183,7 @@ class LongParts(Handlers):
         Long FinishParts are split across several log entries. A long Decide records only the decision, and leaves its
         locks to later FinishParts.
         """
-        await self._keys.prepare([each.extent for each in work])
+        await self._prepare([each.extent for each in work])
         is_short = not self._settings.machine.is_long(sum(map(_count_keys, work)))
         if is_short or type(steps[0]) is Decide:
             if not is_short:

@@ -54,13 +54,13 @@ class WaitBudget(NamedTuple):
         deadline: the time at which its call times out.
         blocks_locks: whether transactions wait for this request in the lock queue. Those transactions may have permits,
             so this request competes only with other requests that have this flag.
-        seconds_left: for a long poll, the time from its arrival until its first call times out. Otherwise None.
+        is_poll: whether the request is a long poll of writes, which wait in the lock queue.
     """
 
     until: float = 0.0
     deadline: float = inf
     blocks_locks: bool = False
-    seconds_left: float | None = None
+    is_poll: bool = False
 
 
 @dataclass(slots=True, eq=False)

@@ -30,7 +30,7 @@ from twisted_kv.common.scheduling.tasks import Timer
 from twisted_kv.interfaces import Handler
 from twisted_kv.replica.handlers import request_costs
 from twisted_kv.replica.handlers.base import HandlerContext
-from twisted_kv.replica.handlers.group_writes import with_locked
+from twisted_kv.replica.handlers.group_base import with_locked
 from twisted_kv.replica.handlers.lock_queue import limit_poll
 from twisted_kv.replica.handlers.request_costs import UNIT_BYTES
 from twisted_kv.replica.log.fair_queue import RETRY_SECONDS, WAIT_SECONDS

@@ -8,10 +8,10 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, ensureDeferred
 
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.handlers.base import AnswerFunction, HandlerContext, Handlers
+from twisted_kv.replica.handlers.base import AnswerFunction, HandlerContext
 from twisted_kv.replica.handlers.batch_handlers import BatchHandlers
 from twisted_kv.replica.handlers.conflicts import CallKind, QueuedCall, shards_used
-from twisted_kv.replica.handlers.group_handlers import GroupHandlers
+from twisted_kv.replica.handlers.group_base import GroupBase
 from twisted_kv.replica.handlers.lock_queue import LockQueue, limit_poll
 from twisted_kv.replica.handlers.long_parts import CheckedPart, LongParts
 from twisted_kv.replica.log.work_queue import never, run_in_slices
@@ -49,27 +49,18 @@ def verb_of(request: GroupRequest) -> str:
     return SHARD_ASK if isinstance(request, ResolveBatch) else SHARD_LOCK if request.parts else SHARD_FINISH
 
 
-class TransactionHandlers(Handlers):
-    """Request handlers of one member of a group.
+class TransactionHandlers(GroupBase):
+    """Request handlers of one member of a group."""
 
-    Args:
-        keys: sorts and counts the keys in ranges.
-    """
+    _machine: GroupMachine
 
     def __init__(
-        self,
-        context: HandlerContext,
-        machine: GroupMachine,
-        keys: GroupHandlers,
-        queue: LockQueue,
-        batches: BatchHandlers,
+        self, context: HandlerContext, machine: GroupMachine, queue: LockQueue, batches: BatchHandlers
     ) -> None:
-        super().__init__(context)
-        self._machine = machine
-        self._keys = keys
+        super().__init__(context, machine)
         self._queue = queue
         self._batches = batches
-        self._long_parts = LongParts(context, machine, keys)
+        self._long_parts = LongParts(context, machine)
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -79,9 +70,6 @@ class TransactionHandlers(Handlers):
             for verb in _STEP_VERBS.values()
         }
         return {verb: self._handler(verb, answering) for verb, answering in answers.items()}
-
-    def _group_facts(self) -> tuple[int, int]:
-        return self._machine.servers_num, self._machine.level
 
     def _check_verb(self, verb: str, request: GroupRequest) -> Deferred[Any]:
         """Handle SHARD_LOCK, SHARD_FINISH or SHARD_ASK."""
@@ -152,16 +140,13 @@ class TransactionHandlers(Handlers):
         steps: Sequence[Any] = command.steps
         checked = await run_in_slices(self._check_parts(steps, is_own), self._clock, self._settings.machine)
         if isinstance(checked, ErrorOutcome):
-            return await self._keys.refuse(checked)
+            return await self._reject_invalid(checked)
         extents = [part.extent for part in checked]
-        await self._keys.prepare(extents)
+        await self._prepare(extents)
         cross_shard = self._machine.cross_shard
         calls = [self._lock_call(part, command.age) for part in checked]
 
         refused: dict[int, Outcome] = {}
-
-        def explain(call: QueuedCall) -> Outcome:
-            return contended(self._queue.wanted_key(call.access), 1) if command.explains else LOCKED
 
         def vote() -> Work[Any]:
             votes: list[Outcome] = []
@@ -181,7 +166,9 @@ class TransactionHandlers(Handlers):
         def log() -> Deferred[Any]:
             pairs = [*zip(steps, calls, strict=True)]
             is_needed = [call.is_admitted and cross_shard.needs_lock(step.id, call.shards) for step, call in pairs]
-            refused.update({index: explain(call) for index, call in enumerate(calls) if not call.is_admitted})
+            for index, call in enumerate(calls):
+                if not call.is_admitted:
+                    refused[index] = contended(self._queue.wanted_key(call.access), 1)
             if may_be_long(extents, self._settings.machine):
                 has_begun = is_own or any(cross_shard.has_lock(step.id, call.shards) for step, call in pairs)
                 refusal = None if has_begun else self._refuse_if_overloaded(sum(len(step.part) for step in steps))

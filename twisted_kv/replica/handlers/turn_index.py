@@ -34,7 +34,6 @@ class QueuedTurn(QueuedCall):
         was_parked: whether it has had to wait for another turn.
         admitted_at: when it began to delay other calls.
         ends_by: the time by which a waiting call needs it to end.
-        met_at: when it first delayed a write that cannot wait in the queue; infinity once a call waits for it there.
     """
 
     seconds: float = 0.0
@@ -45,7 +44,6 @@ class QueuedTurn(QueuedCall):
     was_parked: bool = False
     admitted_at: float = 0.0
     ends_by: float = inf
-    met_at: float | None = None
 
     def delays(self, call: QueuedCall) -> bool:
         """Return whether a call of another attempt must wait for the end of this turn."""

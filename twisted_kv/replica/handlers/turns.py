@@ -10,8 +10,9 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, succeed
 
 from twisted_kv.common.constants import LOCK_POLL_SECONDS
-from twisted_kv.replica.handlers.base import HandlerContext, Handlers
+from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.conflicts import CallKind, shards_used
+from twisted_kv.replica.handlers.group_base import GroupBase
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue
 from twisted_kv.replica.handlers.turn_index import QueuedTurn
@@ -34,17 +35,15 @@ LONG_WAIT_SECONDS: Final = 1.0
 _NO_TURN: Final = Done(None)
 
 
-class TurnHandlers(Handlers):
+class TurnHandlers(GroupBase):
     """Answers TakeTurn for one member of a group."""
 
+    _machine: GroupMachine
+
     def __init__(self, context: HandlerContext, machine: GroupMachine, queue: LockQueue, ages: LockAges) -> None:
-        super().__init__(context)
-        self._machine = machine
+        super().__init__(context, machine)
         self._queue = queue
         self._ages = ages
-
-    def _group_facts(self) -> tuple[int, int]:
-        return self._machine.servers_num, self._machine.level
 
     async def take(self, request: TakeTurn, caller: str, seconds: float, seconds_left: float) -> Any:
         """Handle a request for a turn. ``request.seconds`` is the length of the turn, and 0 ends it.

@@ -8,10 +8,10 @@ from typing import Any
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, ensureDeferred
 
-from twisted_kv.common.scheduling.budget import seconds_left_of_poll
 from twisted_kv.interfaces import Handler
-from twisted_kv.replica.handlers.base import HandlerContext, Handlers
+from twisted_kv.replica.handlers.base import HandlerContext
 from twisted_kv.replica.handlers.conflicts import CallKind, QueuedCall, shards_used
+from twisted_kv.replica.handlers.group_base import GroupBase
 from twisted_kv.replica.handlers.group_handlers import GroupHandlers, ScanQuery
 from twisted_kv.replica.handlers.lock_queue import LockQueue, limit_poll
 from twisted_kv.replica.handlers.long_work import WaitBudget
@@ -38,13 +38,15 @@ from twisted_kv.state_machine.transactions import TRANSACTIONS
 from twisted_kv.transport.protocol import KV_WAIT
 
 
-class WaitHandlers(Handlers):
+class WaitHandlers(GroupBase):
     """Answers KV_WAIT for one member of a group.
 
     Args:
         keys: executes the reads and writes that the queue admits.
         subscribe: the coordinator's ``subscribe`` method.
     """
+
+    _machine: GroupMachine
 
     def __init__(
         self,
@@ -55,8 +57,7 @@ class WaitHandlers(Handlers):
         turns: TurnHandlers,
         subscribe: Callable[[ReadDecisions, Callable[[], None]], bool],
     ) -> None:
-        super().__init__(context)
-        self._machine = machine
+        super().__init__(context, machine)
         self._keys = keys
         self._queue = queue
         self._turns = turns
@@ -66,9 +67,6 @@ class WaitHandlers(Handlers):
     def handlers(self) -> Mapping[str, Handler]:
         """The request handlers, by verb."""
         return {KV_WAIT: self._handler(KV_WAIT, self.wait)}
-
-    def _group_facts(self) -> tuple[int, int]:
-        return self._machine.servers_num, self._machine.level
 
     def wait(self, body: bytes) -> Deferred[Any]:
         """Handle KV_WAIT."""
@@ -91,9 +89,7 @@ class WaitHandlers(Handlers):
             queue_scan = partial(self._queue_scan, scan, now + seconds)
             return self._keys.with_permit_if_long(scan, queue_scan, WaitBudget(now + seconds))
         write = replace(decode_write(request.body), caller=request.caller)
-        seconds_left = request.seconds_left or seconds_left_of_poll(seconds)
-        deadline = now + (request.seconds_left or inf)  # a guess must not reject a call
-        budget = WaitBudget(now + seconds, deadline, seconds_left=seconds_left)
+        budget = WaitBudget(now + seconds, now + (request.seconds_left or inf), is_poll=True)
         return self._keys.admit_write(write, GROUP_COMMANDS.encode(write), budget)
 
     def _queue_scan(self, scan: ScanQuery, until: float, has_permit: bool) -> Deferred[Any]:

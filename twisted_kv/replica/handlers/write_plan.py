@@ -2,7 +2,7 @@
 
 The thresholds are ``long_keys`` and ``large_bytes`` of the member's settings.
 
-``GroupWrites._execute`` carries out the plan in one coroutine. Small puts skip the plan.
+``group_writes`` carries out the plan. Small puts skip the plan.
 """
 
 from collections.abc import Iterable
