@@ -155,7 +155,7 @@ class Batch:
             if positions is None or position in positions
         ]
         groups = tuple(answer for answer in self.answers.values() if answer.tokens)
-        outcomes, self.branches = self.home.apply(CommitBatch(self.id, groups, tuple(candidates)))
+        outcomes, self.branches, _ = self.home.apply(CommitBatch(self.id, groups, tuple(candidates)))
         return outcomes
 
     @property

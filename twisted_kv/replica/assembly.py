@@ -20,6 +20,7 @@ from twisted_kv.replica.handlers.group_handlers import GroupHandlers
 from twisted_kv.replica.handlers.hash_handlers import HashHandlers
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
 from twisted_kv.replica.handlers.intents import Intents
+from twisted_kv.replica.handlers.journal_handlers import JournalHandlers
 from twisted_kv.replica.handlers.load_handlers import LoadHandlers
 from twisted_kv.replica.handlers.lock_ages import LockAges
 from twisted_kv.replica.handlers.lock_queue import LockQueue
@@ -144,8 +145,9 @@ def assemble_group(
         check = ConsistencyCheck(
             context, parts, machine, hashes, compare_seconds, lambda failure: member.on_failed(failure)
         )
+        journals = JournalHandlers(context, machine, parts.memory.group_bytes)
         handlers: dict[str, Handler] = {}
-        for each in (keys, reads, transactions, waits, watches, load, pause_handlers, hashes, check):
+        for each in (keys, reads, transactions, waits, watches, load, pause_handlers, journals, hashes, check):
             handlers |= each.handlers
         handlers |= RateLimits(context, machine).wrap(handlers)
 

@@ -135,6 +135,7 @@ class Member:
             lambda: self.cluster,
             observer,
             parts.settings,
+            None if parts.group_machine is None else parts.group_machine.group_state,
         )
         self._backups = BackupHandlers(
             context,
@@ -215,6 +216,11 @@ class Member:
             if self.meter is not None:
                 self.meter.on_read_at_once(query, outcomes)
         return outcomes
+
+    def stamp(self) -> int:
+        """Return the stamp that goes with the results of ``read_at_once``."""
+        stamp: int = cast(Any, self.parts.machine).stamp
+        return stamp
 
     def use_peers(self, peers: Mapping[NodeID, str]) -> None:
         """Replace the addresses that this server was started with (membership/member_changes)."""

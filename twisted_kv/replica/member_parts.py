@@ -20,6 +20,7 @@ from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import Write, WrongGroup
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
+from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.slices import Work
 
 Kind = Literal["controller", "group"]
@@ -51,6 +52,8 @@ class IDirectory(Protocol):
 
 class IShardedMachine(IStateMachine, Protocol):
     """The methods that the log needs only from a group's state machine (state_machine/group/shard_group)."""
+
+    group_state: GroupState
 
     @property
     def configuration(self) -> Configuration:

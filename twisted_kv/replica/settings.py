@@ -10,6 +10,28 @@ from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
 
 
 @dataclass(frozen=True, slots=True)
+class JournalSettings:
+    """The limits of the changes that a group keeps for its backups (replica/handlers/journal_handlers).
+
+    Attributes:
+        bytes_max, capacity_share: their memory is limited to this size, and to this share of the group's capacity.
+        exceeded_seconds: how long they may need up to twice as much, so that a burst of writes leaves no gap.
+        silent_seconds: a reader that has not asked for this long is removed.
+        page_bytes: the size limit of one answer.
+    """
+
+    bytes_max: int = 256 * MIB
+    capacity_share: float = 1 / 8
+    exceeded_seconds: float = 20.0
+    silent_seconds: float = 3600.0
+    page_bytes: int = 1 * MIB
+
+    def bytes_for(self, capacity: int) -> float:
+        """Return the memory limit in a group with this capacity, which is 0 if it is unlimited."""
+        return min(self.bytes_max, self.capacity_share * capacity) if capacity else self.bytes_max
+
+
+@dataclass(frozen=True, slots=True)
 class MemberSettings:
     """The limits of a member's log, handlers and tasks. Only ``machine.replicated`` must be equal in all members.
 
@@ -46,6 +68,7 @@ class MemberSettings:
 
     machine: MachineSettings = MACHINE_SETTINGS
     contention: ContentionSettings = CONTENTION
+    journals: JournalSettings = JournalSettings()
     pause_seconds: float = 0.001
     large_bytes: int = 640 * KIB
     fragment_bytes: int = 128 * KIB

@@ -61,6 +61,7 @@ class RedisSetup:
         self._shared.group_clock.follow(self._shared.background, partial(self._ask_time, own_endpoint))
         if clients.member is not None:
             self._shared.read_at_once = clients.member.read_at_once
+            self._shared.stamp = clients.member.stamp
         if own_endpoint is not None and hasattr(bound := self._port.getHost(), "port"):
             self._shared.background.start(self._announce, host_name_in(own_endpoint), bound.host, bound.port)
 

@@ -13,7 +13,7 @@ import msgspec
 
 from twisted_kv.common.codec import Codec
 from twisted_kv.common.constants import COMMAND_BYTES_MAX
-from twisted_kv.state_machine.commit_commands import Branch, BranchResults, CommitSteps, Tokens, TransactionId
+from twisted_kv.state_machine.commit_commands import Branch, BranchResults, CommitSteps, Stamp, Tokens, TransactionId
 from twisted_kv.state_machine.outcomes import ErrorOutcome
 from twisted_kv.state_machine.transactions import Transaction
 from twisted_kv.state_machine.write_operation import Operation
@@ -88,6 +88,7 @@ class Finish(msgspec.Struct, frozen=True, array_like=True, gc=False):
     batch: BatchId
     tokens: Tokens
     branches: dict[int, Branch]
+    stamp: Stamp = 0
 
 
 class ExchangeBatch(msgspec.Struct, frozen=True, array_like=True, tag="n"):
@@ -186,12 +187,14 @@ class CommitBatch(msgspec.Struct, frozen=True, array_like=True, tag="j"):
 
     Attributes:
         forgotten: earlier batches that have no locks left, and whose records are deleted.
+        stamp: the highest stamp of the votes and of the clients.
     """
 
     batch: BatchId = NO_BATCH
     groups: tuple[GroupVotes, ...] = ()
     candidates: tuple[BatchedTransaction, ...] = ()
     forgotten: tuple[BatchId, ...] = ()
+    stamp: Stamp = 0
 
 
 class ResolveBatch(msgspec.Struct, frozen=True, array_like=True, tag="R"):

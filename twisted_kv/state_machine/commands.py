@@ -10,6 +10,8 @@ of the configuration that assigned the shard to the group.
 The ``cluster`` field is the ID of the cluster that the sender intends to reach, because an address may belong to
 another cluster by mistake. The server that receives the request checks this field; it has no meaning in the log. It is
 empty if the sender does not know the ID.
+
+The ``stamp`` of a page is the group's stamp when it was sent (transport/stamps).
 """
 
 from collections.abc import Mapping
@@ -21,9 +23,10 @@ from twisted_kv.common.codec import Codec, Malformed
 from twisted_kv.common.constants import COMMAND_BYTES_MAX, SHARDS_MAX
 from twisted_kv.common.entry import Entry as Entry
 from twisted_kv.state_machine.batch_commands import CommitBatch, ExchangeBatch, ResolveBatch
-from twisted_kv.state_machine.commit_commands import CommitSteps
+from twisted_kv.state_machine.commit_commands import CommitSteps, Stamp
 from twisted_kv.state_machine.configuration import Configuration
 from twisted_kv.state_machine.fragments import Fragment
+from twisted_kv.state_machine.journal_commands import AdvanceJournals, CloseJournals
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install
 from twisted_kv.state_machine.outcomes import LOCKED as LOCKED
@@ -55,12 +58,14 @@ class Write(msgspec.Struct, frozen=True, array_like=True, tag="w"):
         caller: the user whose permissions apply (state_machine/users).
         decide_in_ms: how soon the most urgent of the request's cross-shard transactions must be decided, or 0 if that
             is unknown. The leader may hold the request for half of this time. It has no meaning in the log.
+        stamp: the highest stamp that the client has seen.
     """
 
     operations: tuple[Operation, ...]
     caller: str = ""
     cluster: str = ""
     decide_in_ms: int = 0
+    stamp: Stamp = 0
 
 
 class Begin(Write, frozen=True, array_like=True, tag="b"):
@@ -245,6 +250,8 @@ GroupCommand = (
     | ExchangeBatch
     | CommitBatch
     | ResolveBatch
+    | AdvanceJournals
+    | CloseJournals
 )
 
 GROUP_COMMANDS: Codec[GroupCommand] = Codec(GroupCommand, COMMAND_BYTES_MAX)
@@ -306,6 +313,7 @@ class Scanned(msgspec.Struct, frozen=True, array_like=True, tag="sa"):
     values: tuple[Any, ...]
     last: bool
     ends: Mapping[str, tuple[int | None, int]] = {}
+    stamp: int = 0
 
 
 KeyRange = tuple[str, str | None]
@@ -451,6 +459,7 @@ class RangePage(msgspec.Struct, frozen=True, array_like=True, tag="rp"):
     is_locked: bool = False
     permissions: tuple[int, ...] = ()
     is_forbidden: bool = False
+    stamp: int = 0
 
 
 class ReadSteps(msgspec.Struct, frozen=True, array_like=True, tag="rt"):
@@ -507,6 +516,7 @@ class PageAt(msgspec.Struct, frozen=True, array_like=True, tag="at"):
     oldest: int
     present: int
     bytes: int = 0
+    stamp: int = 0
 
 
 class ShardPosition(msgspec.Struct, frozen=True, array_like=True):
@@ -580,6 +590,7 @@ class ChangesPage(msgspec.Struct, frozen=True, array_like=True, tag="cp"):
     missing: tuple[int, ...] = ()
     revisions: tuple[int, ...] = ()
     readable: tuple[str, ...] | None = None
+    stamp: int = 0
 
 
 # ── codecs of requests from the network ────────────────────────────────────────────────────────────

@@ -31,6 +31,8 @@ CONTENDED: Final = "Contended"
 
 TransactionId = tuple[int, int, int]
 """The coordinator shard, and the session and sequence number of the operation."""
+Stamp = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+"""A logical time that orders changes for backups (journal_commands). It is 0 until a backup has needed one."""
 Branch = Literal["then", "otherwise", "abort"]
 Tokens = Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=SHARDS_MAX)]
 """Pairs of a shard and its revision when the lock was taken.
@@ -67,6 +69,7 @@ class FinishPart(msgspec.Struct, frozen=True, array_like=True, tag="f", gc=False
     id: TransactionId
     tokens: Tokens
     branch: Branch
+    stamp: Stamp = 0
 
 
 class Decide(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="d", gc=False):
@@ -81,6 +84,7 @@ class Decide(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, t
         result: the encoded TransactionResult, unless there is a ``refusal``.
         finishes_later: whether the coordinating group's own part is too large to execute in this command, and is left
             to a later FinishPart.
+        stamp: the highest stamp of the votes.
     """
 
     id: TransactionId
@@ -89,6 +93,7 @@ class Decide(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, t
     result: bytes = b""
     refusal: ErrorOutcome | None = None
     finishes_later: bool = False
+    stamp: Stamp = 0
 
 
 class BranchResults(msgspec.Struct, frozen=True, array_like=True):
@@ -136,7 +141,8 @@ class Forget(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
 class AskHome(msgspec.Struct, frozen=True, array_like=True, tag="a", gc=False):
     """Ask a transaction's coordinator shard which branch to execute for the lock on ``shard``. This is not logged.
 
-    Outcome: Done(Branch), Done(None) if the transaction is still undecided, or WrongGroup.
+    Outcome: Done(Branch), Done(None) if the transaction is still undecided, or WrongGroup. If a commit has a stamp, it
+    is Done([Branch, stamp]).
     """
 
     id: TransactionId
@@ -215,6 +221,7 @@ class Decided(msgspec.Struct, frozen=True, array_like=True, tag="decided", gc=Fa
 
     tokens: Tokens
     branch: Branch
+    stamp: int = 0
 
 
 class DecidedBatch(msgspec.Struct, frozen=True, array_like=True, tag="batch", gc=False):
@@ -226,6 +233,7 @@ class DecidedBatch(msgspec.Struct, frozen=True, array_like=True, tag="batch", gc
 
     tokens: Tokens
     branches: dict[int, Branch]
+    stamp: int = 0
 
 
 class BatchFence(msgspec.Struct, frozen=True, array_like=True, tag="fence", gc=False):

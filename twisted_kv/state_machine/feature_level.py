@@ -28,6 +28,8 @@ SAFE_DEFAULTS_LEVEL: Final = 6
 """The keys of an existing job may grow a little in a full store, and only Redis keys have pages."""
 BATCH_LEVEL: Final = 6
 """Cross-group transactions are committed in batches (batch_commands)."""
+JOURNAL_LEVEL: Final = 6
+"""Groups have stamps, and shards have journals (journal_commands)."""
 
 LEVEL_SPACE: Final = "level"
 LEVEL_ROW: Final = "current"

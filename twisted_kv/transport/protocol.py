@@ -108,6 +108,7 @@ from twisted_kv.state_machine.controller_commands import (
     Configured,
     OpenAdminSession,
 )
+from twisted_kv.state_machine.journal_commands import JournalPage
 from twisted_kv.state_machine.members import Membership
 from twisted_kv.state_machine.move_commands import PullAnswer
 from twisted_kv.state_machine.quotas import ShardUsage
@@ -151,6 +152,7 @@ HOST_REPORT = "host_report"  # SupervisorReport → Done(ReportAnswer as JSON) |
 HOST_ENROLL = "host_enroll"  # EnrollRequest → Done(ReportAnswer as JSON) | ErrorOutcome | Refusal; needs no login
 ADM_CUT = "adm_cut"  # CutRequest → Cut | Refusal
 ADM_ROWS = "adm_rows"  # RowsRequest → CutRows | Refusal
+ADM_JOURNAL = "adm_journal"  # JournalRequest → JournalPage | Done | Refusal
 ADM_REVISIONS = "adm_revisions"  # RaiseRevisions → Done | Refusal
 ADM_DIGESTS = "adm_digests"  # DigestsRequest → Digests | Refusal
 ADM_EVENTS = "adm_events"  # EventsRequest → Events
@@ -165,7 +167,7 @@ RELAYED_VERBS: Final = frozenset(
     {SHARD_PULL, SHARD_DROP, SHARD_LOCK, SHARD_FINISH, SHARD_ASK, SHARD_USAGE}
     | {KV_WRITE, KV_READ, KV_WAIT, KV_OPEN, KV_CLOSE, KV_SCAN, KV_WATCH, KV_CONTROLLERS}
     | {CTL_ENROLL, CTL_CHANGE, CTL_QUERY, CTL_NEXT, CTL_CLAIM, CTL_END_EPOCH, CTL_USERS, CTL_AUDIT, HOST_REPORT}
-    | {ADM_PAUSE, ADM_HOSTS, ADM_CUT, ADM_ROWS, ADM_REVISIONS, ADM_DIGESTS, ADM_MEMBERS, ADM_LOAD}
+    | {ADM_PAUSE, ADM_HOSTS, ADM_CUT, ADM_ROWS, ADM_JOURNAL, ADM_REVISIONS, ADM_DIGESTS, ADM_MEMBERS, ADM_LOAD}
 )
 """The verbs that a member relays to its leader."""
 
@@ -261,6 +263,7 @@ class Outcomes(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
             this answer omits it.
         feature_level: the group's feature level, by which a Clerk of version 0.5 chooses its requests.
         was_throttled: whether the request has waited for its user's rate limit.
+        stamp: the group's stamp (transport/stamps).
     """
 
     node: int
@@ -269,6 +272,7 @@ class Outcomes(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     servers_num: int = 0
     feature_level: int = 0
     was_throttled: bool = False
+    stamp: int = 0
 
 
 class PresentControllers(msgspec.Struct, frozen=True, array_like=True, tag="pc"):
@@ -598,6 +602,7 @@ class Cut(msgspec.Struct, frozen=True, array_like=True, tag="ct"):
     snapshot: int
     index: int
     term: int
+    stamp: int = 0
 
 
 class CutRows(msgspec.Struct, frozen=True, array_like=True, tag="cr"):
@@ -784,6 +789,7 @@ Answer = (
     | Audited
     | Cut
     | CutRows
+    | JournalPage
     | Digests
     | GroupLoad
     | UsageAnswer

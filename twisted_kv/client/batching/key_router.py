@@ -57,6 +57,7 @@ from twisted_kv.state_machine.operations import CHANGE_JOB, WRITE_BULK, check_ke
 from twisted_kv.state_machine.shard_routes import Address, address_of, next_addresses, sources_to_ask
 from twisted_kv.state_machine.transactions import TRANSACTION_VERBS
 from twisted_kv.transport.protocol import KV_SCAN, ErrorAnswer
+from twisted_kv.transport.stamps import SeenStamp
 
 SOURCE_ANSWER_SECONDS: Final = 4.0
 SOURCE_IN_VAIN_SECONDS: Final = 5.0
@@ -111,6 +112,7 @@ class KeyRouter:
         self._controllers = self._search.controllers
         self.calls = PendingCalls(clock, self._explain_timeout)
         self.aborts = Aborts(random)
+        self.seen = SeenStamp()
         self._configuration: Configuration | None = None
         self.value_bytes_max = VALUE_BYTES_CEILING
         self._groups: dict[Address, GroupClient] = {}
@@ -564,6 +566,7 @@ class KeyRouter:
         """Forget the configuration and all sessions, whose numbers could belong to other clients in another cluster."""
         self.cluster, self._configuration = "", None
         self._newest_num_seen = self._queried_num = 0
+        self.seen = SeenStamp()
         queued = [call for group in self._groups.values() for call in group.stop()]
         stopped = [*self._groups.values()]
         self._groups, self._group_of_shard = {}, []
@@ -694,7 +697,9 @@ class KeyRouter:
     def _client_at(self, address: Address) -> GroupClient:
         if address not in self._groups:
             gid, endpoints = address
-            leader = LeaderClient(endpoints, self.clock, self.random, self.network, self._on_group_failing, gid)
+            leader = LeaderClient(
+                endpoints, self.clock, self.random, self.network, self._on_group_failing, gid, seen=self.seen
+            )
             self._groups[address] = GroupClient(self, gid, leader, self.clock)
         return self._groups[address]
 

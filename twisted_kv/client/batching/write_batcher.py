@@ -167,7 +167,8 @@ class WriteBatcher(Batcher):
             if call.verb == TRANSACT_CROSS_SHARD:
                 seconds = min(seconds, self._seconds_to_decide(call), DECIDE_SECONDS_MAX)
         decide_in_ms = 0 if seconds == inf else ceil(seconds * 1000)
-        return GROUP_COMMANDS.encode(Write(tuple(operations), self._router.caller, self._router.cluster, decide_in_ms))
+        caller, cluster, stamp = self._router.caller, self._router.cluster, self._leader.seen.highest
+        return GROUP_COMMANDS.encode(Write(tuple(operations), caller, cluster, decide_in_ms, stamp))
 
     def _seconds_to_decide(self, call: Call) -> float:
         """Return how soon a transaction must be decided for the result to arrive before its deadline."""

@@ -56,6 +56,7 @@ class FollowerPages:
                 raise
             return None
         if isinstance(answer, RangePage):
+            leader.seen.raise_to(answer.stamp)
             return answer
         now = self._clock.seconds()
         self._retry_at = {each: at for each, at in self._retry_at.items() if at > now} | {endpoint: now + pause}

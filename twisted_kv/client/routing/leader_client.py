@@ -66,6 +66,7 @@ from twisted_kv.transport.protocol import (
     WrongServer,
     cluster_of,
 )
+from twisted_kv.transport.stamps import SeenStamp
 
 THROTTLED_SECONDS: Final = 5.0
 """For this long after a request has waited for the rate limit, that limit is taken as the cause of timeouts."""
@@ -110,6 +111,7 @@ class LeaderClient:
         on_failing, extra_seconds: as for ``LeaderMonitor``.
         gid: the servers' group, or 0 if it is unknown or they are the controllers.
         cluster: returns the ID of the caller's cluster, or "". Answers from another cluster are treated as failures.
+        seen: records the stamps of the answers.
 
     Attributes:
         endpoints: the endpoints of all known servers.
@@ -129,11 +131,13 @@ class LeaderClient:
         gid: int = 0,
         cluster: Callable[[], str] = lambda: "",
         extra_seconds: float = 0.0,
+        seen: SeenStamp | None = None,
     ) -> None:
         assert endpoints, "no endpoints"
         self.endpoints = tuple(endpoints)
         self._given_count = len(self.endpoints)
         self.gid = gid
+        self.seen = seen or SeenStamp()
         self.is_retired = False
         self.successor = ""
         self._clock = clock
@@ -429,6 +433,7 @@ class LeaderClient:
         elif kind is not ErrorAnswer:
             if kind is Outcomes and answer.was_throttled:
                 self.note_throttled()
+            self.seen.note(answer, attempt.verb, result)
             self._busy_answers = 0
             monitor.on_executed(route, attempt.sent_at)
         return answer

@@ -94,6 +94,7 @@ ALLOWED_ROLES: Final[Mapping[str, frozenset[CallerRole]]] = {
     protocol.ADM_LOAD: _CONFIGURATION_CLIENTS,
     protocol.ADM_CUT: _ADMINS,
     protocol.ADM_ROWS: _ADMINS,
+    protocol.ADM_JOURNAL: _ADMINS,
     protocol.ADM_REVISIONS: _ADMINS,
     protocol.ADM_DIGESTS: _ADMINS,
     protocol.ADM_EVENTS: _ADMINS,

@@ -1,7 +1,8 @@
 """``twisted-kv backup``: writes every shard of a running cluster to a directory.
 
 Each group returns a snapshot of its state as of one log index. The snapshots are taken so that each transaction is
-either in all of them or in none (``backup_snapshots``).
+either in all of them or in none (``backup_snapshots``). They are then brought forward to the same stamp
+(``backup_tail``). That is impossible while a group runs version 0.5, or while a shard is stuck between two groups.
 
 A moving shard can appear in several snapshots. The backup keeps the copy that contains every write acknowledged before
 the backup began (``backup_sources``). If no snapshot has a complete copy of some shard, all groups are read again. Each
@@ -49,6 +50,8 @@ from twisted_kv.operations.admin.backup_sources import (
     parse_copy,
     select_copies,
 )
+from twisted_kv.operations.admin.backup_tail import Tail, TailReader
+from twisted_kv.operations.admin.change_feed import ChangeFeed, KeyChange
 from twisted_kv.operations.admin.key_pages import Progress
 from twisted_kv.operations.admin.restore_marks import find_unfinished_restore
 from twisted_kv.operations.cluster_status.number_ranges import format_ranges
@@ -67,6 +70,8 @@ from twisted_kv.transport.protocol import (
 )
 
 _KEY, _COPY, _CONFIGURATION, _USERS = "key", "copy", "configuration", "users"
+OPEN_SECONDS: Final = 2.0
+"""How long the first attempt waits for the journals. If a group is down, the snapshots will say so."""
 _PLACE: Final = attrgetter("shard", "num", "space")
 
 
@@ -77,6 +82,7 @@ class _GroupSnapshot:
     Attributes:
         number: the snapshot's position among the snapshots that were taken together.
         files: the file written for each complete copy of a wanted shard, keyed by (shard, configuration number).
+        tail: the changes that replace keys of the copy that is being read.
     """
 
     number: int
@@ -85,6 +91,7 @@ class _GroupSnapshot:
     term: int
     copies: list[FoundCopy] = field(default_factory=list)
     files: dict[tuple[int, int], ShardFile] = field(default_factory=dict)
+    tail: dict[str, KeyChange] = field(default_factory=dict)
 
 
 class Backup:
@@ -129,6 +136,8 @@ class Backup:
         self._is_scheduled = is_scheduled
         self._cluster_time = cluster_time
         self._taken_at: float | None = None
+        self._tail: Tail | None = None
+        self._tail_time: float | None = None
         self._cluster = self.unfinished_restore = ""
         self._finished: dict[int, ShardEntry] = {}
         self._users = Users()
@@ -168,6 +177,8 @@ class Backup:
             ]
         if self._cluster_time:
             plain["ttl_from"] = self._taken_at
+        if self._tail is not None:
+            plain |= {"stamp": self._tail.stamp, "lines": self._tail.lines, "stamp_time": self._tail_time}
         if self.unfinished_restore:
             plain["unfinished_restore"] = True
         manifest = make_manifest(begun, now(), self._cluster, plain, list(self._finished.values()))
@@ -216,8 +227,11 @@ class Backup:
         snapshotter = GroupSnapshots(
             self._network, self._clock, self._random, self._cluster, self._seconds, self._snapshot_seconds_max
         )
-        cuts = await snapshotter.take(groups_with_data(configuration, include_sources=again))
-        self._taken_at = self._cluster_time() if self._cluster_time else None
+        members = groups_with_data(configuration, include_sources=again)
+        for seconds in (min(OPEN_SECONDS, self._seconds), self._seconds):
+            cuts, may_get_tail = await self._take_snapshots(snapshotter, members, seconds)
+            if not may_get_tail:
+                break
         snapshots: list[_GroupSnapshot] = []
         self._keys_read = self._shards_read = 0
 
@@ -248,6 +262,35 @@ class Backup:
             ],
         ]
 
+    async def _take_snapshots(
+        self, snapshotter: GroupSnapshots, members: Sequence[GroupEntry], open_seconds: float
+    ) -> tuple[dict[GroupEntry, tuple[str, Cut]], bool]:
+        """Take the snapshots and read their tail. Return them, and whether only the tail needs another attempt."""
+        feed = ChangeFeed(self._network, self._clock, self._random, self._controllers, float, self._cluster)
+        reader = TailReader(feed, self._clock, self._random)
+        try:
+            await reader.begin(open_seconds if members else 0.0)
+            cuts = await snapshotter.take(members)
+            self._taken_at = self._now()
+            stamp = max([cut.stamp for _, cut in cuts.values()], default=None)
+            self._tail = None if stamp is None else await reader.end(stamp, self._seconds)
+            self._tail_time = self._now()
+        except GeneratorExit:
+            raise
+        except BaseException:
+            await reader.close()
+            raise
+        await reader.close()
+        return cuts, bool(cuts) and self._tail is None and not reader.is_refused and not snapshotter.failures
+
+    def _now(self) -> float | None:
+        return self._cluster_time() if self._cluster_time else None
+
+    def _changes_after(self, copy: FoundCopy) -> dict[str, KeyChange]:
+        """Return the changes of the tail that a copy lacks."""
+        changes = {} if self._tail is None else self._tail.changes.get(copy.shard, {})
+        return {key: change for key, change in changes.items() if change.revision > copy.revision}
+
     async def _keep_copies(self, snapshots: Sequence[_GroupSnapshot], chosen: Mapping[int, FoundCopy]) -> None:
         """Keep the files of the chosen copies, and discard all others."""
         by_number = {snapshot.number: snapshot for snapshot in snapshots}
@@ -267,7 +310,7 @@ class Backup:
                 part.file_bytes,
                 part.sha256,
                 part.leased,
-                copy.revision,
+                max([copy.revision, *[change.revision for change in self._changes_after(copy).values()]]),
             )
             self._finished[shard] = facts
         for snapshot in snapshots:
@@ -320,6 +363,9 @@ class Backup:
         """
         for (shard, _, space), rows in groupby(answer.rows, _PLACE):
             values: dict[str, Any] = {row.name: row.value for row in rows}
+            if snapshot.tail and space in (_KEY, EXPIRY_SPACE):
+                for key in values.keys() & snapshot.tail.keys():
+                    del values[key]
             if space == _KEY and part is not None:
                 self.unfinished_restore = self.unfinished_restore or find_unfinished_restore(values)
                 if self.unfinished_restore and self._is_scheduled:
@@ -351,6 +397,11 @@ class Backup:
         if not is_complete(copy.state):
             return None
         part = snapshot.files[shard, copy.num] = self._archive.create_file(shard, f"{copy.num}-{snapshot.number}")
+        snapshot.tail = self._changes_after(copy)
+        present = [change for change in snapshot.tail.values() if change.new is not None]
+        values: dict[str, Any] = {change.key: change.new for change in present}
+        ttls = {change.key: change.ttl for change in present if change.ttl is not None}
+        part.add(values, {change.key: change.created for change in present}, ttls)
         return part
 
     def _check_cluster(self, gid: int, state: Any) -> None:

@@ -86,10 +86,11 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         begun, ended: UTC, ISO 8601. Every write acknowledged before ``begun`` is in the backup.
         cluster: id of the cluster.
         configuration: the ``num``, ``shards`` and ``groups`` of the newest configuration when the backup began. It can
-            also have five unrelated entries, which are stored here because earlier versions reject a manifest with
+            also have unrelated entries, which are stored here because earlier versions reject a manifest with
             additional fields. ``users`` is the SHA-256 of the users file. ``unordered_jobs`` is set if the servers
             could not report the order of waiting jobs. ``unfinished_restore`` is set if a restore was in progress.
-            ``quotas`` lists the quotas. ``ttl_from`` is the cluster's time at the snapshots.
+            ``quotas`` lists the quotas. ``ttl_from`` is the cluster's time at the snapshots. ``stamp`` and
+            ``lines`` are those of its Tail (backup_tail), and ``stamp_time`` is the cluster's time after that was read.
         content: hash of all shards together.
         digest: SHA-256 of all other fields.
         leased: the total of ``ShardEntry.leased`` over all shards.
@@ -258,9 +259,9 @@ class ShardFile:
         """SHA-256 of the file; "" if there are no keys."""
         return self._sha256.hexdigest() if self.keys else ""
 
-    def add(self, values: dict[str, Value], created: Mapping[str, int] = {}) -> None:
+    def add(self, values: dict[str, Value], created: Mapping[str, int] = {}, ttls: Mapping[str, float] = {}) -> None:
         """Add keys and their values. ``created`` has creation revisions, which determine the order of queued jobs."""
-        page = KeyPage(values)
+        page = KeyPage(values, ttls)
         self._jobs.hold(page, created)
         self._add_page(page)
 
@@ -278,7 +279,9 @@ class ShardFile:
         if self.keys:
             with open(self.path, "rb") as file:
                 for lines in _read_lines(file):
-                    other._add_page(self.ends.apply(decode_page(lines).values))
+                    page = decode_page(lines)
+                    ended = self.ends.apply(page.values)
+                    other._add_page(ended._replace(ttls={**page.ttls, **ended.ttls}))
                     yield
 
     def discard(self) -> None:

@@ -22,7 +22,7 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from twisted_kv.errors import CommandRefused
-from twisted_kv.operations.admin.backup_directory import USERS, DamagedBackup, parse_manifest
+from twisted_kv.operations.admin.backup_directory import USERS, DamagedBackup, Manifest, parse_manifest
 from twisted_kv.operations.admin.backup_targets import (
     MANIFEST,
     STORAGE_ERRORS,
@@ -59,6 +59,7 @@ class StoredBackup(NamedTuple):
     progress: tuple[int, int]
     is_whole: bool
     is_given_up: bool
+    manifest: Manifest
 
     @property
     def rank(self) -> tuple[int, int, int, str]:
@@ -126,6 +127,15 @@ def find_backups(folder: Target) -> list[StoredBackup]:
             + " or ".join([backup.text for backup in rivals])
         )
     return [rivals[0], *[backup for backup in found if backup is not rivals[0]]]
+
+
+def list_backups(folder: Target) -> list[StoredBackup]:
+    """Return the scheduled backups in a folder whose manifests can be read, in no particular order."""
+    found: list[StoredBackup] = []
+    for target in _scheduled_backups(folder, folder.listing() or {}):
+        with suppress(DamagedBackup):
+            found += filter(None, [_examine(target)])
+    return found
 
 
 def try_folder(folder: Target) -> None:
@@ -272,6 +282,7 @@ def _examine(target: Target) -> StoredBackup | None:
         (manifest.configuration.get("num", 0), sum(each.index for each in manifest.shards)),
         is_whole and (USERS in files or "users" not in manifest.configuration),
         GIVEN_UP in files,
+        manifest,
     )
 
 

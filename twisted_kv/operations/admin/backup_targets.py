@@ -22,6 +22,7 @@ lazy from fsspec import url_to_fs
 
 from twisted_kv.common.constants import MIB
 from twisted_kv.errors import CommandRefused
+from twisted_kv.operations.admin.atomic_file import replacing, sync_directory
 from twisted_kv.storage.home_paths import expand_home
 
 MANIFEST: Final = "manifest.json"
@@ -119,6 +120,16 @@ class Target:
         """Write a small file."""
         Path(self.location, name).write_bytes(content)
 
+    def store(self, name: str, content: bytes) -> None:
+        """Write a private file atomically and durably. Missing folders in ``name`` are created, but not this one."""
+        self.require_mount()
+        for parent in reversed(Path(name).parents[:-1]):
+            with suppress(FileExistsError):
+                (folder := Path(self.location, parent)).mkdir(0o700)
+                sync_directory(folder.parent)
+        with replacing(Path(self.location, name), 0o600) as file:
+            file.write(content)
+
     def delete(self, name: str) -> None:
         """Delete a file, if it exists."""
         Path(self.location, name).unlink(missing_ok=True)
@@ -187,6 +198,10 @@ class ObjectTarget(Target):
         with self._temporary_directory() as directory:
             (directory / name).write_bytes(content)
             self._put(directory / name)
+
+    def store(self, name: str, content: bytes) -> None:
+        folder, _, file = name.rpartition("/")
+        self.child(folder).write(file, content)
 
     def delete(self, name: str) -> None:
         with self._storage() as (storage, path), suppress(FileNotFoundError):

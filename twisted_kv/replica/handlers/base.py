@@ -28,6 +28,7 @@ from twisted_kv.replica.settings import MEMBER_SETTINGS, MemberSettings
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, Done, GroupCommand, Outcome, WrongGroup
 from twisted_kv.state_machine.configuration import is_other_cluster
+from twisted_kv.state_machine.group.group_state import GroupState
 from twisted_kv.state_machine.members import Members
 from twisted_kv.state_machine.slices import Work
 from twisted_kv.transport.protocol import (
@@ -40,6 +41,7 @@ from twisted_kv.transport.protocol import (
     WrongCluster,
     WrongServer,
 )
+from twisted_kv.transport.stamps import with_stamp
 
 NOT_READY_SECONDS: Final = 0.1
 
@@ -115,6 +117,7 @@ class HandlerContext:
         stats: counts the answers.
         cluster: returns the ID of this server's cluster, or "" if it is not known yet.
         observer: returns the function that measures a verb's requests, if any.
+        group: the state whose stamp the answers carry, or None for the controllers.
     """
 
     node: int
@@ -125,6 +128,7 @@ class HandlerContext:
     cluster: Callable[[], str]
     observer: Callable[[str], Observer | None] | None = None
     settings: MemberSettings = MEMBER_SETTINGS
+    group: GroupState | None = None
 
     def is_leader(self) -> bool:
         """Return whether the member is serving as the leader."""
@@ -147,6 +151,7 @@ class Handlers:
         self._stats = context.stats
         self._settings = context.settings
         self._request_observer = context.observer
+        self._group = context.group
 
     def _checked(self, codec: Codec[Any], answering: RequestFunction, needs_leader: bool = False) -> AnswerFunction:
         """Return a function that decodes a request, and calls ``answering`` if the request is for this server.
@@ -166,7 +171,7 @@ class Handlers:
 
     def _handler(self, verb: str, answering: AnswerFunction) -> Handler:
         """Wrap ``answering`` in a handler that encodes, counts and measures its answers."""
-        answered = self._stats.count_answer
+        answered, group = self._stats.count_answer, self._group
         seconds: Callable[[], float] = self._clock.seconds
         observe = None if self._request_observer is None else self._request_observer(verb)
 
@@ -181,7 +186,9 @@ class Handlers:
                 answered(verb, type(answer.value))
                 return answer
             answered(verb, kind)
-            return ANSWERS.encode(answer)
+            return ANSWERS.encode(
+                with_stamp(answer, verb, group.stamp) if group is not None and group.stamp else answer
+            )
 
         def handler(body: bytes) -> Deferred[bytes]:
             began = seconds()

@@ -90,6 +90,8 @@ class IBatches(Protocol):
         attempts: FirstAttempts,
     ) -> WaitingTransaction | Outcome | None: ...
 
+    def note_stamp(self, stamp: int) -> None: ...
+
     def hold_seconds(self, seconds: float) -> float: ...
 
     def read_decision(self, id_: TransactionId, caller: str) -> Outcome: ...
@@ -251,6 +253,8 @@ class GroupWrites(GroupBase):
             return await refused
         command, attempts, seconds = write.command, FirstAttempts(), write.command.decide_in_ms / 1000
         added: dict[int, WaitingTransaction | Outcome] = {}
+        if command.stamp and self.batches is not None:
+            self.batches.note_stamp(command.stamp)
         for index, transaction in write.cross_shard.items():
             if self.batches is not None and not self._settings.machine.is_long(keys := write.keys_of(index)):
                 each = self.batches.add(command.operations[index], transaction, keys, command.caller, seconds, attempts)
@@ -402,7 +406,8 @@ class GroupWrites(GroupBase):
             if operation.verb != TRANSACT_CROSS_SHARD:
                 hold = Hold(frozenset(used_shards(write.command, len(machine.configuration.shards))))
             elif machine.held or not self.long_work.is_hurried(keys):
-                body, keys = GROUP_COMMANDS.encode(Begin((operation,), write.command.caller, write.command.cluster)), 0
+                begin = Begin((operation,), write.command.caller, write.command.cluster, stamp=write.command.stamp)
+                body, keys = GROUP_COMMANDS.encode(begin), 0
         answer = partial(self._merge_outcomes, calls, [True])
         done = self._refuse_if_overloaded(len(body)) or self._submit(body, answer, hold, BEGUN_WORK, keys)
         return self._count_deletions(done, write)

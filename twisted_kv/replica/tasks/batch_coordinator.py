@@ -48,6 +48,7 @@ from twisted_kv.state_machine.commit_commands import TransactionId
 from twisted_kv.state_machine.feature_level import BATCH_LEVEL
 from twisted_kv.state_machine.group.batches import Committed
 from twisted_kv.state_machine.group.shard_group import GroupMachine
+from twisted_kv.state_machine.journal_commands import CLIENT_STEP_MAX
 from twisted_kv.state_machine.key_shards import shard_of, shards_of
 from twisted_kv.state_machine.keys.permissions import check_permissions
 from twisted_kv.state_machine.slices import finish
@@ -78,6 +79,7 @@ class BatchCoordinator(Handlers):
         super().__init__(context)
         self._limits = context.settings.contention.batches
         self._machine = machine
+        self._sender = sender
         self._queue = queue
         self._random = random
         self._on_voted = on_voted
@@ -152,6 +154,10 @@ class BatchCoordinator(Handlers):
             self._next_batch.start(0, self._start_batch)
         return each
 
+    def note_stamp(self, stamp: int) -> None:
+        """Make the next commits follow what a client has seen."""
+        self._sender.stamp = max(self._sender.stamp, min(stamp, self._machine.stamp + CLIENT_STEP_MAX))
+
     def _has_room(self, party: object, size: int, seconds: float) -> bool:
         """Return whether a new transaction fits, and would soon get its place at the rate of the recent full batches.
 
@@ -203,7 +209,7 @@ class BatchCoordinator(Handlers):
         known = self._exchanges.known_batches()
         for batch in decided:
             if batch not in known and batch != self._running and (row := self._machine.batches.decision_of(batch)):
-                self._exchanges.finish(batch, row.tokens, row.branches)
+                self._exchanges.finish(batch, row.tokens, row.branches, row.stamp)
         self._limit_blocked()
         if self._running is None and not self._next_batch.is_running:
             self._exchanges.flush_finishes(withdraws=True)
@@ -267,7 +273,8 @@ class BatchCoordinator(Handlers):
         if committed is None:  # the batch may have committed, so its locks must ask for the decision
             self._next_batch.start(0, self.cancel)
             return
-        self._exchanges.finish(batch, [token for group in groups for token in group.tokens], committed.branches)
+        tokens = [token for group in groups for token in group.tokens]
+        self._exchanges.finish(batch, tokens, committed.branches, committed.stamp)
         seconds = self._clock.seconds() - began
         self._batch_seconds += _NEW_WEIGHT * (seconds - self._batch_seconds)
         self._batch_limit = self._limits.fit_batch(len(plan.chosen), seconds - self._extra_seconds)
@@ -323,7 +330,7 @@ class BatchCoordinator(Handlers):
             for position, each in chosen
         ]
         forgotten = tuple([each for each in self._exchanges.finished if each[0] not in self._machine.held])
-        command = GROUP_COMMANDS.encode(CommitBatch(batch, groups, tuple(candidates), forgotten))
+        command = GROUP_COMMANDS.encode(CommitBatch(batch, groups, tuple(candidates), forgotten, self._sender.stamp))
         committed = await self._submit(command, unchanged)
         if not isinstance(committed, Committed):
             return Committed([], {}) if isinstance(committed, Busy) else None
@@ -411,5 +418,6 @@ class BatchCoordinator(Handlers):
 
     async def _begin_stepwise(self, each: WaitingTransaction) -> None:
         each.is_leaving = True
-        answer = await self._submit(GROUP_COMMANDS.encode(Begin((each.operation,), each.caller)), unchanged)
+        command = Begin((each.operation,), each.caller, stamp=self._sender.stamp)
+        answer = await self._submit(GROUP_COMMANDS.encode(command), unchanged)
         self._end(each, answer[0] if isinstance(answer, tuple) else UNDECIDED)

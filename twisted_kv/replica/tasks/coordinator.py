@@ -141,7 +141,9 @@ class Coordinator:
             decision = FINISHES.decode(outcome.value)
             decided = dict(decision.tokens)
             tokens = tuple([(lock.shard, decided.get(lock.shard, NO_TOKEN)) for lock in locks])
-            await self._sender.request(self._gid, ExchangeBatch((Finish(batch, tokens, decision.branches),)))
+            await self._sender.request(
+                self._gid, ExchangeBatch((Finish(batch, tokens, decision.branches, decision.stamp),))
+            )
 
     async def _resolve_transaction(self, id_: TransactionId, locks: _Locks) -> None:
         """Resolve a transaction's old locks. Ask about the first, and about the others only if it was aborted.
@@ -162,5 +164,6 @@ class Coordinator:
         if type(outcome) is Done:
             seen.answered_at = self._clock.seconds()
         if type(outcome) is Done and outcome.value is not None:
-            await self._sender.send(self._gid, FinishPart(lock.id, ((lock.shard, lock.token),), outcome.value))
+            branch, stamp = outcome.value if isinstance(outcome.value, list) else (outcome.value, 0)
+            await self._sender.send(self._gid, FinishPart(lock.id, ((lock.shard, lock.token),), branch, stamp))
         return outcome

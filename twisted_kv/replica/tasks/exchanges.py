@@ -76,6 +76,7 @@ class _Ending:
 
     batch: BatchId
     branches: dict[int, Branch]
+    stamp: int
     unsent: dict[int, int]
     sent_count: int = 0
 
@@ -138,10 +139,12 @@ class Exchanges:
         """Return why a group gets no parts, or "" if it does."""
         return self._links[gid].silence
 
-    def finish(self, batch: BatchId, tokens: Iterable[tuple[int, int]], branches: dict[int, Branch]) -> None:
+    def finish(
+        self, batch: BatchId, tokens: Iterable[tuple[int, int]], branches: dict[int, Branch], stamp: int = 0
+    ) -> None:
         """Release locks with the next exchanges, and repeat that until it has succeeded."""
         if unsent := dict(tokens):
-            self._endings[_Ending(batch, branches, unsent)] = None
+            self._endings[_Ending(batch, branches, stamp, unsent)] = None
         elif branches:
             self.finished[batch] = None
 
@@ -191,7 +194,9 @@ class Exchanges:
             if offer.parts or sent or self._may_ask(gid):
                 link.intents = link.intents if keeps_intents else tuple(offer.intents)
                 link.request_count += 1
-                ended = tuple([Finish(each.batch, tuple(tokens), each.branches) for each, tokens in sent.items()])
+                ended = tuple(
+                    [Finish(each.batch, tuple(tokens), each.branches, each.stamp) for each, tokens in sent.items()]
+                )
                 time, parts = self._intents.time, tuple(offer.parts)
                 request = ExchangeBatch(ended, batch, parts, cluster, self._gid, time, link.intents, vote_bytes)
                 self._requests.start(self._exchange, next(self._numbers), gid, request, sent, round_)

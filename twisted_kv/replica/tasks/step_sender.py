@@ -61,6 +61,7 @@ class StepSender:
 
     Attributes:
         silent: the groups that have given no usable response to their last request.
+        stamp: the highest stamp of any answer, or of a client whose transaction waits here. A commit must have it.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class StepSender:
         self._requests = RunningTasks()
         self._asked_sources: set[int] = set()
         self.silent: set[int] = set()
+        self.stamp = 0
 
     def seconds_for(self, size: int) -> float:
         """Return the extra time to allow for a vote on ``size`` bytes, given that size and the network's latency."""
@@ -131,6 +133,7 @@ class StepSender:
             text = answer.text if isinstance(answer, ErrorAnswer | KVError) else NO_ANSWER
             return ErrorOutcome("BadRequest" if is_rejected else "Unavailable", text)
         self.silent.discard(gid)
+        self.stamp = max(self.stamp, answer.stamp)
         for outcome in outcomes:
             if type(outcome) is WrongGroup and not outcome.is_locked:
                 self._follow(gid, outcome)

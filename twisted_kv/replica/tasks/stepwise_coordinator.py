@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import Final
 
+from msgspec.structs import replace
 from twisted.internet.task import deferLater
 
 from twisted_kv.common.scheduling.budget import lock_wait_seconds
@@ -228,7 +229,7 @@ class StepwiseCoordinator:
             await self._sender.send(gid, FinishPart(id_, some, "abort"))
 
     async def _decide(self, step: Decide) -> None:
-        if type(await self._sender.send(self._gid, step)) is not Done:
+        if type(await self._sender.send(self._gid, replace(step, stamp=self._sender.stamp))) is not Done:
             await deferLater(self._clock, self._settings.retry_seconds)
 
     async def _finish(self, id_: TransactionId, row: Decided) -> None:
@@ -236,7 +237,10 @@ class StepwiseCoordinator:
         left: Sequence[tuple[int, int]] = row.tokens
         while left and self._cross_shard.row_of(id_) == row:
             groups = self._by_group(left)
-            sent = [(some, self._sender.send(gid, FinishPart(id_, some, row.branch))) for gid, some in groups.items()]
+            sent = [
+                (some, self._sender.send(gid, FinishPart(id_, some, row.branch, row.stamp)))
+                for gid, some in groups.items()
+            ]
             left = [token for some, outcome in sent if type(await outcome) is not Done for token in some]
             if left:
                 await deferLater(self._clock, self._settings.retry_seconds)

@@ -79,10 +79,12 @@ class Committed(NamedTuple):
     Attributes:
         outcomes: for each candidate, the answer for its client, or None if it needs another batch.
         branches: the branch of each transaction that has taken effect, by position.
+        stamp: the stamp of all their changes.
     """
 
     outcomes: list[Outcome | None]
     branches: dict[int, Branch]
+    stamp: int = 0
 
 
 class _Ballot:
@@ -128,7 +130,7 @@ class Batches(ServedShards):
                     result.missing[shard] = self.wrong_group(shard)
                 elif (lock := contents.keys.locks.rows.get(finish.batch)) is not None:
                     branches = finish.branches if lock.token == token else {}
-                    yield from contents.finish(finish.batch, branches, self.value_bytes_max)
+                    yield from contents.finish(finish.batch, branches, self.value_bytes_max, finish.stamp)
         parts: dict[int, list[ShardPart]] = {}
         leases: dict[int, set[int]] = {}
         for part in command.parts:
@@ -177,14 +179,16 @@ class Batches(ServedShards):
                 contents.keys.coordinated.set(batch, None)
         home = self.served(command.batch[0]) if command.groups else None
         is_valid = home is not None and self.fence_of(command.batch[0]) == fence_in(command.batch)
-        ballot, result = _Ballot(command.groups if is_valid else ()), Committed([], {})
+        stamp = self.shard_table.cause.origin.stamp
+        ballot, result = _Ballot(command.groups if is_valid else ()), Committed([], {}, stamp)
         for candidate in command.candidates:
             yield STEP_WORK
-            outcome = yield from self._settle(candidate, ballot, result.branches)
+            settling, name = self._settle(candidate, ballot, result.branches), (*command.batch, candidate.position)
+            outcome = yield from self.shard_table.cause.attributing(settling, candidate.caller, name)
             result.outcomes.append(outcome)
         if home is not None and is_valid and result.branches:
             tokens = tuple([token for group in command.groups for token in group.tokens])
-            home.keys.coordinated.set(command.batch, DecidedBatch(tokens, result.branches))
+            home.keys.coordinated.set(command.batch, DecidedBatch(tokens, result.branches, result.stamp))
             self.locked += 1
         return result
 
@@ -280,7 +284,7 @@ class Batches(ServedShards):
         """Return the stored decision of a batch, or None if there is none in a served shard."""
         home = self.served_unchecked(batch[0])
         row = None if home is None else home.keys.coordinated.rows.get(batch)
-        return Finish(batch, row.tokens, row.branches) if type(row) is DecidedBatch else None
+        return Finish(batch, row.tokens, row.branches, row.stamp) if type(row) is DecidedBatch else None
 
     def is_new(self, id_: TransactionId, caller: str) -> bool:
         """Return whether a transaction has not been executed or begun, and its session is served here and open."""

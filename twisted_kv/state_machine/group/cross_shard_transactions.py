@@ -130,7 +130,7 @@ class CrossShardTransactions(ServedShards):
             effect = Effect({}, {}, refusal)
         if type(effect.outcome) is Done and not coordinator.sessions.has_room_for(id_[1], len(effect.outcome.value)):
             return TOO_MANY_RESULTS
-        yield from self.store(effect)
+        yield from self.shard_table.cause.attributing(self.store(effect), caller, (*id_, 0))
         coordinator.sessions.record(operation.session, operation.sequence, digest, effect.outcome)
         return effect.outcome
 
@@ -240,20 +240,20 @@ class CrossShardTransactions(ServedShards):
         if type(row) is not Begun:
             return Done(False)
         coordinator.sessions.record_if_awaited(step.id[1], step.id[2], row.digest, step.refusal or Done(step.result))
-        left = step.tokens
+        left, stamp = step.tokens, self.shard_table.cause.origin.stamp
         if not step.finishes_later:
-            left = yield from self._finish_served(step.id, step.tokens, step.branch)
-        coordinator.keys.coordinated.set(step.id, Decided(left, step.branch) if left else None)
+            left = yield from self._finish_served(step.id, step.tokens, step.branch, stamp)
+        coordinator.keys.coordinated.set(step.id, Decided(left, step.branch, stamp) if left else None)
         self.changed.append(step.id)
         if step.refusal is not None and step.refusal.error == ABORTED:
             self.aborted += 1
         return Done(True)
 
     def _finish(self, step: FinishPart) -> Work[Outcome]:
-        left = yield from self._finish_served(step.id, step.tokens, step.branch)
+        left = yield from self._finish_served(step.id, step.tokens, step.branch, step.stamp)
         return self.wrong_group(left[0][0]) if left else _DONE
 
-    def _finish_served(self, id_: TransactionId, tokens: Tokens, branch: Branch) -> Work[Tokens]:
+    def _finish_served(self, id_: TransactionId, tokens: Tokens, branch: Branch, stamp: int) -> Work[Tokens]:
         """Execute ``branch`` and release the lock in each served shard whose lock matches its token.
 
         Return the tokens of the shards that are not served here.
@@ -264,7 +264,7 @@ class CrossShardTransactions(ServedShards):
             if contents is None:
                 left.append((shard, token))
             elif (lock := contents.keys.locks.rows.get(id_)) is not None and lock.token == token:
-                yield from contents.finish(id_, {0: branch}, self.value_bytes_max)
+                yield from contents.finish(id_, {0: branch}, self.value_bytes_max, stamp)
         return tuple(left)
 
     def _forget(self, step: Forget) -> Outcome:
@@ -287,7 +287,9 @@ class CrossShardTransactions(ServedShards):
         row = coordinator.keys.coordinated.rows.get(step.id)
         if type(row) is Begun:
             return Done(None)
-        return Done(row.branch if type(row) is Decided and (step.shard, step.token) in row.tokens else "abort")
+        if type(row) is not Decided or (step.shard, step.token) not in row.tokens or row.branch == "abort":
+            return Done("abort")
+        return Done([row.branch, row.stamp] if row.stamp else row.branch)
 
     # ── for the leader ─────────────────────────────────────────────────────────────────────────────
 

@@ -27,6 +27,7 @@ _CONFIGURATION_SPACE: Final = "configuration"
 _CLAIM_SPACE: Final = "claim"
 _NUM_ROW: Final = "num"
 _CLOCK_SPACE: Final = "clock"
+_STAMP_SPACE: Final = "stamp"
 _PENDING_DROPS_SPACE: Final = "owed"
 _USERS_SPACE: Final = "users"
 _CONTROLLERS_SPACE: Final = "controllers"
@@ -91,6 +92,7 @@ class GroupState:
         claimed_num: the number of the configuration in which the recovered group resumed serving, or 0 if unknown.
         clock: the replicated clock in ms. It advances only while the group has a leader, and has sessions or expiring
             keys (state_machine/keys/expiry).
+        stamp: the highest stamp in any applied command or received shard (state_machine/journal_commands).
         full: the command that marked the group as full, or None if it is not full.
         quotas: finds a key's quota. The object is replaced only when the quotas change.
         quota_usage: the exhausted quotas, without reports.
@@ -108,6 +110,7 @@ class GroupState:
     claimed_identity: str
     claimed_num: int
     clock: int
+    stamp: int
     full: SetFull | None
     quotas: QuotaIndex
     quota_usage: SetQuotaUsage
@@ -204,6 +207,12 @@ class GroupState:
         self.clock = now
         self._changed[_CLOCK_SPACE, "current"] = str(now)
 
+    def raise_stamp(self, stamp: int) -> None:
+        """Raise the group's stamp to at least this number."""
+        if stamp > self.stamp:
+            self.stamp = stamp
+            self._changed[_STAMP_SPACE, "current"] = str(stamp)
+
     def begin_session_period(self, uses: dict[int, int]) -> None:
         """Begin a new period for aging sessions. ``uses`` has the current session use counter of each shard."""
         self.session_ages = SessionAges(self.clock, uses, self.session_ages.recent)
@@ -234,7 +243,7 @@ class GroupState:
         self.controllers = Controllers()
         self.claimed_identity = ""
         self.claimed_num = 0
-        self.clock = 0
+        self.clock = self.stamp = 0
         self.full = self.limits = None
         self.quotas = QuotaIndex()
         self.quota_usage = SetQuotaUsage()
@@ -274,6 +283,8 @@ class GroupState:
             self.controllers = msgspec.json.decode(value, type=Controllers)
         elif row.space == _CLOCK_SPACE:
             self.clock = int(value)
+        elif row.space == _STAMP_SPACE:
+            self.stamp = int(value)
         elif row.space == _SESSION_AGES_SPACE:
             self.session_ages = msgspec.json.decode(value, type=SessionAges)
         elif row.space == FRAGMENT_SPACE:
@@ -303,6 +314,8 @@ class GroupState:
             total = zlib.crc32(_to_json(self.controllers).encode(), total)
         if self.clock:
             total = zlib.crc32(str(self.clock).encode(), total)
+        if self.stamp:
+            total = zlib.crc32(f"stamp {self.stamp}".encode(), total)
         if self.full is not None:
             total = zlib.crc32(_to_json(self.full).encode(), total)
         if self.quota_usage.exhausted:

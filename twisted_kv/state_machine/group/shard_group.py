@@ -46,8 +46,10 @@ from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.evictions import evict_keys
 from twisted_kv.state_machine.group.extents import Extent
 from twisted_kv.state_machine.group.group_state import AppliedConfiguration, Controllers, GroupState, SessionAges
+from twisted_kv.state_machine.group.journals import Journals
 from twisted_kv.state_machine.group.shard_moves import APPLIED, IGNORED, ShardMoves, refuse_cluster
 from twisted_kv.state_machine.group.used_shards import used_shards
+from twisted_kv.state_machine.journal_commands import AdvanceJournals, CloseJournals
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.keys.history import History
@@ -97,6 +99,7 @@ class GroupMachine:
         content_hashes: hashes of all keys, to compare replicas.
         cross_shard: the transactions with keys of several shards, and their locks.
         batches: the commands that commit such transactions in batches.
+        journals: the changes that backups do not have yet.
     """
 
     def __init__(
@@ -113,6 +116,7 @@ class GroupMachine:
         self.content_hashes = ContentHashes(self.shard_table)
         self.cross_shard = self._client_requests.cross_shard
         self.batches = self._client_requests.batches
+        self.journals = Journals(self.shard_table, self.group_state)
         # The handlers by type of command or query: first the ones that work in slices, then the ones that are always
         # short.
         self._long_handlers: Mapping[type, Callable[[Any], Work[Any]]] = {
@@ -126,6 +130,8 @@ class GroupMachine:
             CommitSteps: self.cross_shard.take_steps,
             ExchangeBatch: self.batches.exchange,
             CommitBatch: self.batches.commit,
+            AdvanceJournals: self.journals.advance,
+            CloseJournals: self.journals.close,
             Read: self._client_requests.read,
             ReadRange: self._client_requests.read_range,
             ReadAt: self._client_requests.read_at,
@@ -180,7 +186,12 @@ class GroupMachine:
         value = GROUP_COMMANDS.decode(command)
         if not levels.has_begun:
             levels.begin()
-        return self._handle(value)
+        return self._begin(value)
+
+    def _begin(self, command: Any) -> Work[Any]:
+        if self.group_state.stamp:
+            self.journals.begin(command)
+        return self._handle(command)
 
     def query(
         self, query: Read | Scan | ReadRange | ReadSteps | ReadAt | ReadChanges | PullRows | CommitSteps
@@ -416,6 +427,11 @@ class GroupMachine:
         """The clock of the group, in ms (state_machine/keys/expiry)."""
         return self.group_state.clock
 
+    @property
+    def stamp(self) -> int:
+        """The stamp of the group (state_machine/journal_commands)."""
+        return self.group_state.stamp
+
     def _session_period_end(self) -> int:
         return self.session_ages.began + self.shard_table.settings.replicated.session_period_ms
 
@@ -475,7 +491,8 @@ class GroupMachine:
         if (copy := self.shard_table.find(shard, num)) is None:
             return False
         keys = copy.unchecked.keys
-        return any(is_batch(id_) or id_ == fence_id(shard) for id_ in (*keys.locks.rows, *keys.coordinated.rows))
+        ids = (*keys.locks.rows, *keys.coordinated.rows)
+        return keys.journal.last > 0 or any(is_batch(id_) or id_ == fence_id(shard) for id_ in ids)
 
     def destination_of(self, shard: int, num: int) -> ShardOwner | None:
         """Return the group to which the shard copy (shard, num) is moving, or None if it is absent or not outgoing."""
@@ -555,7 +572,7 @@ class GroupMachine:
 
     def _add_fragment(self, fragment: Fragment) -> Work[Any]:
         command = self.group_state.fragments.add(fragment)
-        return returning(INCOMPLETE) if command is None else self._handle(GROUP_COMMANDS.decode(command))
+        return returning(INCOMPLETE) if command is None else self._begin(GROUP_COMMANDS.decode(command))
 
     def _keep_history(self, command: KeepHistory) -> Work[Done]:
         own: Mapping[int, tuple[KeyRange, ...]] = {}

@@ -238,6 +238,9 @@ class ShardMoves:
         if command.last:
             copy.contents.finish_install()
             self.arrivals += 1
+            self.group_state.raise_stamp(copy.contents.keys.journal.highest_stamp())
+            if pulling.is_rescue or self.group_state.may_be_lost(copy.num):
+                copy.contents.close_journal()
             if pulling.is_rescue:
                 # The revision has jumped. Watches must restart, because they may have seen writes that are now lost.
                 finish(copy.contents.keep_history(False))

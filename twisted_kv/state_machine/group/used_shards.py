@@ -24,6 +24,7 @@ from twisted_kv.state_machine.commands import (
     Write,
 )
 from twisted_kv.state_machine.commit_commands import CommitStep, CommitSteps, Conclude, Decide, FinishPart, LockPart
+from twisted_kv.state_machine.journal_commands import AdvanceJournals, CloseJournals
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.move_commands import Drop, Dropped, Freeze, Install, PullRows
 from twisted_kv.state_machine.quotas import EvictKeys
@@ -64,7 +65,9 @@ def used_shards(value: Any, count: int) -> Collection[int]:
             return homes + shards_of([key for some in keys for key in some], count)
         case ResolveBatch():
             return value.batch[:1]
-        case Open() | KeepHistory():
+        case AdvanceJournals():
+            return value.positions
+        case Open() | KeepHistory() | CloseJournals():
             return value.shards
         case AdvanceClock() if value.shards:
             return value.shards

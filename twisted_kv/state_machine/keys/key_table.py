@@ -17,14 +17,14 @@ from twisted_kv.state_machine.keys.deletions import RecentDeletions
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE, ExpiryTable
 from twisted_kv.state_machine.keys.footprints import Footprint
 from twisted_kv.state_machine.keys.history import HISTORY_SPACE, ChangedKey, History, row_name
+from twisted_kv.state_machine.keys.journal import JOURNAL_SPACE, Journal
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.keys.leases import LEASE_SPACE, End
 from twisted_kv.state_machine.keys.lock_table import (
-    COORDINATOR_ROWS,
     COORDINATOR_SPACE,
     LOCK_SPACE,
+    CoordinatorTable,
     LockTable,
-    TransactionRows,
 )
 from twisted_kv.state_machine.keys.quota_meters import KEY_BYTES, ShardMeter
 from twisted_kv.state_machine.keys.recorded_ranges import ALL_KEYS, RecordedRanges
@@ -94,7 +94,8 @@ class KeyTable:
         history: the recent changes, while the shard is being watched.
         locks: the locks of cross-group transactions.
         coordinated: the state of the cross-group transactions that this shard coordinates.
-        tables: space → the five tables above.
+        journal: the changes that backups do not have yet.
+        tables: space → the six tables above.
         group_order: the order of all keys that the group serves, if it exists and includes this table.
         bytes: size of all keys and values; text is measured in UTF-8.
         wide_bytes: the memory that non-ASCII keys need in addition to their size in UTF-8.
@@ -115,6 +116,7 @@ class KeyTable:
         "expiries",
         "group_order",
         "history",
+        "journal",
         "leases",
         "locks",
         "may_have_queues",
@@ -138,13 +140,15 @@ class KeyTable:
         self.leases = ExpiryTable(settings)
         self.history = History(settings)
         self.locks = LockTable()
-        self.coordinated = TransactionRows(COORDINATOR_ROWS)
+        self.coordinated = CoordinatorTable()
+        self.journal = Journal()
         self.tables: Mapping[str, StoredTable] = {
             EXPIRY_SPACE: self.expiries,
             LEASE_SPACE: self.leases,
             HISTORY_SPACE: self.history,
             LOCK_SPACE: self.locks,
             COORDINATOR_SPACE: self.coordinated,
+            JOURNAL_SPACE: self.journal,
         }
         self._changed_records: MutableMapping[str, Value | None] = {}
         self._deletions: RecentDeletions | None = None
@@ -215,6 +219,10 @@ class KeyTable:
             has_changed = record is not None or old is not None
             end = None if keeps_ttl else NO_END
             self.history.add(self.revision, (self._changed_key(key, record, old, end),) if has_changed else ())
+        if self.journal.is_kept:
+            self._add_to_journal(
+                self.revision, key, record, old, None if keeps_ttl else End(ttl_ms) if ttl_ms else NO_END
+            )
         self._replace(records, key, old, record)
         if (ttl_ms or self.expiries.entries) and not keeps_ttl:
             self.expiries.set(key, ttl_ms)
@@ -272,7 +280,8 @@ class KeyTable:
             self._deletions = None  # starting again is faster, and most counters would change anyway
         changes: list[ChangedKey] = []
         unstored: Iterable[tuple[str, Value | None]] = changed.items()
-        if len(changed) > self.settings.deleted_keys and not self.history.is_kept and not self.creation_orders.starts:
+        is_observed = self.history.is_kept or self.journal.is_kept or bool(self.creation_orders.starts)
+        if len(changed) > self.settings.deleted_keys and not is_observed:
             unstored = yield from self._delete_first(iter(unstored))
         for key, record in unstored:
             records = self.records.part(key)
@@ -282,6 +291,8 @@ class KeyTable:
             # A key that was created and deleted by one transaction has not changed.
             if self.history.is_kept and (record is not None or old is not None) and self.history.records(key):
                 changes.append(self._changed_key(key, record, old, NO_END if record is None else ends.get(key)))
+            if self.journal.is_kept:
+                self._add_to_journal(self.revision + 1, key, record, old, ends.get(key))
             self._replace(records, key, old, record)
             yield STEP_WORK + len(old or "")
         if self.history.is_kept:
@@ -343,6 +354,17 @@ class KeyTable:
         """
         old_lease = self.expiries.lease_of(key)
         return ChangedKey(key, record, old_lease if end is None else end.lease, old, old_lease)
+
+    def _add_to_journal(self, revision: int, key: str, new: Value | None, old: Value | None, end: End | None) -> None:
+        """Record a change. Call this before the key's expiry changes; an ``end`` of None keeps it."""
+        old_ttl_ms = old_lease = 0
+        if key in self.expiries.entries:
+            old_lease, left_ms = self.expiries.lease_of(key), self.expiries.remaining_ms(key)
+            old_ttl_ms = 0 if left_ms is None else max(left_ms, 1)
+        ttl_ms, lease = (-old_ttl_ms, old_lease) if end is None else (end.ttl_ms, end.lease)
+        new, old = None if lease else new, None if old_lease else old
+        if new is not None or old is not None:
+            self.journal.add(revision, key, new, old, ttl_ms, old_ttl_ms)
 
     def _split_if_large(self) -> None:
         """Split the table at a size between half of ``large_keys`` and all of it.

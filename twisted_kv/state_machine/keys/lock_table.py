@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from twisted_kv.common.codec import Codec
-from twisted_kv.state_machine.commit_commands import CoordinatorRow, LockedPart, ShardPart, TransactionId
+from twisted_kv.state_machine.commit_commands import CoordinatorRow, Decided, LockedPart, ShardPart, TransactionId
 from twisted_kv.state_machine.keys.footprints import Access, AccessSet, Footprint, access_of
 from twisted_kv.state_machine.replay.old_levels import shares_locks
 from twisted_kv.state_machine.rows import Value
@@ -85,6 +85,19 @@ class TransactionRows[R]:
     def digest(self) -> int:
         """Return a hash of all rows, independent of their order."""
         return sum(zlib.crc32(self._encode(row), zlib.crc32(b"%a" % (id_,))) for id_, row in self.rows.items())
+
+
+class CoordinatorTable(TransactionRows[CoordinatorRow]):
+    """The records of the transactions and batches that a shard coordinates."""
+
+    def __init__(self) -> None:
+        super().__init__(COORDINATOR_ROWS)
+
+    def _encode(self, row: Any) -> bytes:
+        """Omit a stamp of 0, so that members of version 0.5 store the same bytes and compute the same digest."""
+        is_short = type(row) is Decided and not row.stamp
+        fields: Any = (Decided.__struct_config__.tag, row.tokens, row.branch) if is_short else row
+        return COORDINATOR_ROWS.encode(fields)
 
 
 class LockTable(TransactionRows[LockedPart]):

@@ -147,6 +147,10 @@ class Shard:
         self.sessions.skip_numbers(recoveries)
         self.raise_revision(self.keys.revision + recoveries * NUMBERS_SKIPPED)
 
+    def close_journal(self) -> None:
+        """Remove all readers of the journal, because they may have read changes that are now lost."""
+        finish(self.keys.journal.close([*self.keys.journal.readers]))
+
     def raise_revision(self, revision: int) -> None:
         """Raise the revision to at least this number. A jump discards the history, so watches must restart."""
         if self.keys.revision < revision:
@@ -228,11 +232,13 @@ class Shard:
             return Expired()
         return self.sessions.recall(operation.session, operation.sequence, operation.floor, digest)
 
-    def finish(self, id_: TransactionId, branches: Mapping[int, Branch], value_bytes_max: int) -> Work[None]:
+    def finish(
+        self, id_: TransactionId, branches: Mapping[int, Branch], value_bytes_max: int, stamp: int
+    ) -> Work[None]:
         """Execute the chosen branches of a lock's transactions, which are given by position, and release the lock.
 
         Then delete the keys and leases that expired while they were locked, unless another transaction still locks
-        them.
+        them. ``stamp`` is that of the commit.
         """
         keys = self.keys
         footprint = keys.locks.access_of(id_).used
@@ -240,7 +246,8 @@ class Shard:
             if (branch := branches.get(part.position, "abort")) != "abort":
                 steps = Transaction((), part.transaction.then if branch == "then" else part.transaction.otherwise)
                 effect = yield from execute_transaction(steps, keys, value_bytes_max, part.caller)
-                yield from self.change_keys(effect.changed, effect.ends)
+                storing = self.change_keys(effect.changed, effect.ends)
+                yield from keys.journal.cause.attributing(storing, part.caller, (*id_, part.position), stamp)
         keys.locks.set(id_, None)
         if keys.expiries.entries or keys.leases.entries:
             locked = keys.locks.locked

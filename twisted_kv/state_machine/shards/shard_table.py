@@ -18,7 +18,9 @@ from typing import Final
 import msgspec
 
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.journal_commands import Origin
 from twisted_kv.state_machine.keys.history import History
+from twisted_kv.state_machine.keys.journal import Cause
 from twisted_kv.state_machine.keys.key_order import KeyOrder
 from twisted_kv.state_machine.rows import RECOVERY_BITS, Batch, Row, Rows, SpaceKey, Value
 from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
@@ -54,6 +56,7 @@ class ShardTable:
             Earlier commands may still use them until the long command starts. This is not replicated.
         forbidden: the shards whose contents the running code must not access. While a long command is paused, these are
             the held shards. While it runs, they are all the other shards.
+        cause: the origin of the changes that are being made, for the journals.
         on_history_growth: the ``on_growth`` callback for each new history.
         lock_count: the number of locks taken and of cross-group commits without a lock here, since this object was
             created. Backups compare this count to detect cross-group activity. It is not replicated.
@@ -66,6 +69,7 @@ class ShardTable:
         self.forbidden: frozenset[int] = frozenset()
         self.on_history_growth: Callable[[History, int], Work[None] | None] | None = None
         self.lock_count = 0
+        self.cause = Cause()
         self._first_change = 0
         self._shared_reads = 0
         self._by_shard: dict[int, list[LocalShard]] = {}
@@ -85,7 +89,21 @@ class ShardTable:
         """
         assert not self.forbidden, "there is one long job at a time"
         self.forbidden = self.held
+        work = self._keeping_origin(work, self.cause.origin)
         return self._release_after(self.forbidding(frozenset(self._by_shard) - self.held, work))
+
+    def _keeping_origin[T](self, work: Work[T], origin: Origin) -> Work[T]:
+        """Run work with its own origin, whatever the commands that are applied during its pauses have set."""
+        while True:
+            previous, self.cause.origin = self.cause.origin, origin
+            try:
+                amount = next(work)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+            finally:
+                origin, self.cause.origin = self.cause.origin, previous
+            yield amount
 
     def _release_after[T](self, work: Work[T]) -> Work[T]:
         result = yield from work
@@ -110,6 +128,7 @@ class ShardTable:
         self._garbage += [copy for copies in self._by_shard.values() for copy in copies]
         self.serving, self._by_shard, self._deleted, self._order = {}, {}, [], None
         self._first_change = 0
+        self.cause.origin = Origin()
 
     def number_changes(self, recoveries: int) -> None:
         """Number all later entries in the shards' change logs above those from before the group's last recovery.
@@ -125,6 +144,7 @@ class ShardTable:
         """Skip the revisions and session numbers that lost servers may have used (Shard.skip_numbers)."""
         for contents in self._counting():
             contents.skip_numbers(recoveries)
+            contents.close_journal()
 
     def begin_generation(self, floor: int) -> None:
         """Raise the shards' revisions and session numbers to ``floor``, above any that lost servers have issued."""
@@ -264,6 +284,7 @@ class ShardTable:
     def _add(self, shard: int, rows_num: int) -> LocalShard:
         copy = LocalShard(self, shard, rows_num)
         copy.contents.keys.history.on_growth = self.on_history_growth
+        copy.contents.keys.journal.cause = self.cause
         copy.number_changes_after(self._first_change)
         self._by_shard.setdefault(shard, []).append(copy)
         return copy

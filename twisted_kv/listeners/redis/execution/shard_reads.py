@@ -71,6 +71,7 @@ class ShardReads:
         if outcomes is not None and not any(map(check_key, keys)):
             values = [outcome.value for outcome in outcomes if type(outcome) is Done]
             if len(values) == len(keys):
+                self._clerk.router.seen.raise_to(self._shared.stamp())
                 return values, True
         shard_count = await self._clerk.router.count_shards(self._clock.seconds() + CALL_TIMEOUT_SECONDS)
         results, is_snapshot = await self._read_with_others(keys, shards_of(keys, shard_count), versions)

@@ -22,6 +22,7 @@ class SharedParts:
 
     Attributes:
         read_at_once: the method of that name of the replica in this process (replica/member), if there is one.
+        stamp: returns that replica's stamp, which later writes must carry (transport/stamps).
     """
 
     def __init__(
@@ -30,6 +31,7 @@ class SharedParts:
         self.settings = settings
         self.background = background
         self.group_clock = group_clock or GroupClock(background.now, background.now)
+        self.stamp: Callable[[], int] = int
         self.read_at_once: Callable[[Read], Sequence[Outcome] | None] = lambda query: None
         self.pages = SizedCache[TreeNode](PAGE_BYTES_MAX)  # a user reaches a page only through its key
         self.keys = SizedCache[KeyState](KEY_BYTES_MAX)

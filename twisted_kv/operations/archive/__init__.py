@@ -1,0 +1,1 @@
+"""Continuous backups: archives the changes between full backups, and reads them (docs/internals/archive.md)."""

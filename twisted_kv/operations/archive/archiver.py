@@ -1,0 +1,268 @@
+"""Copies a cluster's changes from its journals to a folder of backups (docs/internals/archive.md).
+
+The archiver stores nothing else. The groups keep each change until it is in a segment, so another archiver can continue
+on any host, and a slow destination delays no write.
+"""
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
+from math import floor
+from operator import attrgetter
+from random import Random
+from typing import Any, Final, NamedTuple
+
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from twisted_kv.common.constants import MIB
+from twisted_kv.common.scheduling.tasks import RunningTasks
+from twisted_kv.operations.admin.backup_targets import STORAGE_ERRORS, Target
+from twisted_kv.operations.admin.change_feed import ChangeFeed, KeyChange, SealedChanges
+from twisted_kv.operations.archive.segments import Line, SegmentName, encode_segment, find_lines, line_name
+from twisted_kv.operations.cluster_status.number_ranges import format_ranges
+
+LEAD_SECONDS: Final = 0.05
+"""A stamp ends this long before a whole second, so that a restore to that second includes it."""
+CLOCK_STEP_SECONDS: Final = 60.0
+"""If the clock is set back by more than this, a new line begins, since the times in a line never decrease."""
+_CHANGE_BYTES: Final = 64
+
+RunBlocking = Callable[[Callable[[], Any]], Awaitable[Any]]
+
+
+@dataclass(frozen=True)
+class ArchiverSettings:
+    """The limits of an archiver.
+
+    Attributes:
+        stamp_seconds: the time between two stamps, and so between two restorable states.
+        segment_seconds, idle_seconds: the time between two segments, and the same if nothing has changed.
+        segment_bytes: a segment ends with the stamp that reaches this size before compression.
+        waiting_bytes_max: while this much waits for the destination, further changes stay in the groups.
+        late_seconds: shards that have kept a stamp open for this long are reported.
+    """
+
+    stamp_seconds: float = 1.0
+    segment_seconds: float = 3.0
+    idle_seconds: float = 10.0
+    segment_bytes: int = 8 * MIB
+    waiting_bytes_max: int = 32 * MIB
+    late_seconds: float = 10.0
+
+
+class ArchiveState(NamedTuple):
+    """What an archiver reports after each round.
+
+    Attributes:
+        line: the line that it writes, or "" while it has none. A full backup must follow each new line.
+        until: the Unix time up to which that line is stored, or None before its first segment.
+        problem: why changes are not being stored, or "".
+        gaps: how many lines it has had to begin because an earlier one could not be continued.
+    """
+
+    line: str = ""
+    until: float | None = None
+    problem: str = ""
+    gaps: int = 0
+
+
+class _Upload(NamedTuple):
+    """A segment that waits for the destination. ``frees`` is set in the last one of its changes."""
+
+    name: SegmentName
+    content: bytes
+    frees: SealedChanges | None
+
+
+class Archiver:
+    """The archiver of one cluster and one folder.
+
+    Args:
+        make_feed: returns a new feed of the cluster.
+        wall: returns the Unix time, as it does for the feeds.
+        run_blocking: runs a function that uses the folder, usually in a thread.
+        on_state: called after each round.
+    """
+
+    log = Logger(__name__)
+
+    def __init__(
+        self,
+        make_feed: Callable[[], ChangeFeed],
+        folder: Target,
+        clock: Any,
+        random: Random,
+        wall: Callable[[], float],
+        run_blocking: RunBlocking,
+        on_state: Callable[[ArchiveState], object] = lambda _: None,
+        settings: ArchiverSettings = ArchiverSettings(),
+    ) -> None:
+        self._make_feed = make_feed
+        self._folder = folder
+        self._clock = clock
+        self._random = random
+        self._wall = wall
+        self._run_blocking = run_blocking
+        self._on_state = on_state
+        self._settings = settings
+        self._feed = make_feed()
+        self._uploads: deque[_Upload] = deque()
+        self._uploading = RunningTasks()
+        self._storage_problem = ""
+        self.state = ArchiveState()
+
+    async def run(self) -> None:
+        """Archive until this is canceled. The groups keep later changes for the next archiver."""
+        while True:
+            try:
+                await self._follow(*await self._find_line())
+            finally:
+                self._feed.stop()
+                self._uploading.cancel()
+                self._uploads.clear()
+            self._feed = self._make_feed()
+
+    async def end_line(self) -> None:
+        """Make the groups stop keeping changes, because archiving is turned off. Cancel ``run`` first."""
+        if self._feed.reader:
+            await self._feed.close(self._feed.reader)
+
+    # ── lines ──────────────────────────────────────────────────────────────────────────────────────
+
+    async def _find_line(self) -> tuple[Line, SegmentName]:
+        """Return the line to continue and its newest segment. If there is none, begin one with an empty segment."""
+        feed = self._feed
+        await self._poll_until(lambda: feed.readers is not None)
+        lines = [
+            line for line in await self._use_folder(lambda: find_lines(self._folder)) if line.belongs_to(feed.cluster)
+        ]
+        for line in reversed(lines):
+            if line.name in (feed.readers or ()):
+                feed.reader = line.name
+                await self._poll_until(lambda: feed.is_open or line.name not in (feed.readers or ()))  # noqa: B023
+                # The folder is read last, since another archiver stores a segment before it acknowledges it.
+                newest: SegmentName | None = await self._use_folder(line.newest)
+                is_whole = feed.is_open and newest is not None and newest.last >= feed.stored
+                if is_whole and newest is not None and newest.until < self._wall() + CLOCK_STEP_SECONDS:
+                    return line, newest
+                break
+        for line in lines:
+            if line.name in feed.any_readers:
+                await feed.close(line.name)
+        return await self._begin_line(is_gap=bool(lines or self.state.line))
+
+    async def _begin_line(self, is_gap: bool) -> tuple[Line, SegmentName]:
+        self._feed.stop()
+        feed = self._feed = self._make_feed()
+        await self._poll_until(lambda: feed.readers is not None)  # no group may get a stamp while another is too old
+        line = Line(self._folder, line_name(feed.cluster, self._wall(), self._random.getrandbits(32)))
+        self.state = ArchiveState(gaps=self.state.gaps + is_gap)
+        if is_gap:
+            self.log.warn("The archive has a gap, which the next full backup closes", event="archive_gap")
+        feed.reader = line.name
+        await self._poll_until(lambda: feed.is_open, opens=True)
+        now = round(self._wall(), 3)
+        first = SegmentName(feed.stored, feed.stored, now, now)
+        await self._use_folder(lambda: line.add(first, encode_segment(line.name, first, (), [])))
+        return line, first
+
+    async def _poll_until(self, is_done: Callable[[], bool], opens: bool = False) -> None:
+        feed = self._feed
+        while True:
+            await feed.poll(self._settings.stamp_seconds, feed.stamp if opens else None, opens, reads=False)
+            if is_done():
+                return
+            self._report(feed.failure or "not every shard is being served")
+            await deferLater(self._clock, self._settings.stamp_seconds)
+
+    async def _use_folder(self, work: Callable[[], Any]) -> Any:
+        """Run a function until the storage lets it succeed."""
+        while True:
+            try:
+                result = await self._run_blocking(work)
+            except STORAGE_ERRORS as error:
+                self._storage_problem = str(error)
+                self._report("")
+                await deferLater(self._clock, self._settings.segment_seconds)
+            else:
+                self._storage_problem = ""
+                return result
+
+    def _report(self, problem: str) -> None:
+        self.state = self.state._replace(problem=self._storage_problem or problem)
+        self._on_state(self.state)
+
+    # ── segments ───────────────────────────────────────────────────────────────────────────────────
+
+    async def _follow(self, line: Line, newest: SegmentName) -> None:
+        """Continue a line. Return when it has a gap, when another archiver is ahead, or when the clock is set back."""
+        feed, settings = self._feed, self._settings
+        self.state = self.state._replace(line=line.name, until=newest.until)
+        # The time at which each open stamp has begun. All changes before then have lower stamps.
+        began: dict[int, float] = {}
+        sealed_until, sealed_at = newest.until, self._clock.seconds()
+        while not feed.is_lost and feed.stored <= newest.last and newest.until < self._wall() + CLOCK_STEP_SECONDS:
+            stamp = max(feed.stamp, *began, newest.last) + 1
+            began[stamp] = self._wall()
+            has_room = sum([len(each.content) for each in self._uploads]) < settings.waiting_bytes_max
+            await feed.poll(settings.stamp_seconds - 2 * LEAD_SECONDS * settings.stamp_seconds, stamp, reads=has_room)
+            if feed.is_lost or feed.stored > newest.last:
+                break
+            for each in [each for each in began if each <= feed.sealed + 1]:
+                sealed_until, sealed_at = max(sealed_until, began.pop(each)), self._clock.seconds()
+            if feed.sealed > newest.last and self._is_due(sealed_until - newest.until):
+                newest = self._cut_segments(line, newest, feed.take(feed.sealed), sealed_until)
+            is_late = self._clock.seconds() - sealed_at > settings.late_seconds
+            self._report(
+                feed.failure or f"shards {format_ranges(feed.late_shards())} are moving or locked" if is_late else ""
+            )
+            await deferLater(self._clock, self._seconds_to_next_stamp())
+        while feed.is_lost and self._uploads:  # the line ends here, and these are its last states
+            await deferLater(self._clock, settings.stamp_seconds)
+
+    def _is_due(self, seconds: float) -> bool:
+        settings = self._settings
+        due = settings.segment_seconds if self._feed.has_changes else settings.idle_seconds
+        return seconds > due - settings.stamp_seconds / 2 and (self._feed.has_changes or not self._uploads)
+
+    def _seconds_to_next_stamp(self) -> float:
+        step = self._settings.stamp_seconds
+        now = self._wall() / step + LEAD_SECONDS
+        return (floor(now + LEAD_SECONDS) + 1 - now) * step
+
+    def _cut_segments(self, line: Line, previous: SegmentName, sealed: SealedChanges, until: float) -> SegmentName:
+        """Queue the segments of these changes, and return the name of the last."""
+        parts = [*self._divide([change for change in sealed.changes if change.stamp > previous.last])] or [[]]
+        is_idle = not self._uploads
+        for changes in parts:
+            is_last, times = changes is parts[-1], [previous.until, *map(attrgetter("time"), changes)]
+            end = round(max(*times, until if is_last else 0.0), 3)
+            previous = SegmentName(previous.last, sealed.stamp if is_last else changes[-1].stamp, min(times), end)
+            content = encode_segment(line.name, previous, sealed.caches, changes)
+            self._uploads.append(_Upload(previous, content, sealed._replace(changes=[]) if is_last else None))
+        if is_idle:
+            self._uploading.start(self._upload(line))
+        return previous
+
+    def _divide(self, changes: list[KeyChange]) -> Iterator[list[KeyChange]]:
+        part, size = list[KeyChange](), 0
+        for _, same in groupby(changes, attrgetter("stamp")):
+            some = [*same]
+            part += some
+            size += sum([_CHANGE_BYTES + len(each.key) + len(each.new or "") + len(each.old or "") for each in some])
+            if size >= self._settings.segment_bytes:
+                yield part
+                part, size = [], 0
+        if part:
+            yield part
+
+    async def _upload(self, line: Line) -> None:
+        while self._uploads:
+            await self._use_folder(partial(line.add, self._uploads[0].name, self._uploads[0].content))
+            done = self._uploads.popleft()
+            self.state = self.state._replace(until=done.name.until)
+            if done.frees is not None:
+                self._feed.acknowledge(done.frees)
