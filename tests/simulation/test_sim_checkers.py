@@ -69,6 +69,7 @@ from twisted_kv.state_machine.controller_commands import (
 from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys import expiry
+from twisted_kv.state_machine.keys.journal import Journal
 from twisted_kv.state_machine.keys.quota_meters import ShardMeter
 from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.sessions import Sessions
@@ -457,6 +458,12 @@ def read_keys_one_by_one(monkeypatch):
     return first_violations("transactions")
 
 
+def seal_stamps_despite_locks(monkeypatch):
+    """A state of the archive has the coordinator's part of a transaction, but not the locked ones."""
+    monkeypatch.setattr(Journal, "floor", lambda self, locks: self.stamp)
+    return first_violations("transactions")
+
+
 def lock_keys_for_a_group_that_is_down(monkeypatch):
     """Every batch has parts for a group that is down, and keeps its other locks for long while it waits for it."""
     draw = single_run.draw_shape
@@ -677,6 +684,7 @@ FAULTS = {
     checkers.CHANGED_ONCE: call_a_change_refused,
     checkers.LINEARIZABLE: forget_sessions,
     checkers.SERIALIZABLE: read_keys_one_by_one,
+    checkers.ARCHIVED: seal_stamps_despite_locks,
     checkers.FAILURE_STAYS: lock_keys_for_a_group_that_is_down,
     checkers.LIGHT_CALLS: do_work_in_one_slice,
     checkers.UNFROZEN_AVAILABLE: never_ask_a_source,

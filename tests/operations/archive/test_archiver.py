@@ -2,6 +2,7 @@
 
 import errno
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from random import Random
 
@@ -11,10 +12,11 @@ from tests.support.archived_cluster import archived_cluster
 from tests.support.settings import knobs_with
 from twisted_kv import Increment, Is
 from twisted_kv.errors import KVError
-from twisted_kv.operations.admin.backup_directory import DamagedBackup
+from twisted_kv.operations.admin.backup_directory import DamagedBackup, open_archive
 from twisted_kv.operations.archive.ranges import changes_until, find_ranges
 from twisted_kv.operations.archive.segments import find_lines
 from twisted_kv.replica.settings import JournalSettings
+from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.state_machine.configuration import shard_of
 
 pytestmark = pytest.mark.slow
@@ -124,6 +126,44 @@ def test_a_write_has_at_least_the_stamp_of_what_its_clerk_has_seen(archived, cau
     archived.flush(archiver)
     stamps = {change.new: change.stamp for change in all_changes(archived)}
     assert stamps["2"] >= stamps["1"]
+
+
+@pytest.mark.parametrize("long_keys", [None, 1], ids=["batches", "stepwise"])
+def test_a_transaction_has_at_least_the_stamps_of_its_votes(tmp_path, long_keys):
+    """The archiver does not reach the coordinator, and the transaction's Clerk has seen nothing."""
+    options = {"knobs": knobs_with(long_keys=long_keys)} if long_keys else {}
+    with archived_cluster(tmp_path / "backups", **options) as archived:
+        cluster, (clerk, archiver) = archived.cluster, begin(archived)
+        first, second = keys_in_both_groups(archived, clerk)
+        cluster.hub.partition(["archiver"], cluster.groups[101])
+        cluster.pass_time(3)
+        cluster.run(clerk.put(first, "1"))
+        cluster.run(cluster.clerk().transact(then=[Increment(second, 5), Increment(first, 5)]))
+        cluster.heal()
+        archived.flush(archiver)
+        stamps = {change.new: change.stamp for change in all_changes(archived)}
+        assert stamps["5"] == stamps["6"] >= stamps["1"]
+
+
+def test_a_backup_has_no_effect_without_its_cause(archived):
+    """The snapshot of the payments is taken later than that of the orders."""
+    cluster, clerk = archived.cluster, archived.cluster.clerk()
+    order, payment = keys_in_both_groups(archived, clerk)
+    for server in cluster.groups[101]:
+        cluster.hub.set_conditions("archiver", server, Conditions(request_seconds=(0.2, 0.2)))
+
+    async def write():
+        for number in count(1):
+            await clerk.put(order, str(number), ttl=100 if number % 2 else None)
+            await clerk.put(payment, str(number))
+
+    writing = cluster.start(write())
+    manifest = cluster.run(archived.back_up())
+    writing.addErrback(lambda _: None).cancel()
+    archive = open_archive(next(Path(archived.folder.location).iterdir()))
+    saved = {each.key: each for shard in manifest.shards for each in archive.read_shard(shard)}
+    assert int(saved[order].value) - int(saved[payment].value) in (0, 1)
+    assert (saved[order].ttl is not None) == int(saved[order].value) % 2
 
 
 def test_a_change_has_its_time_values_and_expiry_and_a_leased_key_counts_as_absent(archived):

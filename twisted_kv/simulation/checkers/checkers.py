@@ -51,6 +51,7 @@ NEWEST_CONFIGURATION: Final = "newest configuration"
 CHANGED_ONCE: Final = "changed once"
 LINEARIZABLE: Final = "linearizable"
 SERIALIZABLE: Final = "serializable"
+ARCHIVED: Final = "archived states"
 FAILURE_STAYS: Final = "a failure stays where it is"
 UNFROZEN_AVAILABLE: Final = "unfrozen shards stay available"
 LIGHT_CALLS: Final = "light calls go on"
@@ -121,6 +122,7 @@ CHECKERS: Final[Mapping[str, str]] = {
     CHANGED_ONCE: "a change reported as done was made once, and one reported as refused was never made",
     LINEARIZABLE: "the calls on each key have an order in which one register would return the same results",
     SERIALIZABLE: "transactions over several keys have a serial order, and every read and backup has the whole sum",
+    ARCHIVED: "each state of an archive has the model's changes, whole transactions, and no write without its causes",
     FAILURE_STAYS: "while a group is down, calls that need neither it nor its locked keys succeed in bounded time",
     UNFROZEN_AVAILABLE: "while a destination is dead, calls succeed on each shard that was not frozen for it",
     LIGHT_CALLS: "while something is slow, large or cut off, small calls on other keys succeed in bounded time",

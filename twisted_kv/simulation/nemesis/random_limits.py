@@ -21,7 +21,7 @@ from twisted_kv.consensus.settings import CoreSettings
 from twisted_kv.interfaces import INetwork
 from twisted_kv.operations.placement.layout import THRESHOLDS, Thresholds
 from twisted_kv.replica.handlers.history_limits import DEFAULT_LIMITS, HistoryLimits
-from twisted_kv.replica.settings import MEMBER_SETTINGS, MemberSettings
+from twisted_kv.replica.settings import MEMBER_SETTINGS, JournalSettings, MemberSettings
 from twisted_kv.replica.tasks.consistency_check import NEVER
 from twisted_kv.simulation.world.world import between, one_of
 from twisted_kv.state_machine.move_commands import PULLS
@@ -125,6 +125,7 @@ def draw_knobs(
         "batch_transactions": one_of(random, (2, batches.batch_transactions)),
         "batch_bytes": one_of(random, (150, batches.batch_bytes, batches.batch_bytes)),
         "patience_seconds": one_of(random, (0.01, batches.patience_seconds)),
+        "journals": one_of(random, (JournalSettings(), JournalSettings(page_bytes=500), JournalSettings(30_000))),
     }
     if extreme:
         return DEFAULT_KNOBS.changed(settings=core, **sessions, **drawn)

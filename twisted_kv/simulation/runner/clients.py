@@ -7,7 +7,9 @@ from math import inf
 from typing import Any, Final
 
 from twisted_kv.client.clerk import Clerk
+from twisted_kv.operations.admin.backup_directory import Archive
 from twisted_kv.simulation.checkers.checkers import (
+    ARCHIVED,
     CALLS_RETURN,
     FAILURE_STAYS,
     KEYS_EXPIRE,
@@ -26,6 +28,7 @@ from twisted_kv.simulation.nemesis.plans import Plan
 from twisted_kv.simulation.runner.run_parameters import TIMEOUT_SECONDS_MAX, Shape
 from twisted_kv.simulation.workloads.actor import Actor, ClientContext, IClerk, ReplaceableClerk
 from twisted_kv.simulation.workloads.administrators import Administrator, CheckedControllerClerk
+from twisted_kv.simulation.workloads.archive import ArchiveClient, ChainClient
 from twisted_kv.simulation.workloads.bystanders import Bystander
 from twisted_kv.simulation.workloads.coordination import (
     TTL_SECONDS,
@@ -84,6 +87,7 @@ OUTAGE_CHURN_SECONDS: Final = (0.3, 3.0)
 
 Such a run is several times longer than the others, but should have about as many configurations.
 """
+ARCHIVED_SHARE: Final = 0.7
 HOLDERS_MAX: Final = (1, 1, 2)
 
 _CHECKERS: Final[dict[type, str]] = {
@@ -96,6 +100,7 @@ _CHECKERS: Final[dict[type, str]] = {
     SnapshotClient: SERIALIZABLE,
     OtherRangeClient: WATCHES,
     CrossingClient: CALLS_RETURN,
+    ArchiveClient: ARCHIVED,
 }
 
 
@@ -249,10 +254,19 @@ class RunClients:
                 lambda: self._world.reach("call beside a group that is down"),
                 lambda: backups.is_taking,
             )
-        backups = BackupClient(
-            self._context("backup"), self.transactions, controllers, self._cluster.path, self._on_backup
-        )
+        model, path = self._cluster.checker.migrations.model, self._cluster.path
+        archive = ArchiveClient(self._context("archiver"), controllers, path, model, self._world.reach)
+        is_archived = chance(self._world.random_for("archiving"), ARCHIVED_SHARE)
+
+        def on_backup(written: Archive) -> None:
+            self._world.reach("backup during transactions")
+            if is_archived:
+                archive.add_backup(written)
+
+        backups = BackupClient(self._context("backup"), self.transactions, controllers, path, on_backup)
         yield backups
+        if is_archived:
+            yield from (archive, ChainClient(self._context("chain")))
 
     def _make_fresh_key_clients(self) -> Iterator[Actor]:
         """Yield clients that check the fast paths across groups."""
@@ -261,9 +275,6 @@ class RunClients:
         yield OtherRangeClient(self._context("ranges", 2))
         if self._plan.has_no_faults and self._plan.churn_seconds is None:
             yield CrossingClient(self._context("crossings"))
-
-    def _on_backup(self) -> None:
-        self._world.reach("backup during transactions")
 
     def _context(self, name: str, number: int = 0) -> ClientContext:
         """Return the context of a client that makes its own Clerks. The number selects its timeout."""

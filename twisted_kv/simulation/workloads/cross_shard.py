@@ -265,7 +265,7 @@ class BackupClient(CrossShardClient):
         history: TransactionHistory,
         controllers: Callable[[], Sequence[str]],
         path: str,
-        on_backup: Callable[[], None],
+        on_backup: Callable[[Archive], None],
     ) -> None:
         super().__init__(context, history)
         self._controllers = controllers
@@ -280,9 +280,9 @@ class BackupClient(CrossShardClient):
         with suppress(CommandRefused):
             async with taking_backup(self._clerk, self._controllers(), self._path, BACKUP_SECONDS) as written:
                 stored = [each for shard in written.manifest.shards for each in written.read_shard(shard)]
+                self._on_backup(written)
             with self._history.transaction(self._name) as recorded:
                 recorded.read_balances(int(each.value) for each in stored if each.key in ACCOUNTS)
-            self._on_backup()
         self.is_taking = False
 
 

@@ -148,6 +148,7 @@ TRANSACTION_EVENTS: Final[Mapping[str, str]] = {
     "vote assumed rightly": "A transaction was decided with a vote that had assumed an earlier one's writes.",
     "vote assumed wrongly": "A transaction needed another batch, although its votes had assumed earlier writes.",
     "lock moved with its shard": "A shard arrived at its new group with a lock.",
+    "archive compared with a later backup": "Archived changes led from one full backup to another.",
     "backup during transactions": "A backup was completed while clients made transactions over several groups.",
 }
 """Events that are common in the "transactions" plan. They are counted, and a test demands them."""

@@ -1,0 +1,202 @@
+"""Runs archivers beside the other clients, and compares every state in their archive with the reference model.
+
+The archivers are restarted, run twice, lose their storage and get a wrong clock. A ``ChainClient`` makes writes that
+depend on each other, so that a state with an effect but without its cause can be recognized.
+"""
+
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from itertools import groupby
+from operator import attrgetter
+from pathlib import Path
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.task import deferLater
+
+from twisted_kv.client.calls.transactions import Get, Put
+from twisted_kv.common.scheduling.tasks import RunningTasks
+from twisted_kv.errors import KVError
+from twisted_kv.operations.admin.backup_directory import Archive, open_archive
+from twisted_kv.operations.admin.backup_targets import Target
+from twisted_kv.operations.admin.change_feed import ChangeFeed, KeyChange
+from twisted_kv.operations.archive.archiver import Archiver, ArchiverSettings
+from twisted_kv.operations.archive.ranges import Base, RestorableRange, changes_until, find_ranges
+from twisted_kv.simulation.checkers.reference_model import ReferenceModel
+from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
+from twisted_kv.simulation.workloads.cross_shard import ACCOUNTS, PREFIX
+from twisted_kv.simulation.world.world import between, chance, one_of
+from twisted_kv.state_machine.rows import Value
+
+CHAIN: Final = f"{PREFIX}chain/"
+CHAIN_PAUSE_SECONDS: Final = (0.0, 0.03)
+SETTINGS: Final = ArchiverSettings(0.15, 0.4, 1.0, 2000, 20_000)
+EVENT_SECONDS: Final = (0.3, 2.0)
+EPOCH: Final = 1_800_000_000
+CLOCK_STEPS: Final = (-7200.0, -5.0, 5.0, 86400.0)
+
+
+class ChainClient(ClerkOwner):
+    """Creates numbered keys with two Clerks. Each Clerk has written or read a key before it creates the next one."""
+
+    def __init__(self, context: ClientContext) -> None:
+        super().__init__(context)
+        self._clerks = [self._make_clerk(), self._make_clerk()]
+        self._count = 0
+
+    async def _act(self) -> None:
+        await deferLater(self._clock, between(self._random, *CHAIN_PAUSE_SECONDS))
+        with suppress(KVError):
+            if self._count and chance(self._random, 0.3) and await self._read(f"{CHAIN}{self._count - 1}."):
+                self._clerks.reverse()
+            key, clerk = f"{CHAIN}{self._count}.", self._clerks[0]
+            if chance(self._random, 0.3):
+                await clerk.transact((), [Put(key, "1"), Put(f"{key}copy", "1")], timeout=self._timeout)
+            else:
+                await clerk.put(key, "1", timeout=self._timeout)
+            self._count += 1
+
+    async def _read(self, key: str) -> bool:
+        """Return whether the other Clerk finds a key."""
+        clerk = self._clerks[1]
+        match one_of(self._random, ("get", "scan", "transaction")):
+            case "get":
+                return bool(await clerk.get(key, timeout=self._timeout))
+            case "scan":
+                return key in [found async for found, _ in clerk.items(key, timeout=self._timeout)]
+        return (await clerk.transact((), [Get(key)], timeout=self._timeout)).results[0] is not None
+
+
+class ArchiveClient(ClerkOwner):
+    """Archives the cluster into a folder under ``path``, and checks the folder when it is stopped.
+
+    Args:
+        controllers: returns the controllers' current endpoints.
+        reach: reports a rare event.
+    """
+
+    def __init__(
+        self,
+        context: ClientContext,
+        controllers: Callable[[], Sequence[str]],
+        path: str,
+        model: ReferenceModel,
+        reach: Callable[[str], None],
+    ) -> None:
+        super().__init__(context)
+        self._network = self._make_clerk().router.network
+        self._controllers = controllers
+        self._model = model
+        self._reach = reach
+        self._folder = Target(str(Path(path, "archive")))
+        self._archivers = RunningTasks()
+        self._offset = float(EPOCH)
+        self._is_storage_down = False
+        self._backup_count = 0
+
+    def add_backup(self, archive: Archive) -> None:
+        """Check a backup that has a stamp, and copy it into the folder."""
+        if "stamp" in archive.manifest.configuration:
+            self.violations += self._check_state(_values_of(archive), "a backup")
+            self._backup_count += 1
+            name = f"backup-{datetime.fromtimestamp(EPOCH + self._backup_count, UTC):%Y%m%dT%H%M%SZ}"
+            shutil.copytree(archive.directory, Path(self._folder.location, f"{name}-{archive.manifest.cluster[:8]}"))
+
+    async def _run(self) -> None:
+        Path(self._folder.location).mkdir(exist_ok=True)
+        self._start_archiver()
+        await super()._run()
+        self._archivers.cancel()
+        for found in find_ranges(self._folder):
+            self.violations += self._check_range(found)
+
+    async def _act(self) -> None:
+        await deferLater(self._clock, between(self._random, *EVENT_SECONDS))
+        event = one_of(self._random, ("nothing", "nothing", "restart", "restart", "twice", "storage", "clock"))
+        self._is_storage_down = event == "storage"
+        if event == "clock":
+            self._offset += one_of(self._random, CLOCK_STEPS)
+        if event == "restart":
+            self._archivers.cancel()
+        if event in ("restart", "twice"):
+            self._start_archiver()
+
+    def _start_archiver(self) -> None:
+        def wall() -> float:
+            return self._offset + self._clock.seconds()
+
+        def make_feed() -> ChangeFeed:
+            return ChangeFeed(self._network, self._clock, self._random, self._controllers(), wall)
+
+        archiver = Archiver(make_feed, self._folder, self._clock, self._random, wall, self._use, settings=SETTINGS)
+        self._archivers.start(archiver.run()).addErrback(lambda failure: self.violations.append(failure.getTraceback()))
+
+    def _use(self, work: Callable[[], Any]) -> Deferred[Any]:
+        def run() -> Any:
+            if self._is_storage_down:
+                raise OSError("the storage is down")
+            return work()
+
+        return deferLater(self._clock, between(self._random, 0.0, 0.05), maybeDeferred, run)
+
+    # ── checks ─────────────────────────────────────────────────────────────────────────────────────
+
+    def _check_range(self, found: RestorableRange) -> Iterator[str]:
+        """Replay a line on its oldest base. Each state must be consistent, and equal to a backup with its stamp."""
+        first, *later = found.bases
+        values = _values_of_base(first)
+        changes = [change for segment in changes_until(found.line, first) for change in segment.changes]
+        newest = found.line.newest()
+        assert newest is not None
+        by_stamp = {stamp: [*same] for stamp, same in groupby(changes, attrgetter("stamp"))}
+        for stamp, same in (by_stamp | {newest.last + 1: []}).items():
+            while later and later[0].stamp < stamp:
+                self._reach("archive compared with a later backup")
+                if different := _differences(values, _values_of_base(later.pop(0))):
+                    yield f"before stamp {stamp}, the archive differs from a backup in {different}"
+            for change in same:
+                if wrong := self._check_change(change, values.get(change.key)):
+                    yield f"the archived {change} {wrong}"
+                    return
+                values[change.key] = change.new
+            if wrong_states := [*self._check_state(values, f"the archive at stamp {stamp}")]:
+                yield from wrong_states
+                return
+
+    def _check_change(self, change: KeyChange, value: Value | None) -> str:
+        if change.old != value:
+            return f"follows the value {value!r}"
+        if self._has_lost_writes:
+            return ""
+        made, _ = self._model.history_of(change.shard).find(change.key, change.revision)
+        if made is None:
+            return "was never made"
+        expected = None if made.new is None or made.new.lease else made.new.value
+        return "" if change.new == expected else f"should have the value {expected!r}"
+
+    def _check_state(self, values: Mapping[str, Value | None], name: str) -> Iterator[str]:
+        if self._has_lost_writes:
+            return
+        if total := sum([int(values.get(account) or 0) for account in ACCOUNTS]):
+            yield f"in {name}, the balances add up to {total}"
+        numbers = {int(key[len(CHAIN) :].partition(".")[0]) for key in values if key.startswith(CHAIN)}
+        if missing := {*range(max(numbers, default=0))} - numbers:
+            yield f"{name} has link {max(numbers)} of the chain, but not {sorted(missing)}"
+
+    @property
+    def _has_lost_writes(self) -> bool:
+        return self._model.has_forgotten or bool(self._model.rolled_back)
+
+
+def _values_of(archive: Archive) -> dict[str, Value | None]:
+    return {each.key: each.value for shard in archive.manifest.shards for each in archive.read_shard(shard)}
+
+
+def _values_of_base(base: Base) -> dict[str, Value | None]:
+    return _values_of(open_archive(Path(base.backup.target.location)))
+
+
+def _differences(one: Mapping[str, Value | None], other: Mapping[str, Value | None]) -> list[str]:
+    return sorted([key for key in one.keys() | other.keys() if one.get(key) != other.get(key)])
