@@ -1,8 +1,8 @@
 """Validates the operations of a write that can affect several keys, and records what group_writes needs to know."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from itertools import compress
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -57,15 +57,16 @@ class CheckedWrite(NamedTuple):
     def part(self, is_kept: Iterable[bool]) -> CheckedWrite:
         """Return a batch of the operations for which ``is_kept`` is true."""
         kept = [*compress(range(len(self.command.operations)), is_kept)]
-
-        def renumber(facts: Mapping[int, Any]) -> dict[int, Any]:
-            return {new: facts[old] for new, old in enumerate(kept) if old in facts} if facts else {}
-
         command = replace(self.command, operations=tuple([self.command.operations[index] for index in kept]))
         is_whole = len(command.operations) == len(self.command.operations)
         body = self.body if is_whole else GROUP_COMMANDS.encode(command)
-        extents, deletions, cross_shard = renumber(self.extents), renumber(self.deletions), renumber(self.cross_shard)
+        extents, deletions = _renumber(self.extents, kept), _renumber(self.deletions, kept)
+        cross_shard = _renumber(self.cross_shard, kept)
         return CheckedWrite(command, body, extents, self.caller, deletions, self.has_delete, cross_shard)
+
+
+def _renumber[T](by_index: dict[int, T], kept: list[int]) -> dict[int, T]:
+    return {new: by_index[old] for new, old in enumerate(kept) if old in by_index} if by_index else {}
 
 
 def check_composite(
