@@ -13,7 +13,9 @@ from twisted_kv.simulation.runner.many_runs import plan_of, run_seed
 from twisted_kv.simulation.runner.neighbours_run import NEIGHBOURS_PLANS, taking_time
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.world import World
+from twisted_kv.state_machine.keys.transaction_checks import check_steps
 from twisted_kv.state_machine.slices import SLICE_WORK
+from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
 
 
 def test_the_connections_of_a_link_share_its_bandwidth():
@@ -70,3 +72,9 @@ def test_light_calls_go_on_and_large_work_ends(name, core):
 def test_runs_of_one_seed_are_identical():
     first, other, again = [run_seed(seed, plan_of("neighbours", seed)).digest for seed in (1, 2, 1)]
     assert first == again != other
+
+
+def test_checking_a_large_transaction_stalls_no_slow_leader():
+    """A run makes processors a hundred times slower, so a step of half a slice would cause elections."""
+    encoded = TRANSACTIONS.encode(Transaction((), tuple([Step("p", f"key{number}", "") for number in range(1000)]), ()))
+    assert max(check_steps(None, encoded, 100, 0)) <= SLICE_WORK / 16

@@ -27,6 +27,7 @@ from twisted_kv.state_machine.operations import (
     validate_write,
 )
 from twisted_kv.state_machine.quoting import quote
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.slices import KEY_WORK, STEP_WORK, Work, finish
 from twisted_kv.state_machine.transactions import (
     DEPTH_MAX,
@@ -51,7 +52,7 @@ _TOO_DEEP: Final = ErrorOutcome("BadRequest", f"at most {DEPTH_MAX} transactions
 _TOO_MANY: Final = ErrorOutcome("BadRequest", f"a transaction has at most {PARTS_MAX} conditions and steps in all")
 _DECODED_AT_ONCE_BYTES: Final = 256 * KIB
 """Above this size, a transaction's conditions and steps are counted before it is decoded: it could have millions."""
-_CHECKED_AT_ONCE: Final = 500
+_CHECKED_AT_ONCE: Final = MACHINE_SETTINGS.step_work // STEP_WORK
 
 _Parts = Sequence[Condition | Step]
 
