@@ -99,19 +99,23 @@ def test_coordinators_that_lock_the_keys_of_each_other_need_no_abort(bank):
 
 
 def test_a_transaction_on_many_hot_keys_does_not_starve(bank):
-    """Each of its keys is locked nearly all the time by another coordinator."""
-    for clerk in bank.clerks:
-        clerk.router.coordinator_keys.hottest = lambda _: None
+    """Each of its keys in other groups is locked all the time by another coordinator."""
 
-    def call(number):
-        index = number % 3
-        return add(bank.clerks[index], [bank.key_in(100 + index, f"own{number}-"), bank.keys[3 + index]])
+    async def keep_locked(index):
+        """A steady stream, so that some transaction always waits for the coordinator's next batch."""
+        clerks, keys = [bank.cluster.clerk() for _ in range(3)], [bank.keys[index], bank.keys[3 + index]]
+        calls = []
+        for clerk in clerks:
+            clerk.router.coordinator_keys.hottest = lambda _: None
+        for number in range(150):
+            calls.append(add(clerks[number % 3], keys))
+            await bank.cluster.sleep(LATENCY)
+        await gatherResults(calls)
 
-    began = bank.cluster.now + 0.5
-    wide = bank.cluster.sleep(0.5).addCallback(lambda _: add(bank.clerks[3], bank.keys[2:]))
-    wide.addCallback(lambda _: bank.cluster.now - began)
-    run_callers(bank, call, 24, 2.0)
-    assert bank.cluster.run(wide) < 20 * LATENCY
+    streams = gatherResults([bank.cluster.start(keep_locked(index)) for index in range(2)])
+    bank.cluster.pass_time(0.5)
+    assert seconds_of(bank, add(bank.clerks[3], bank.keys[2:5])) < 20 * LATENCY
+    bank.cluster.run(streams)
 
 
 def test_constant_conflicts_between_coordinators_abort_nothing(bank):

@@ -119,7 +119,8 @@ def draw_knobs(
         "history_seconds": one_of(random, (0.5, kept_seconds, kept_seconds)),
         "slice_work": (work := one_of(random, (STEP_WORK, 8 * STEP_WORK, machine.slice_work))),
         "step_work": work // 32,
-        "long_keys": (long_keys := one_of(random, (1, 4, machine.long_keys))),
+        # With a low value, nearly all transactions use stepwise commit instead of batches.
+        "long_keys": (long_keys := one_of(random, (1, 4, *[machine.long_keys] * 4))),
         "many_steps": max(1, long_keys // 4),
         **fragments_of(one_of(random, (100, fragment, fragment))),
         "batch_transactions": one_of(random, (2, batches.batch_transactions)),
