@@ -454,6 +454,20 @@ def test_a_row_with_wrong_escapes_is_refused(row: str, complaint: str) -> None:
         read_table("key\tvalue\n" + row, True)
 
 
+@pytest.mark.parametrize(
+    ("content", "advice"),
+    [
+        ('key\tvalue\na\t"1\n2"\n', "fewer cells .* quotes are plain text"),
+        ('key\tvalue\na\t"1\t2"\n', "more cells .* quotes are plain text"),
+        ('key,value\na,"1\n', "must end with one, and have those inside doubled$"),
+        ('key,value\na,"C:\\"\n', "must end with one.* --no-escapes"),
+    ],
+)
+def test_the_advice_about_quotes_fits_a_table_with_escapes(content: str, advice: str) -> None:
+    with pytest.raises(BadEntry, match=advice):
+        read_table(content, True)
+
+
 @given(st.lists(st.text('\\nN,"\t\r\n \0é')), st.booleans())
 def test_escapes_are_read_as_they_were_written(values: list[str], is_outfile: bool) -> None:
     """As by psql's \\copy, or by MySQL's INTO OUTFILE with commas and quotes."""

@@ -46,6 +46,9 @@ _ESCAPES_ADVICE: Final = "if the table is from mysql, psql's \\copy or jq's @tsv
 _NO_ESCAPES_ADVICE: Final = "if the backslashes are plain text, load it with --no-escapes"
 _ESCAPES_KEPT: Final = f"its backslashes were stored as they are; {_ESCAPES_ADVICE}, else with --no-escapes"
 _QUOTES_REMOVED: Final = f"the quotes around a cell were removed; {_ESCAPES_ADVICE}, else with --no-escapes"
+_NO_QUOTING: Final = (
+    "with --escapes, quotes are plain text, so escape the delimiters and line breaks in values, or use --no-escapes"
+)
 _QUOTE_ADVICE: Final = "a value that begins with a quote must end with one, and have those inside doubled"
 
 Row = tuple[str, str] | dict[str, Any]
@@ -155,7 +158,7 @@ class CsvTable:
             elif text and "".join(cells := self._cells_of(header, dialect, line)).strip():
                 is_first = False
                 is_pair = len(cells) == 2 and header.names == _PAIR
-                yield (cells[0], cells[1]) if is_pair else _fields_of(header, cells)
+                yield (cells[0], cells[1]) if is_pair else _fields_of(header, cells, dialect.quoting)
 
     def _begin_row(self) -> None:
         self.number = self._next_number
@@ -189,8 +192,9 @@ class CsvTable:
             cells = next(csv.reader(source, dialect))
         except csv.Error as error:
             if self._has_escapes:
-                raise ValueError(f"not CSV ({error}): {_NO_ESCAPES_ADVICE}") from None
-            advice = f"; {_ESCAPES_ADVICE}" if header.may_lack_quoting or '\\"' in line else ""
+                advice = f"; {_NO_ESCAPES_ADVICE}" if any("\\" in each for each in lines) else ""
+            else:
+                advice = f"; {_ESCAPES_ADVICE}" if header.may_lack_quoting or '\\"' in line else ""
             raise ValueError(f"not CSV ({error}): {_QUOTE_ADVICE}{advice}") from None
         text = "".join(lines)
         if not text.isascii() and (byte := first_invalid_byte(text)) is not None:
@@ -258,9 +262,12 @@ def _without_padding(row: str, delimiter: str) -> str:
     return re.sub(rf'{before_cell}("(?:[^"]++|"")*+")?|{after_cell}', r"\1", row)
 
 
-def _fields_of(header: Header, cells: list[str]) -> dict[str, Any]:
+def _fields_of(header: Header, cells: list[str], quoting: int) -> dict[str, Any]:
     names, delimiter = header.names, header.delimiter
-    if any(cell.strip() for cell in cells[len(names) :]):
+    has_extra_cells = any(cell.strip() for cell in cells[len(names) :])
+    if quoting == csv.QUOTE_NONE and (has_extra_cells or len(cells) == 1):
+        raise ValueError(f"the row has {'more' if has_extra_cells else 'fewer'} cells than the header: {_NO_QUOTING}")
+    if has_extra_cells:
         advice = f"; {_ESCAPES_ADVICE}" if any(cell.endswith("\\") for cell in cells) else ""
         raise ValueError(
             f"the row has more cells than the header: write values with {delimiter!r} in quotes, and no row names"
