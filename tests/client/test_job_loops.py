@@ -3,6 +3,7 @@
 import asyncio
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from linecache import getline
 
 import pytest
 from twisted.internet.defer import CancelledError
@@ -47,6 +48,7 @@ def test_a_skipped_job_is_reported_once_and_requeued_when_the_next_one_arrives(c
     cluster.pass_time(5 * TTL)
     [warning] = recwarn
     assert warning.category is RuntimeWarning and "'first' of the queue 'mail'" in str(warning.message)
+    assert warning.filename == __file__ and "async for job in queue" in getline(__file__, warning.lineno)
     assert seen == [("first", 1)]
     cluster.run(queue.put("second"))
     cluster.pass_time(TTL)
@@ -107,7 +109,8 @@ def test_the_loops_of_the_other_clerks_warn_too(kv_store, api):
         clerk.queue("mail").put("skipped", id="skipped")
         running = pool.submit(loop) if api == "blocking" else pool.submit(asyncio.run, asyncio_loop())
         try:
-            wait_until(lambda: any("'skipped'" in str(each.message) for each in caught), "the loop has warned")
+            wait_until(lambda: any(each.filename == __file__ for each in caught), "the loop has warned")
         finally:
             clerk.queue("mail").put("last")
         running.result(LIMIT_SECONDS)
+    assert all("'skipped'" in str(each.message) for each in caught if each.filename == __file__)
