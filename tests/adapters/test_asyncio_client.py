@@ -8,6 +8,7 @@ import pytest
 from twisted.internet.defer import Deferred, fail, succeed
 
 from twisted_kv.adapters.asyncio_client import AsyncioClient, as_coroutine
+from twisted_kv.adapters.asyncio_reactor import LEASES_CHECK_SECONDS
 from twisted_kv.asyncio import Clerk, ControllerClerk
 from twisted_kv.errors import Closed, KeyTooLong, Unavailable, WrongType
 from twisted_kv.state_machine.keys.leases import LeaseChange
@@ -157,7 +158,14 @@ def test_a_dropped_clerk_is_closed(silent: str) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.slow
+async def skip_lease_checks() -> None:
+    """Move the event loop's clock past the next few checks of a dropped Clerk."""
+    loop: Any = asyncio.get_running_loop()
+    for _ in range(10):
+        loop.time = lambda time=loop.time: time() + LEASES_CHECK_SECONDS
+        await asyncio.sleep(0)
+
+
 def test_a_dropped_clerk_is_closed_after_its_leases(silent: str) -> None:
     """The program can hold a lease without its Clerk. Connections would stay open as long as the event loop."""
 
@@ -171,14 +179,12 @@ def test_a_dropped_clerk_is_closed_after_its_leases(silent: str) -> None:
             await asyncio.sleep(0)
         assert not wrapped.is_closed
         await lease.revoke()
-        async with asyncio.timeout(60):
-            while not wrapped.is_closed:
-                await asyncio.sleep(0.01)
+        await skip_lease_checks()
+        assert wrapped.is_closed
 
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_a_dropped_clerk_is_not_closed_while_it_revokes_a_lease(silent: str) -> None:
     """After an outage, others would wait for a lock that was released long ago."""
 
@@ -192,9 +198,8 @@ def test_a_dropped_clerk_is_not_closed_while_it_revokes_a_lease(silent: str) -> 
             await asyncio.sleep(0)
         assert not wrapped.is_closed
         revoked.cancel()
-        async with asyncio.timeout(60):
-            while not wrapped.is_closed:
-                await asyncio.sleep(0.01)
+        await skip_lease_checks()
+        assert wrapped.is_closed
 
     asyncio.run(main())
 
