@@ -93,6 +93,12 @@ class MeteredCluster(Cluster):
             await self.start(LISTENER_GID)
             await self.sleep(1)
 
+    def set_processors(self, work_per_second: float) -> None:
+        """Set the speed of every group's servers, for the work that is charged with ``VirtualClock.spend``."""
+        for (gid, _), host in self._hosts.items():
+            if gid != CONTROLLERS:
+                host.clock.set_processor(work_per_second)
+
     def open_clerk(self) -> Clerk:
         """Return a Clerk with its own connections. ``close_clerks`` closes it."""
         network = PBNetwork(self.reactor)
@@ -111,7 +117,7 @@ class MeteredCluster(Cluster):
 
     def log_lengths(self) -> Counter[int]:
         """Return the index of the last applied entry of each group."""
-        nodes = range(1, MEMBERS + 1)
+        nodes = range(1, self.members[GID] + 1)
         return Counter({gid: max([self.member(node, gid).replica.applied for node in nodes]) for gid in self.gids})
 
 
@@ -120,7 +126,7 @@ def _gid_at(address: str) -> int:
 
 
 @contextmanager
-def metered_cluster(groups: int, seed: int = 1) -> Iterator[MeteredCluster]:
+def metered_cluster(groups: int, seed: int = 1, members: int = MEMBERS) -> Iterator[MeteredCluster]:
     """Start a cluster, and stop it when the block ends."""
     clusters: list[MeteredCluster] = []
     send_data = SimulatedSocket._send
@@ -149,6 +155,6 @@ def metered_cluster(groups: int, seed: int = 1) -> Iterator[MeteredCluster]:
         stack.enter_context(patch.object(SimulatedSocket, "_send", count_data))
         for name in ("call", "send"):
             stack.enter_context(patch.object(PBNetwork, name, count_requests(getattr(PBNetwork, name))))
-        cluster = stack.enter_context(running_cluster(Meter(), MEMBERS, make, seed))
+        cluster = stack.enter_context(running_cluster(Meter(), members, make, seed))
         yield cluster
         cluster.run(MeteredCluster.close_clerks)

@@ -1,4 +1,4 @@
-"""The overload contract (docs/internals/overload.md), over a grid of latencies, timeouts and caller counts."""
+"""The overload contract (docs/internals/overload.md), over a grid of latencies, timeouts, caller counts and speeds."""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -8,6 +8,7 @@ from itertools import count, product
 import pytest
 from twisted.internet.defer import gatherResults
 
+from tests.costs.slow_servers import Load, run_load
 from tests.scenarios.bank_cluster import opened_bank
 from twisted_kv import Increment
 from twisted_kv.errors import KVError
@@ -122,3 +123,16 @@ def test_an_overloaded_key_keeps_the_contract(workload, members, latency, timeou
     assert min(run.successes[number] for number in range(CLERKS)) > 0, "no Clerk starves"
     assert max(run.bystanders["read"] + run.bystanders["write"]) < timeout, "plain calls on the key do not starve"
     assert max(run.bystanders["other key"]) < 5 * latency + 0.05, "other keys are not delayed"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("clerks", "speed"), [(1, 80_000), (1, 40_000), (100, 80_000)])
+def test_slow_groups_keep_the_contract(clerks, speed):
+    """The load lasts for two timeouts, so that the measurement includes no backlog from its beginning."""
+    few = run_load(Load(clerks=clerks, speed=speed, callers=96))
+    many = run_load(Load(clerks=clerks, speed=speed, callers=1500, warm_seconds=10, seconds=10))
+
+    assert not few.errors
+    assert many.errors["OutcomeUnknown"] == 0, "errors are definite"
+    assert not many.wrong_accounts, "a failed call has no effect"
+    assert many.rate >= 0.9 * few.rate > 0, "excess callers cost little throughput"

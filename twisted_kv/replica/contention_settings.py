@@ -63,7 +63,7 @@ class BatchSettings:
     """
 
     batch_transactions: int = 256
-    batch_seconds: float = 1.0
+    batch_seconds: float = 2.0
     slow_batch_transactions: int = 32
     batch_bytes: int = 512 * KIB
     waiting_max: int = 4096
@@ -87,7 +87,7 @@ class BatchSettings:
     def fit_batch(self, count: int, seconds: float) -> int:
         """Return the size limit of the next batch, after one with ``count`` transactions has taken this long.
 
-        >>> [BatchSettings().fit_batch(200, seconds) for seconds in (0.05, 2.0, 10.0)]
+        >>> [BatchSettings().fit_batch(200, seconds) for seconds in (0.05, 4.0, 20.0)]
         [256, 100, 32]
         """
         fitting = count * self.batch_seconds / seconds if seconds > 0 else inf
