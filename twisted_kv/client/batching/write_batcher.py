@@ -187,7 +187,7 @@ class WriteBatcher(Batcher):
             self._flush_in(0)
 
     def _can_send(self, call: Call) -> bool:
-        if self._backlog.refusal and call.verb == TRANSACT_CROSS_SHARD and not self._backlog.may_send(call):
+        if call.verb == TRANSACT_CROSS_SHARD and self._backlog.refusal and not self._backlog.may_send(call):
             return False
         if call.sequence:
             return True
@@ -211,7 +211,7 @@ class WriteBatcher(Batcher):
             call.in_flight = False
             if isinstance(outcome, Done):
                 executed += 1
-                if self._backlog.refusal and call.verb == TRANSACT_CROSS_SHARD:
+                if call.verb == TRANSACT_CROSS_SHARD and self._backlog.refusal:
                     self._backlog.on_ended(call)
                 call.succeed(outcome.value)
             elif isinstance(outcome, Undecided):
@@ -242,6 +242,9 @@ class WriteBatcher(Batcher):
             self._defer(call)
             return
         abort = parse_abort(outcome)
+        is_full = abort is not None and abort.kind is AbortKind.COORDINATOR_FULL
+        if call.verb == TRANSACT_CROSS_SHARD and self._backlog.refusal and not is_full:
+            self._backlog.on_ended(call)
         if outcome.error == "Overloaded":
             # Servers do not store this error as a result, so the same IDs can be used again.
             call.last_failure, call.retry_after = outcome.text, SESSION_FULL_RETRY_SECONDS
@@ -256,9 +259,9 @@ class WriteBatcher(Batcher):
         if abort is None:
             self._router.retry_later(call)
             return
-        if abort.kind is AbortKind.COORDINATOR_FULL:
+        if is_full:
             abort = abort._replace(text=f"{abort.text} (the shard of {quote(call.key)})")
-            if not (call.maybe_executed or self._stopped):
+            if not (call.maybe_executed or call.is_withdrawn or self._stopped):
                 call.mark_waited()
                 self._backlog.on_refused(call, abort.text)
                 return
