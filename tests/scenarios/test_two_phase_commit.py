@@ -26,7 +26,8 @@ from twisted_kv.operations.admin.backup import Backup
 from twisted_kv.operations.admin.backup_directory import ArchiveWriter, open_archive
 from twisted_kv.replica.tasks.step_sender import StepSender
 from twisted_kv.simulation.world.links import Conditions
-from twisted_kv.state_machine.commit_commands import COMMIT_STEPS, AskHome, CommitSteps
+from twisted_kv.state_machine.batch_commands import GROUP_REQUESTS
+from twisted_kv.state_machine.commit_commands import AskHome, CommitSteps
 from twisted_kv.state_machine.group.cross_shard_transactions import CrossShardTransactions
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.state_machine.slices import returning
@@ -193,7 +194,7 @@ def test_a_deposed_leader_does_not_answer_for_the_home():
         cluster, leader = bank.cluster, bank.cluster.leader(100)
         cluster.partition([leader], [name for name in cluster.groups[100] if name != leader])
         network = cluster.hub.at(cluster._world.host("participant"))
-        question = COMMIT_STEPS.encode(CommitSteps((AskHome((shard_of(bank.ann, SHARDS), 1, 9), 0, 1),)))
+        question = GROUP_REQUESTS.encode(CommitSteps((AskHome((shard_of(bank.ann, SHARDS), 1, 9), 0, 1),)))
         endpoint = cluster.endpoints[100][cluster.groups[100].index(leader)]
         assert type(ANSWERS.decode(cluster.run(network.call(endpoint, SHARD_ASK, question, 30.0)))) is not Outcomes
 

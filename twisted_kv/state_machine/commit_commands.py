@@ -340,7 +340,6 @@ class WaitRequest(msgspec.Struct, frozen=True, array_like=True):
     seconds_left: float = 0.0
 
 
-COMMIT_STEPS: Codec[CommitSteps] = Codec(CommitSteps, COMMAND_BYTES_MAX)
 VOTES: Codec[Vote] = Codec(Vote)
 DECISION_READS: Codec[ReadDecisions] = Codec(ReadDecisions, 1 << 20)
 TURNS: Codec[TakeTurn] = Codec(TakeTurn, COMMAND_BYTES_MAX)
