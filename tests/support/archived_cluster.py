@@ -25,7 +25,7 @@ class ArchivedCluster:
     def __init__(self, cluster, path):
         path.mkdir(exist_ok=True)
         self.cluster, self.folder, self.storage_error = cluster, Target(str(path)), None
-        self._network = cluster.hub.at(cluster._world.host("archiver"))
+        self._network = cluster.plain_clerk("archiver").router.network
         self._random, self._running, self.offset = Random(1), {}, EPOCH
 
     def now(self):
@@ -54,12 +54,16 @@ class ArchivedCluster:
         self._running.pop(archiver).addErrback(failures.append).cancel()
         failures[0].trap(CancelledError)
 
+    def stop_archivers(self):
+        for archiver in [*self._running]:
+            self.stop_archiver(archiver)
+
     def wait_until(self, is_done, seconds=60):
         assert self.cluster.pass_until(lambda: bool(is_done()), seconds)
 
     async def back_up(self):
         """Add a full backup to the folder, and return its manifest."""
-        cluster = self.cluster._open_cluster.report_of(0).cluster
+        cluster = self.cluster.leading_member(0).server.cluster
         target = ScheduledBackup(self.folder, cluster, datetime.fromtimestamp(self.now(), UTC)).target
         with target.writing() as directory:
             parts = self._network, self.cluster.clock, self._random, self.cluster.endpoints_of(0)
@@ -93,5 +97,4 @@ def archived_cluster(path, **options):
         try:
             yield archived
         finally:
-            for archiver in [*archived._running]:
-                archived.stop_archiver(archiver)
+            archived.stop_archivers()

@@ -69,7 +69,7 @@ class ArchiveState(NamedTuple):
     gaps: int = 0
 
 
-class _Upload(NamedTuple):
+class _WaitingSegment(NamedTuple):
     """A segment that waits for the destination. ``frees`` is set in the last one of its changes."""
 
     name: SegmentName
@@ -109,7 +109,7 @@ class Archiver:
         self._on_state = on_state
         self._settings = settings
         self._feed = make_feed()
-        self._uploads: deque[_Upload] = deque()
+        self._uploads: deque[_WaitingSegment] = deque()
         self._uploading = RunningTasks()
         self._storage_problem = ""
         self.state = ArchiveState()
@@ -242,7 +242,7 @@ class Archiver:
             end = round(max(*times, until if is_last else 0.0), 3)
             previous = SegmentName(previous.last, sealed.stamp if is_last else changes[-1].stamp, min(times), end)
             content = encode_segment(line.name, previous, sealed.caches, changes)
-            self._uploads.append(_Upload(previous, content, sealed._replace(changes=[]) if is_last else None))
+            self._uploads.append(_WaitingSegment(previous, content, sealed._replace(changes=[]) if is_last else None))
         if is_idle:
             self._uploading.start(self._upload(line))
         return previous

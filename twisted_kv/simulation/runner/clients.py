@@ -255,7 +255,8 @@ class RunClients:
                 lambda: backups.is_taking,
             )
         model, path = self._cluster.checker.migrations.model, self._cluster.path
-        archive = ArchiveClient(self._context("archiver"), controllers, path, model, self._world.reach)
+        context = self._context("archiver")
+        archive = ArchiveClient(context, controllers, path, model, lambda: backups.take(), self._world.reach)
         is_archived = chance(self._world.random_for("archiving"), ARCHIVED_SHARE)
 
         def on_backup(written: Archive) -> None:

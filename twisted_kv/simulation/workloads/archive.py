@@ -5,10 +5,10 @@ depend on each other, so that a state with an effect but without its cause can b
 """
 
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from itertools import groupby
+from itertools import groupby, islice
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final
@@ -23,7 +23,8 @@ from twisted_kv.operations.admin.backup_directory import Archive, open_archive
 from twisted_kv.operations.admin.backup_targets import Target
 from twisted_kv.operations.admin.change_feed import ChangeFeed, KeyChange
 from twisted_kv.operations.archive.archiver import Archiver, ArchiverSettings
-from twisted_kv.operations.archive.ranges import Base, RestorableRange, changes_until, find_ranges
+from twisted_kv.operations.archive.ranges import Base, find_ranges, segments_after
+from twisted_kv.operations.archive.segments import Line, find_lines
 from twisted_kv.simulation.checkers.reference_model import ReferenceModel
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
 from twisted_kv.simulation.workloads.cross_shard import ACCOUNTS, PREFIX
@@ -34,6 +35,8 @@ CHAIN: Final = f"{PREFIX}chain/"
 CHAIN_PAUSE_SECONDS: Final = (0.0, 0.03)
 SETTINGS: Final = ArchiverSettings(0.15, 0.4, 1.0, 2000, 20_000)
 EVENT_SECONDS: Final = (0.3, 2.0)
+LAST_SECONDS: Final = 1.0
+"""How long the archiver runs after the last backup, to store the changes up to it."""
 EPOCH: Final = 1_800_000_000
 CLOCK_STEPS: Final = (-7200.0, -5.0, 5.0, 86400.0)
 
@@ -74,6 +77,7 @@ class ArchiveClient(ClerkOwner):
 
     Args:
         controllers: returns the controllers' current endpoints.
+        take_backup: tries to take a backup, which is then passed to ``add_backup``.
         reach: reports a rare event.
     """
 
@@ -83,12 +87,14 @@ class ArchiveClient(ClerkOwner):
         controllers: Callable[[], Sequence[str]],
         path: str,
         model: ReferenceModel,
+        take_backup: Callable[[], Awaitable[None]],
         reach: Callable[[str], None],
     ) -> None:
         super().__init__(context)
         self._network = self._make_clerk().router.network
         self._controllers = controllers
         self._model = model
+        self._take_backup = take_backup
         self._reach = reach
         self._folder = Target(str(Path(path, "archive")))
         self._archivers = RunningTasks()
@@ -99,7 +105,7 @@ class ArchiveClient(ClerkOwner):
     def add_backup(self, archive: Archive) -> None:
         """Check a backup that has a stamp, and copy it into the folder."""
         if "stamp" in archive.manifest.configuration:
-            self.violations += self._check_state(_values_of(archive), "a backup")
+            self.violations += self._check_chain(_values_of(archive), "a backup", True)
             self._backup_count += 1
             name = f"backup-{datetime.fromtimestamp(EPOCH + self._backup_count, UTC):%Y%m%dT%H%M%SZ}"
             shutil.copytree(archive.directory, Path(self._folder.location, f"{name}-{archive.manifest.cluster[:8]}"))
@@ -107,10 +113,18 @@ class ArchiveClient(ClerkOwner):
     async def _run(self) -> None:
         Path(self._folder.location).mkdir(exist_ok=True)
         self._start_archiver()
-        await super()._run()
+        await deferLater(self._clock, SETTINGS.stamp_seconds)
+        await self._take_backup()
+        while not self._stopping:
+            await self._act()
+        self._is_storage_down = False
+        await self._take_backup()
+        await deferLater(self._clock, LAST_SECONDS)
         self._archivers.cancel()
-        for found in find_ranges(self._folder):
-            self.violations += self._check_range(found)
+        bases = {found.line.name: found.bases for found in find_ranges(self._folder)}
+        for line in find_lines(self._folder):
+            self.violations += islice(self._check_line(line, bases.get(line.name, [])), 1)
+        self.idle = True
 
     async def _act(self) -> None:
         await deferLater(self._clock, between(self._random, *EVENT_SECONDS))
@@ -143,27 +157,31 @@ class ArchiveClient(ClerkOwner):
 
     # ── checks ─────────────────────────────────────────────────────────────────────────────────────
 
-    def _check_range(self, found: RestorableRange) -> Iterator[str]:
-        """Replay a line on its oldest base. Each state must be consistent, and equal to a backup with its stamp."""
-        first, *later = found.bases
-        values = _values_of_base(first)
-        changes = [change for segment in changes_until(found.line, first) for change in segment.changes]
-        newest = found.line.newest()
-        assert newest is not None
+    def _check_line(self, line: Line, bases: list[Base]) -> Iterator[str]:
+        """Replay a line. Each stamp must be consistent, and lead from each backup to the next."""
+        if not (names := [*line.names()]):
+            return
+        changes = [change for _, segment in segments_after(line, names[0].after, names) for change in segment.changes]
         by_stamp = {stamp: [*same] for stamp, same in groupby(changes, attrgetter("stamp"))}
-        for stamp, same in (by_stamp | {newest.last + 1: []}).items():
-            while later and later[0].stamp < stamp:
-                self._reach("archive compared with a later backup")
-                if different := _differences(values, _values_of_base(later.pop(0))):
+        values: dict[str, Value | None] = {}
+        is_whole = False
+        for stamp, same in (by_stamp | {names[-1].last + 1: []}).items():
+            while bases and bases[0].stamp < stamp:
+                saved = _values_of(open_archive(Path(bases.pop(0).backup.target.location)))
+                if is_whole:
+                    self._reach("archive compared with a later backup")
+                keys = values.keys() | saved.keys() if is_whole else values.keys()
+                if different := sorted([key for key in keys if values.get(key) != saved.get(key)]):
                     yield f"before stamp {stamp}, the archive differs from a backup in {different}"
+                values, is_whole = saved, True
             for change in same:
-                if wrong := self._check_change(change, values.get(change.key)):
+                if wrong := self._check_change(change, values.get(change.key, None if is_whole else change.old)):
                     yield f"the archived {change} {wrong}"
-                    return
                 values[change.key] = change.new
-            if wrong_states := [*self._check_state(values, f"the archive at stamp {stamp}")]:
-                yield from wrong_states
-                return
+            amounts = [int(each.new or 0) - int(each.old or 0) for each in same if each.key in ACCOUNTS]
+            if sum(amounts) and not self._has_lost_writes:
+                yield f"the changes of the balances with stamp {stamp} add up to {sum(amounts)}"
+            yield from self._check_chain(values, f"the archive at stamp {stamp}", is_whole)
 
     def _check_change(self, change: KeyChange, value: Value | None) -> str:
         if change.old != value:
@@ -176,13 +194,11 @@ class ArchiveClient(ClerkOwner):
         expected = None if made.new is None or made.new.lease else made.new.value
         return "" if change.new == expected else f"should have the value {expected!r}"
 
-    def _check_state(self, values: Mapping[str, Value | None], name: str) -> Iterator[str]:
-        if self._has_lost_writes:
-            return
-        if total := sum([int(values.get(account) or 0) for account in ACCOUNTS]):
-            yield f"in {name}, the balances add up to {total}"
+    def _check_chain(self, values: Mapping[str, Value | None], name: str, is_whole: bool) -> Iterator[str]:
+        """Check that no link is missing. Without ``is_whole``, only the keys that have changed in a line are known."""
         numbers = {int(key[len(CHAIN) :].partition(".")[0]) for key in values if key.startswith(CHAIN)}
-        if missing := {*range(max(numbers, default=0))} - numbers:
+        missing = {*range(0 if is_whole else min(numbers, default=0), max(numbers, default=0))} - numbers
+        if missing and not self._has_lost_writes:
             yield f"{name} has link {max(numbers)} of the chain, but not {sorted(missing)}"
 
     @property
@@ -192,11 +208,3 @@ class ArchiveClient(ClerkOwner):
 
 def _values_of(archive: Archive) -> dict[str, Value | None]:
     return {each.key: each.value for shard in archive.manifest.shards for each in archive.read_shard(shard)}
-
-
-def _values_of_base(base: Base) -> dict[str, Value | None]:
-    return _values_of(open_archive(Path(base.backup.target.location)))
-
-
-def _differences(one: Mapping[str, Value | None], other: Mapping[str, Value | None]) -> list[str]:
-    return sorted([key for key in one.keys() | other.keys() if one.get(key) != other.get(key)])

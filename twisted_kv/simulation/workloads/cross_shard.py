@@ -271,19 +271,27 @@ class BackupClient(CrossShardClient):
         self._controllers = controllers
         self._path = path
         self._on_backup = on_backup
-        self.is_taking = False
+        self._running_count = 0
 
-    async def _transact(self) -> None:
-        self.is_taking = False  # also after a backup that has failed
-        await deferLater(self._clock, between(self._random, *BACKUP_PAUSE_SECONDS))
-        self.is_taking = True
-        with suppress(CommandRefused):
+    @property
+    def is_taking(self) -> bool:
+        """Whether a backup is running."""
+        return self._running_count > 0
+
+    async def take(self) -> None:
+        """Try to take one backup."""
+        self._running_count += 1
+        with suppress(CommandRefused, KVError):
             async with taking_backup(self._clerk, self._controllers(), self._path, BACKUP_SECONDS) as written:
                 stored = [each for shard in written.manifest.shards for each in written.read_shard(shard)]
                 self._on_backup(written)
             with self._history.transaction(self._name) as recorded:
                 recorded.read_balances(int(each.value) for each in stored if each.key in ACCOUNTS)
-        self.is_taking = False
+        self._running_count -= 1
+
+    async def _transact(self) -> None:
+        await deferLater(self._clock, between(self._random, *BACKUP_PAUSE_SECONDS))
+        await self.take()
 
 
 @asynccontextmanager
