@@ -25,14 +25,14 @@ class ArchivedCluster:
     def __init__(self, cluster, path):
         path.mkdir(exist_ok=True)
         self.cluster, self.folder, self.storage_error = cluster, Target(str(path)), None
-        self._network = cluster.plain_clerk("archiver").router.network
+        self.network = cluster.plain_clerk("archiver").router.network
         self._random, self._running, self.offset = Random(1), {}, EPOCH
 
     def now(self):
         return self.offset + self.cluster.clock.seconds()
 
     def _feed(self):
-        return ChangeFeed(self._network, self.cluster.clock, self._random, self.cluster.endpoints_of(0), self.now)
+        return ChangeFeed(self.network, self.cluster.clock, self._random, self.cluster.endpoints_of(0), self.now)
 
     def _run_blocking(self, work):
         def run():
@@ -66,7 +66,7 @@ class ArchivedCluster:
         cluster = self.cluster.leading_member(0).server.cluster
         target = ScheduledBackup(self.folder, cluster, datetime.fromtimestamp(self.now(), UTC)).target
         with target.writing() as directory:
-            parts = self._network, self.cluster.clock, self._random, self.cluster.endpoints_of(0)
+            parts = self.network, self.cluster.clock, self._random, self.cluster.endpoints_of(0)
             backup = Backup(*parts, ArchiveWriter(directory), 10.0, lambda *_: None, True, self.now)
             return await backup.take(lambda: time_text(self.now()))
 

@@ -32,7 +32,12 @@ class FakeS3:
         """Execute one request. Tests replace this to let it fail."""
         return execute()
 
-    def call_s3(self, method, Bucket, Prefix="", ContinuationToken="", Key="", UploadId=""):
+    def call_s3(self, method, Bucket, Prefix="", ContinuationToken="", Key="", UploadId="", Delimiter=""):
+        def folders():
+            parts = [key.removeprefix(Prefix).partition("/") for key in self.objects if key.startswith(Prefix)]
+            names = {name for name, slash, _ in parts if slash}
+            return {"CommonPrefixes": [{"Prefix": f"{Prefix}{name}/"} for name in names], "IsTruncated": False}
+
         def objects():
             keys = sorted(key for key in self.objects if key.startswith(Prefix) and key > ContinuationToken)
             found = [{"Key": key, "Size": len(self.objects[key])} for key in keys[:7]]
@@ -43,6 +48,8 @@ class FakeS3:
 
         if method == "abort_multipart_upload":
             return self.answer("abort", Key, lambda: self.uploads.pop(UploadId, None))
+        if Delimiter:
+            return self.answer("list", Prefix, folders)
         return self.answer("list", Prefix, objects if method == "list_objects_v2" else uploads)
 
     def cat_file(self, path):

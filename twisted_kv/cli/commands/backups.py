@@ -1,8 +1,6 @@
 """Help section "Data", second part: commands that copy all keys from and to files."""
 
 import os
-import signal
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -18,6 +16,16 @@ import msgspec
 from twisted.internet.defer import CancelledError
 
 from twisted_kv.cli import command_runner, render
+from twisted_kv.cli.backup_locations import (
+    PARTLY_RESTORED,
+    TargetParameter,
+    TimeParameter,
+    app_option,
+    cluster_option,
+    is_backup,
+    open_backup,
+    open_state,
+)
 from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_runner import (
     ExitStatus,
@@ -37,8 +45,8 @@ from twisted_kv.errors import CommandRefused, GroupFull, NotAuthorized
 from twisted_kv.operations.admin import import_export
 from twisted_kv.operations.admin.atomic_file import write_atomically
 from twisted_kv.operations.admin.backup import Backup, read_users
-from twisted_kv.operations.admin.backup_directory import Archive, ArchiveWriter, Manifest, open_archive
-from twisted_kv.operations.admin.backup_folders import find_backups, is_scheduled
+from twisted_kv.operations.admin.backup_directory import Archive, ArchiveWriter, Manifest
+from twisted_kv.operations.admin.backup_folders import is_scheduled
 from twisted_kv.operations.admin.backup_targets import MANIFEST, parse_target
 from twisted_kv.operations.admin.cluster_time import Age, ClusterTime, read_cluster_time, time_text
 from twisted_kv.operations.admin.directory_keys import read_keys
@@ -64,6 +72,7 @@ from twisted_kv.operations.admin.restore import (
 )
 from twisted_kv.operations.admin.restore_comparison import KeySelection, check_restore
 from twisted_kv.operations.admin.restore_marks import delete_marks, find_marks, put_marks
+from twisted_kv.operations.archive.times import ParsedTime
 from twisted_kv.operations.cluster_status.number_ranges import counted, format_ranges
 from twisted_kv.settings.process_list import hide_argument
 from twisted_kv.state_machine.configuration import Configuration
@@ -74,17 +83,6 @@ from twisted_kv.state_machine.users import User
 from twisted_kv.storage.path_checks import exists, is_file
 
 _UNORDERED_JOBS: Final = "this backup lacks the order of the waiting jobs, which versions before 0.3 do not provide"
-_PARTLY_RESTORED: Final = "warning: this backup was taken during a restore, so it may lack keys"
-
-
-class _TargetParameter(PathParameter):
-    """A backup's directory or URL. The path of its manifest also selects it, even if it contains scheduled backups."""
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if "://" in value or (self.exists and value.endswith(f"/{MANIFEST}")):
-            return value
-        parse_target(value.lstrip("~"))  # do not report a misspelt URL as a missing directory
-        return super().convert(value, param, ctx)
 
 
 class _Problems(list[str]):
@@ -198,13 +196,17 @@ def _share_read(file: BinaryIO) -> float:
 @click.option(
     "--from",
     "directory",
-    type=PathParameter(exists=True, file_okay=False),
+    type=TargetParameter(exists=True, file_okay=False),
     metavar="DIR",
-    help="Read a stopped group member's directory instead of the cluster.",
+    help="Read a backup, a folder of backups, or a stopped group member's directory instead of the cluster.",
 )
+@click.option("--at", type=TimeParameter(), help="With --from, read the keys as of this time, as for 'restore'.")
+@cluster_option
 @click.option("--prefix", default="", help="Dump only keys with this prefix.")
 @pass_connection_options
-def dump_command(options: ConnectionOptions, file: str, directory: str | None, prefix: str) -> int:
+def dump_command(
+    options: ConnectionOptions, file: str, directory: str | None, at: ParsedTime | None, cluster: str, prefix: str
+) -> int:
     """Export all keys and values as JSON Lines, for 'load'.
 
     Shards are read one at a time, so the result is not a point-in-time snapshot, although each Redis collection is read
@@ -216,8 +218,13 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None, p
     twisted-kv dump backup.jsonl
     twisted-kv dump --prefix shop/ shop.jsonl
     twisted-kv dump --from /var/lib/kv/group-100-3 left-over.jsonl
+    twisted-kv dump --from s3://backups/kv --at "10m ago" --prefix shop/
     """
-
+    if directory is None and (at or cluster):
+        raise click.UsageError("--at and --cluster need --from, with the location of the backups")
+    if directory is not None and (at or cluster or is_backup(directory)):
+        with open_state(directory, at, cluster) as archive:
+            return _dump_backup(archive, file, prefix)
     problems = _Problems()
 
     async def read_directory(_: Any) -> int:
@@ -254,6 +261,25 @@ def dump_command(options: ConnectionOptions, file: str, directory: str | None, p
         return problems.status
 
     return run_with_clients(options, work) if directory is None else command_runner.run(read_directory)
+
+
+def _dump_backup(archive: Archive, file: str, prefix: str) -> int:
+    """Export the keys of a backup. They include those that have expired since, which ``load`` skips."""
+    _verify(archive)
+    leased = 0 if prefix else archive.manifest.leased
+    with _open_output(file, _Problems()) as opened:
+        for _, page in KeySelection([prefix]).read_pages(archive, lambda: 0.0, is_verified=True):
+            opened.write(encode_page(page, archive.manifest.ttl_from).decode())
+            leased += len(page.leased)
+    if leased:
+        write_error(leased_text(leased))
+    return ExitStatus.DONE
+
+
+def _verify(archive: Archive) -> None:
+    with render.progress_bar("verifying keys", archive.manifest.keys) as on_progress:
+        for done in accumulate(archive.verify()):
+            on_progress(done)
 
 
 @DATA.command("copy-redis")
@@ -307,7 +333,7 @@ def _open_output(file: str, problems: _Problems) -> Iterator[IO[str]]:
 
 
 @DATA.command("backup")
-@click.argument("target", metavar="DIR", type=_TargetParameter(file_okay=False))
+@click.argument("target", metavar="DIR", type=TargetParameter(file_okay=False))
 @pass_connection_options
 def backup_command(options: ConnectionOptions, target: str) -> int:
     """Back up the running cluster's keys, users and quotas to DIR.
@@ -341,7 +367,7 @@ def backup_command(options: ConnectionOptions, target: str) -> int:
             manifest = await taking.take(lambda: time_text(now.now() or time.time()))
         write_manifest(manifest, options.as_json)
         if taking.unfinished_restore:
-            write_error(f"{_PARTLY_RESTORED}; {taking.unfinished_restore}")
+            write_error(f"{PARTLY_RESTORED}; {taking.unfinished_restore}")
         return ExitStatus.DONE
 
     return run_with_clients(options, work)
@@ -364,28 +390,6 @@ def write_manifest(manifest: Manifest, as_json: bool) -> None:
     render.write_line(f"content {manifest.content}")
 
 
-@contextmanager
-def _open_backup(text: str, earlier_max: int | None) -> Iterator[Archive]:
-    """Yield a backup. For a folder of scheduled backups, report the newest and up to ``earlier_max`` earlier ones."""
-    # SIGTERM would leave the downloaded files behind.
-    before = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))
-    try:
-        target = parse_target(text.removesuffix(f"/{MANIFEST}"))
-        if found := [] if text.endswith(f"/{MANIFEST}") else find_backups(target):
-            write_error(f"the newest complete backup is {found[0].text}")
-            for earlier in found[1:][:earlier_max]:
-                write_error(f"an earlier one is {earlier.text}")
-        with (found[0].target if found else target).reading() as directory:
-            archive = open_archive(directory)
-            if "unfinished_restore" in archive.manifest.configuration:
-                write_error(_PARTLY_RESTORED)
-            yield archive
-    except CommandRefused as refusal:
-        raise click.ClickException(str(refusal)) from None
-    finally:
-        signal.signal(signal.SIGTERM, before)
-
-
 @DATA.command("verify-backup")
 @click.argument("target", metavar="DIR")
 @pass_connection_options
@@ -399,12 +403,8 @@ def verify_backup_command(options: ConnectionOptions, target: str) -> int:
     twisted-kv verify-backup backups/monday
     twisted-kv verify-backup s3://backups/kv
     """
-    with (
-        _open_backup(target, None) as archive,
-        render.progress_bar("verifying keys", archive.manifest.keys) as on_progress,
-    ):
-        for done in accumulate(archive.verify()):
-            on_progress(done)
+    with open_backup(target, None) as archive:
+        _verify(archive)
         users = counted(len(archive.read_users()), "user")
     write_manifest(archive.manifest, options.as_json)
     if not options.as_json:
@@ -414,12 +414,20 @@ def verify_backup_command(options: ConnectionOptions, target: str) -> int:
 
 
 @DATA.command("restore")
-@click.argument("target", metavar="DIR", type=_TargetParameter(exists=True, file_okay=False))
+@click.argument("target", metavar="DIR", type=TargetParameter(exists=True, file_okay=False))
+@click.option(
+    "--at",
+    type=TimeParameter(),
+    help="Restore the state at a time, such as '2027-01-02 09:14:07', '10m ago' or latest. Without Z or an offset, the "
+    "time is local.",
+)
+@cluster_option
 @click.option("--merge", is_flag=True, help="Write only missing keys; allow other keys in the cluster.")
 @click.option("--overwrite", is_flag=True, help="Like --merge, but also overwrite keys that differ.")
 @click.option("--replace", is_flag=True, help="Match the backup exactly, deleting keys that are not in it.")
 @click.option("--prefix", "prefixes", multiple=True, help="Restore only keys with this prefix (repeatable).")
 @click.option("--queue", "queues", multiple=True, metavar="NAME", help="Restore only this queue (repeatable).")
+@app_option
 @click.option("--users", is_flag=True, help="Also create missing users. If keys are overwritten, so are users.")
 @click.option("--quotas", is_flag=True, help="Likewise for quotas, after the keys. Their caches then start to evict.")
 @click.option("--check", is_flag=True, help="Write nothing; exit with 1 unless the cluster has the backup's data.")
@@ -429,8 +437,11 @@ def verify_backup_command(options: ConnectionOptions, target: str) -> int:
 def restore_command(
     options: ConnectionOptions,
     target: str,
+    at: ParsedTime | None,
+    cluster: str,
     prefixes: tuple[str, ...],
     queues: tuple[str, ...],
+    apps: dict[str, str],
     users: bool,
     quotas: bool,
     check: bool,
@@ -440,9 +451,10 @@ def restore_command(
 ) -> int:
     """Restore the backup in DIR into the running cluster.
 
-    DIR can also be an object storage URL. If it contains scheduled backups, the latest is used. The cluster's groups
-    and shard count may differ from the backup's. If the cluster contains other keys, pass --merge, --overwrite or
-    --replace. Only --replace deletes keys, and it prompts first; with --check, it only reports them.
+    DIR can also be an object storage URL. If it contains scheduled backups, the latest full backup is used, unless
+    --at selects a time. The cluster's groups and shard count may differ from the backup's. If the cluster contains
+    other keys, pass --merge, --overwrite or --replace. Only --replace deletes keys, and it prompts first; with --check,
+    it only reports them.
 
     Times to live and job delays count from the backup, so keys that have expired since are not restored.
 
@@ -454,16 +466,18 @@ def restore_command(
     twisted-kv restore --users backups/monday
     twisted-kv restore --users --check backups/monday
     twisted-kv restore --replace --prefix shop/ --queue orders backups/monday
-    twisted-kv restore --users s3://backups/kv
+    twisted-kv restore --users --at latest s3://backups/kv
+    twisted-kv restore --replace --app shop --at "2027-01-02 09:14:00" s3://backups/kv
     """
     chosen: list[Any] = [name for name, is_given in modes.items() if is_given]
     if len(chosen) > 1:
         raise click.UsageError(f"{' and '.join(f'--{name}' for name in chosen)} exclude each other")
     if modes["replace"] and "" in prefixes:
         raise click.UsageError("--prefix is empty: leave it out to replace all keys")
-    names = {queue_prefix("queue", name): f"the queue {quote(name)}" for name in queues}
+    names = {prefix: f"the app {quote(app)}" for prefix, app in apps.items()}
+    names |= {queue_prefix("queue", name): f"the queue {quote(name)}" for name in queues}
     names |= {prefix: f"the prefix {quote(prefix)}" for prefix in prefixes}
-    with _open_backup(target, 1) as archive:
+    with open_state(target, at, cluster) as archive:
         saved_users = archive.read_users() if users else None
         if saved_users == []:
             write_error("this backup has no users: its cluster had none, or a version before 0.3 has taken it")
@@ -478,7 +492,7 @@ class _Restore:
     """A user's request to restore or check a backup.
 
     Attributes:
-        names: the name used in messages for each prefix, including queue prefixes.
+        names: the name used in messages for each prefix, including those of queues and apps.
         prefixes, queues: the values of ``--prefix`` and ``--queue``.
         users, quotas: the users and the quotas to restore, or None if they were not requested.
         age: the value of ``--age``.
@@ -500,7 +514,7 @@ class _Restore:
         self._manifest, self._timeout = self.archive.manifest, self.options.timeout_seconds
         self._selection = KeySelection([*self.names, *map(other_partitions_prefix, self.queues)])
         self._total = self._manifest.keys if self._selection.is_all else None
-        self._scope = "" if self._selection.is_all else f" with {' or '.join(self.names.values())}"
+        self._scope = "" if self._selection.is_all else f" with {' or '.join(dict.fromkeys(self.names.values()))}"
         self._origin = f"the backup of {self._manifest.begun}, which has {self._manifest.keys} keys"
         self._marks: dict[str, str | bytes] = {}
 
@@ -620,10 +634,13 @@ class _Restore:
         This is not an error for a queue, or if ``--replace`` deletes keys.
         """
         selection = self._selection
-        for prefix in [prefix for prefix in self.names if prefix and prefix not in selection.in_backup]:
-            is_meant = prefix not in self.prefixes or (self.mode == "replace" and prefix in selection.in_cluster)
-            report = write_error if is_meant else self._problems.report
-            report(f"this backup has no key with {self.names[prefix]}; an older one may have")
+        queues = {queue_prefix("queue", name) for name in self.queues}.difference(self.prefixes)
+        for name in dict.fromkeys(self.names.values()):
+            own = {prefix for prefix in self.names if prefix and self.names[prefix] == name}
+            if own and not own & selection.in_backup:
+                is_meant = own <= queues or (self.mode == "replace" and own & selection.in_cluster)
+                report = write_error if is_meant else self._problems.report
+                report(f"this backup has no key with {name}; an older one may have")
 
     async def check(self, clients: CommandClients) -> int:
         """Compare the backup with the cluster."""

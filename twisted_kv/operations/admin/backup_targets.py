@@ -110,6 +110,10 @@ class Target:
             return found
         return None
 
+    def folders(self) -> list[str]:
+        """Return the sorted names of the subdirectories, in a time that does not depend on what they contain."""
+        return sorted([name for name, size in (self.listing() or {}).items() if size is None])
+
     def read(self, name: str) -> bytes | None:
         """Return the content of a small file; None if it is not found."""
         with suppress(FileNotFoundError):
@@ -297,18 +301,32 @@ class S3Target(ObjectTarget):
     def listing(self) -> Listing | None:
         """List the objects directly, since s3fs treats every 404 as an empty folder, and lists emptied folders."""
         found: Listing = {}
+        for prefix, page in self._list_objects():
+            for each in page.get("Contents", ()):
+                name, slash, _ = each["Key"].removeprefix(prefix).partition("/")
+                if not each["Key"].endswith("/"):
+                    found[name] = None if slash else each["Size"]
+        return found or None
+
+    def folders(self) -> list[str]:
+        """Unlike a listing, this may include emptied folders."""
+        return sorted(
+            each["Prefix"].removeprefix(prefix).removesuffix("/")
+            for prefix, page in self._list_objects(Delimiter="/")
+            for each in page.get("CommonPrefixes", ())
+        )
+
+    def _list_objects(self, **options: str) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Yield each page of a listing, with the prefix of this folder's keys."""
         with self._storage() as (storage, path):
             where, following = self._bucket_and_prefix(path), dict[str, str]()
             while True:
-                page = storage.call_s3("list_objects_v2", **where, **following)
-                for each in page.get("Contents", ()):
-                    name, slash, _ = each["Key"].removeprefix(where["Prefix"]).partition("/")
-                    if not each["Key"].endswith("/"):
-                        found[name] = None if slash else each["Size"]
+                page = storage.call_s3("list_objects_v2", **where, **following, **options)
                 if following and "IsTruncated" not in page:  # botocore makes such a page of an empty response
                     raise OSError("a page of the listing does not say whether it is the last, so a part may be missing")
+                yield where["Prefix"], page
                 if not page.get("IsTruncated"):
-                    return found or None
+                    return
                 following = {"ContinuationToken": page["NextContinuationToken"]}
 
     def delete_if_empty(self) -> None:

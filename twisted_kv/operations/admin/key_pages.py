@@ -164,7 +164,7 @@ async def write_page(clerk: Clerk, page: KeyPage, timeout: float) -> Mapping[str
     return writer.failed
 
 
-class _TemporaryTable:
+class TemporaryTable:
     """A table in a private temporary file, which is created on first use and deleted when it is closed."""
 
     _COLUMNS = ""
@@ -196,7 +196,7 @@ class _TemporaryTable:
             vars(self).pop("_database").close()
 
 
-class JobOrder(_TemporaryTable):
+class JobOrder(TemporaryTable):
     """Buffers the keys by which workers find jobs, so that they are written after the other keys of their shard.
 
     Otherwise a worker could take a job before its value and delay exist (state_machine/keys/jobs). Workers take waiting
@@ -228,7 +228,7 @@ class JobOrder(_TemporaryTable):
         self.close()
 
 
-class StoredEnds(_TemporaryTable):
+class StoredEnds(TemporaryTable):
     """The expiry records of a shard's keys (state_machine/keys/expiry)."""
 
     _COLUMNS = "name PRIMARY KEY, value"

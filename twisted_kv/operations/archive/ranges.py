@@ -4,18 +4,24 @@ A state is restored from a *base*, which is a full backup that has the changes u
 segments of a line. All functions block, and raise one of STORAGE_ERRORS.
 """
 
-from collections.abc import Iterable, Iterator
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
-from itertools import groupby
-from math import inf
+from math import ceil, inf
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.backup_directory import DamagedBackup
-from twisted_kv.operations.admin.backup_folders import StoredBackup, list_backups
+from twisted_kv.operations.admin.backup_folders import CLUSTER_CHARACTERS, StoredBackup, list_backups
 from twisted_kv.operations.admin.backup_targets import Target
-from twisted_kv.operations.admin.change_feed import KeyChange
+from twisted_kv.operations.admin.cluster_time import time_text
 from twisted_kv.operations.archive.segments import Line, Segment, SegmentName, find_lines
+from twisted_kv.operations.archive.times import exact_text
+from twisted_kv.state_machine.quoting import quote
+
+OVERLAP_SECONDS: Final = 120.0
+"""The names of segments that end up to this long after a time are examined too, since they may begin before it."""
 
 
 class Base(NamedTuple):
@@ -37,6 +43,13 @@ class RestorableRange(NamedTuple):
     def since(self) -> float:
         """The time of the oldest base."""
         return self.bases[0].time
+
+    @property
+    def text(self) -> str:
+        """Its first and last time for messages, both of which can be restored."""
+        if ceil(self.since) <= self.until:
+            return f"{time_text(ceil(self.since))} to {time_text(self.until)}"
+        return f"{exact_text(self.since)} to {exact_text(self.until)}"
 
     def base_for(self, time: float) -> Base:
         """Return the newest base that is not later than a time in this range."""
@@ -60,43 +73,112 @@ def _base_of(backup: StoredBackup) -> Base:
     return Base(backup, manifest.configuration["stamp"], manifest.configuration["stamp_time"] or ended)
 
 
-def segments_after(line: Line, stamp: int, names: Iterable[SegmentName]) -> Iterator[tuple[SegmentName, Segment]]:
-    """Yield those of the segments that continue a line after a stamp, without the changes that were seen before.
+def choose_lines(folder: Target, lines: Sequence[Line], cluster: str = "") -> list[Line]:
+    """Return the lines of one cluster. ``cluster`` is the start of its ID or the name of a line, if the user gave one.
 
     Raises:
-        DamagedBackup: a segment is damaged, or one is missing between the others.
+        CommandRefused: there is no such line, or there are lines of several clusters.
     """
-    ahead: SegmentName | None = None
-    for name in names:
-        if name.after > stamp:
-            ahead = ahead or name  # a longer segment of another archiver may still cover it
-        elif name.last > stamp:
-            segment = line.read(name)
-            if name.after < stamp:
-                segment.changes[:] = [change for change in segment.changes if change.stamp > stamp]
-            stamp, ahead = name.last, None
-            yield name, segment
-    if ahead is not None:
-        raise DamagedBackup(f"the archive {line.name}", f"the segment before {ahead.file} is missing")
+    chosen = [line for line in lines if cluster == line.name or line.owner.startswith(cluster[:CLUSTER_CHARACTERS])]
+    owners = ", ".join(sorted({line.owner for line in lines}))
+    if not lines:
+        raise CommandRefused(f"{folder.location} has no archived changes: name the folder that --backup-to names")
+    if not chosen:
+        raise CommandRefused(f"{folder.location} has no changes of the cluster {quote(cluster)}, only of {owners}")
+    if len({line.owner for line in chosen}) > 1:
+        raise CommandRefused(f"{folder.location} has changes of the clusters {owners}: choose one with --cluster ID")
+    return chosen
 
 
-def changes_until(line: Line, base: Base, time: float = inf) -> Iterator[Segment]:
-    """Yield the segments that turn a base into the last consistent state without a change after ``time``.
+def describe_ranges(ranges: Iterable[RestorableRange]) -> str:
+    """Return a phrase that lists the times that can be restored."""
+    listed = ", and ".join([each.text for each in ranges])
+    return f"the times from {listed} can be restored" if listed else "no full backup was taken while they were archived"
 
-    The last one is shortened accordingly. Raises DamagedBackup.
+
+def choose_range(ranges: Sequence[RestorableRange], time: float) -> RestorableRange:
+    """Return the range that has a time, or for ``inf``, the latest range. All must be of one cluster.
+
+    Raises:
+        CommandRefused: no range has the time, or several have it.
     """
-    for name, segment in segments_after(line, base.stamp, _names_after(line, base)):
-        kept: list[KeyChange] = []
-        for _, same in groupby(segment.changes, attrgetter("stamp")):
-            some = [*same]
-            if max([change.time for change in some]) > time:
-                break
-            kept += some
-        is_last = len(kept) < len(segment.changes) or name.until > time
-        segment.changes[:] = kept
+    if time == inf and ranges:
+        return max(ranges, key=lambda each: each.bases[-1].backup.rank)  # unlike times, ranks never go back
+    found = [each for each in ranges if each.since <= time <= each.until]
+    if found[1:]:
+        choices = " or ".join([f"--cluster {each.line.name} ({each.text})" for each in found])
+        raise CommandRefused(f"the cluster's clock has shown {exact_text(time)} more than once: choose {choices}")
+    if not found:
+        is_later = ranges and time > max([each.until for each in ranges])
+        advice = "; --at latest selects the last of them" if is_later else ""
+        raise CommandRefused(f"the changes do not lead to {exact_text(time)}: {describe_ranges(ranges)}{advice}")
+    return found[0]
+
+
+def in_sequence(names: Iterable[SegmentName], stamp: int) -> Iterator[tuple[int, SegmentName]]:
+    """Yield the segments that are needed after a stamp, each with the last stamp before it.
+
+    That stamp is lower than the segment's ``after`` if a segment is missing, and higher if two segments overlap.
+    """
+    for name in sorted(names, key=lambda name: (name.after, -name.last)):
+        if name.last > stamp:
+            yield stamp, name
+            stamp = name.last
+
+
+def read_sequence(line: Line, sequence: Sequence[tuple[int, SegmentName]]) -> Iterator[Segment]:
+    """Yield the segments of a sequence, so that each change occurs once. Raises DamagedBackup."""
+    for (stamp, name), segment in zip(sequence, line.read_all([name for _, name in sequence]), strict=True):
+        if name.after < stamp:
+            segment.changes[:] = [change for change in segment.changes if change.stamp > stamp]
         yield segment
-        if is_last:
-            return
+
+
+class Replay:
+    """The segments that turn a base into the last consistent state without a change after ``time``.
+
+    Iterating over it yields them, with the last one shortened accordingly, and raises DamagedBackup.
+
+    Attributes:
+        complete_until: after the iteration, the time before which the state has every change.
+    """
+
+    def __init__(self, line: Line, base: Base, time: float) -> None:
+        self._line, self._time, self._base = line, time, base
+        names = []
+        for name in _names_after(line, base):
+            if name.until > time + OVERLAP_SECONDS and names and names[-1].until > time:
+                break
+            names.append(name)
+        self._sequence: list[tuple[int, SegmentName]] = []
+        self.complete_until = base.time
+        for stamp, name in in_sequence(names, base.stamp):
+            if self._sequence and self._sequence[-1][1].until > time:
+                break
+            if name.after > stamp:
+                raise DamagedBackup(f"the archive {line.name}", f"the segment before {name.file} is missing")
+            self._sequence.append((stamp, name))
+            self.complete_until = max(base.time, min(time, name.until))
+
+    def __len__(self) -> int:
+        return len(self._sequence)
+
+    def __iter__(self) -> Iterator[Segment]:
+        for segment in read_sequence(self._line, self._sequence):
+            changes = segment.changes
+            if (late := next((change for change in changes if change.time > self._time), None)) is not None:
+                count = bisect_left(changes, late.stamp, key=attrgetter("stamp"))
+                first_omitted = min([change.time for change in changes[count:]])
+                self.complete_until = max(self._base.time, min(self.complete_until, first_omitted))
+                del changes[count:]
+            yield segment
+            if late is not None:
+                return
+
+
+def changes_until(line: Line, base: Base, time: float = inf) -> Replay:
+    """Return the segments that lead from a base to a time. Raises DamagedBackup if one is missing."""
+    return Replay(line, base, time)
 
 
 def _names_after(line: Line, base: Base) -> Iterator[SegmentName]:

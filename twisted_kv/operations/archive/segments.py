@@ -11,8 +11,10 @@ All functions block, and raise one of STORAGE_ERRORS.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from itertools import tee
 from math import inf
 from typing import Final, NamedTuple
 
@@ -28,6 +30,7 @@ from twisted_kv.state_machine.quotas import Quota
 
 FORMAT: Final = 1
 CHANGES: Final = "changes"
+FETCHES_AT_ONCE: Final = 16
 _GZIP: Final = 16 + isal_zlib.MAX_WBITS
 _LINE: Final = re.compile(rf"[0-9]{{8}}T[0-9]{{6}}Z-([0-9a-z]{{{CLUSTER_CHARACTERS}}})[0-9a-f]{{8}}")
 _HOUR: Final = re.compile(r"[0-9]{8}T[0-9]{2}")
@@ -75,7 +78,7 @@ def line_name(cluster: str, now: float, number: int) -> str:
 
 def find_lines(folder: Target) -> list[Line]:
     """Return the lines in a folder of backups, of any cluster."""
-    return [Line(folder, name) for name in sorted(folder.child(CHANGES).listing() or ()) if _LINE.fullmatch(name)]
+    return [Line(folder, name) for name in folder.child(CHANGES).folders() if _LINE.fullmatch(name)]
 
 
 def encode_segment(
@@ -95,7 +98,12 @@ class Line:
 
     def belongs_to(self, cluster: str) -> bool:
         """Return whether this is a line of the cluster with this ID."""
-        return (match := _LINE.fullmatch(self.name)) is not None and match[1] == cluster[:CLUSTER_CHARACTERS]
+        return self.owner == cluster[:CLUSTER_CHARACTERS]
+
+    @property
+    def owner(self) -> str:
+        """The first characters of its cluster's ID."""
+        return match[1] if (match := _LINE.fullmatch(self.name)) else ""
 
     def add(self, name: SegmentName, content: bytes) -> None:
         """Store a segment durably. It is never visible in part."""
@@ -115,9 +123,24 @@ class Line:
 
     def read(self, name: SegmentName) -> Segment:
         """Return a segment. Raises DamagedBackup if it is missing or not as it was written."""
-        hour = self._target.child(_hour_of(name.until))
-        path = f"{hour.location}/{name.file}"
-        if (content := hour.read(name.file)) is None:
+        return self._decode(name, self._fetch(name))
+
+    def read_all(self, names: Iterable[SegmentName]) -> Iterator[Segment]:
+        """Like ``read`` for each name, in order. Further files are fetched meanwhile, since S3 answers slowly."""
+        fetching, fetched = tee(names)
+        pool = ThreadPoolExecutor(FETCHES_AT_ONCE)
+        try:
+            contents = pool.map(self._fetch, fetching, buffersize=FETCHES_AT_ONCE)
+            yield from map(self._decode, fetched, contents, strict=True)
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)
+
+    def _fetch(self, name: SegmentName) -> bytes | None:
+        return self._target.child(_hour_of(name.until)).read(name.file)
+
+    def _decode(self, name: SegmentName, content: bytes | None) -> Segment:
+        path = f"{self._target.location}/{_hour_of(name.until)}/{name.file}"
+        if content is None:
             raise DamagedBackup(path, "it is missing")
         try:
             packed = isal_zlib.decompress(content, _GZIP)
@@ -144,7 +167,7 @@ class Line:
         self._target.delete_if_empty()
 
     def _hours(self) -> list[str]:
-        return sorted(filter(_HOUR.fullmatch, self._target.listing() or ()))
+        return [*filter(_HOUR.fullmatch, self._target.folders())]
 
     def _names_in(self, hour: str) -> list[SegmentName]:
         matches = filter(None, map(_SEGMENT.fullmatch, self._target.child(hour).listing() or ()))
