@@ -63,7 +63,7 @@ class ArchivedCluster:
 
     async def back_up(self):
         """Add a full backup to the folder, and return its manifest."""
-        cluster = self.cluster.leading_member(0).server.cluster
+        cluster = self.cluster.leading_member(100).machine.cluster
         target = ScheduledBackup(self.folder, cluster, datetime.fromtimestamp(self.now(), UTC)).target
         with target.writing() as directory:
             parts = self.network, self.cluster.clock, self._random, self.cluster.endpoints_of(0)
