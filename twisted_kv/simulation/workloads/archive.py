@@ -23,7 +23,7 @@ from twisted_kv.operations.admin.backup_directory import Archive, open_archive
 from twisted_kv.operations.admin.backup_targets import Target
 from twisted_kv.operations.admin.change_feed import ChangeFeed, KeyChange
 from twisted_kv.operations.archive.archiver import Archiver, ArchiverSettings
-from twisted_kv.operations.archive.ranges import Base, find_ranges, segments_after
+from twisted_kv.operations.archive.ranges import Base, find_ranges, in_sequence, read_sequence
 from twisted_kv.operations.archive.segments import Line, find_lines
 from twisted_kv.simulation.checkers.reference_model import ReferenceModel
 from twisted_kv.simulation.workloads.actor import ClerkOwner, ClientContext
@@ -161,7 +161,9 @@ class ArchiveClient(ClerkOwner):
         """Replay a line. Each stamp must be consistent, and lead from each backup to the next."""
         if not (names := [*line.names()]):
             return
-        changes = [change for _, segment in segments_after(line, names[0].after, names) for change in segment.changes]
+        sequence = [*in_sequence(names, names[0].after)]
+        yield from [f"the segment before {name.file} is missing" for stamp, name in sequence if name.after > stamp]
+        changes = [change for segment in read_sequence(line, sequence) for change in segment.changes]
         by_stamp = {stamp: [*same] for stamp, same in groupby(changes, attrgetter("stamp"))}
         values: dict[str, Value | None] = {}
         is_whole = False
