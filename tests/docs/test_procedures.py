@@ -103,7 +103,7 @@ IN_OTHER_TESTS = (
     "A damaged directory",  # operations/hosts/test_failing_servers.py
     "Quorum loss",  # operations/hosts/test_kv_host.py
     "Scheduled backups",  # operations/hosts/run_s3_backups.py
-    "Restore a backup",  # operations/admin/test_restore_replace.py
+    "Restore a backup",  # operations/admin/test_restore_replace.py and operations/archive/test_past_state.py
 )
 
 

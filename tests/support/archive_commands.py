@@ -11,6 +11,7 @@ from twisted_kv.cli import all_commands, command_clients, command_runner
 from twisted_kv.cli.command_runner import report_result
 from twisted_kv.errors import Unavailable
 from twisted_kv.operations.archive.times import exact_text
+from twisted_kv.simulation.cluster.authenticated_clients import ClientIdentity
 
 
 class Commands:
@@ -21,9 +22,8 @@ class Commands:
         self.archiver = archived.start_archiver()
         self.cluster = cluster = archived.cluster
         self.clerk = cluster.clerk()
-        network = archived.network
         # Like servers of version 0.5, simulated ones do not report their time, so the command uses its own.
-        monkeypatch.setattr(type(network), "ask", lambda *_, **__: fail(Unavailable("unknown")), raising=False)
+        network = SimpleNamespace(call=archived.network.call, ask=lambda *_, **__: fail(Unavailable("unknown")))
 
         class Clients:
             def __init__(clients, options, reactor):
@@ -56,6 +56,12 @@ class Commands:
     def do(self, method, *arguments, **options):
         """Make a call with the Clerk, and return its result."""
         return self.cluster.run(getattr(self.clerk, method)(*arguments, **options))
+
+    def clerk_of(self, user):
+        """Create a user who may write all keys, and return a Clerk of that user."""
+        self.cluster.run(self.cluster.controller_clerk().set_user(user, reads=[""], writes=[""]))
+        self.cluster.pass_time(3)
+        return self.cluster.plain_clerk(user, ClientIdentity(f"user:{user}", f"user:{user}"))
 
     def items(self, prefix=""):
         async def scan():

@@ -2,6 +2,7 @@
 
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.cli.commands import backups as backups
+from twisted_kv.cli.commands import changes as changes
 from twisted_kv.cli.commands import coordination as coordination
 from twisted_kv.cli.commands import data as data
 from twisted_kv.cli.commands import groups as groups

@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from itertools import batched
 from math import inf
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -98,7 +98,7 @@ class _LastChanges(TemporaryTable):
 
     def take(self, shard: int, keys: list[str]) -> dict[str, _Key]:
         """Remove and return those of these keys that have changed."""
-        found = []
+        found: list[Any] = []
         with self._opened() as database:
             for some in batched(map(str.encode, keys), _PAGE_KEYS, strict=False):
                 query = f"DELETE FROM rows WHERE shard = ? AND key IN ({','.join('?' * len(some))}) RETURNING *"

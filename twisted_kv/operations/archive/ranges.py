@@ -73,6 +73,12 @@ def _base_of(backup: StoredBackup) -> Base:
     return Base(backup, manifest.configuration["stamp"], manifest.configuration["stamp_time"] or ended)
 
 
+def require_lines(folder: Target, lines: Sequence[Line]) -> None:
+    """Raise CommandRefused if a folder has no lines."""
+    if not lines:
+        raise CommandRefused(f"{folder.location} has no archived changes: name the folder that --backup-to names")
+
+
 def choose_lines(folder: Target, lines: Sequence[Line], cluster: str = "") -> list[Line]:
     """Return the lines of one cluster. ``cluster`` is the start of its ID or the name of a line, if the user gave one.
 
@@ -81,8 +87,7 @@ def choose_lines(folder: Target, lines: Sequence[Line], cluster: str = "") -> li
     """
     chosen = [line for line in lines if cluster == line.name or line.owner.startswith(cluster[:CLUSTER_CHARACTERS])]
     owners = ", ".join(sorted({line.owner for line in lines}))
-    if not lines:
-        raise CommandRefused(f"{folder.location} has no archived changes: name the folder that --backup-to names")
+    require_lines(folder, lines)
     if not chosen:
         raise CommandRefused(f"{folder.location} has no changes of the cluster {quote(cluster)}, only of {owners}")
     if len({line.owner for line in chosen}) > 1:
@@ -134,6 +139,19 @@ def read_sequence(line: Line, sequence: Sequence[tuple[int, SegmentName]]) -> It
         yield segment
 
 
+def segments_after(line: Line, stamp: int, names: Iterable[SegmentName]) -> Iterator[tuple[SegmentName, Segment]]:
+    """Yield those of the segments that continue a line after a stamp. Raises DamagedBackup, also if one is missing."""
+    sequence = [*_without_gaps(line, in_sequence(names, stamp))]
+    return zip([name for _, name in sequence], read_sequence(line, sequence), strict=True)
+
+
+def _without_gaps(line: Line, sequence: Iterable[tuple[int, SegmentName]]) -> Iterator[tuple[int, SegmentName]]:
+    for stamp, name in sequence:
+        if name.after > stamp:
+            raise DamagedBackup(f"the archive {line.name}", f"the segment before {name.file} is missing")
+        yield stamp, name
+
+
 class Replay:
     """The segments that turn a base into the last consistent state without a change after ``time``.
 
@@ -145,20 +163,18 @@ class Replay:
 
     def __init__(self, line: Line, base: Base, time: float) -> None:
         self._line, self._time, self._base = line, time, base
-        names = []
+        names: list[SegmentName] = []
         for name in _names_after(line, base):
             if name.until > time + OVERLAP_SECONDS and names and names[-1].until > time:
                 break
             names.append(name)
         self._sequence: list[tuple[int, SegmentName]] = []
         self.complete_until = base.time
-        for stamp, name in in_sequence(names, base.stamp):
-            if self._sequence and self._sequence[-1][1].until > time:
-                break
-            if name.after > stamp:
-                raise DamagedBackup(f"the archive {line.name}", f"the segment before {name.file} is missing")
+        for stamp, name in _without_gaps(line, in_sequence(names, base.stamp)):
             self._sequence.append((stamp, name))
             self.complete_until = max(base.time, min(time, name.until))
+            if name.until > time:
+                break
 
     def __len__(self) -> int:
         return len(self._sequence)
