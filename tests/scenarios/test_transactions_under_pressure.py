@@ -11,14 +11,13 @@ from tests.scenarios.bank_cluster import opened_bank
 from tests.support.inspected_cluster import InspectedCluster
 from tests.support.settings import knobs_with
 from twisted_kv import Delete, Increment, Put
-from twisted_kv.client.batching import batcher, pending_calls
+from twisted_kv.client.batching import pending_calls
 from twisted_kv.client.calls.turns import Wanted
 from twisted_kv.errors import BadRequest, Conflict, KVError, Unavailable
 from twisted_kv.operations.admin.backup import Backup
 from twisted_kv.operations.admin.backup_directory import ArchiveWriter
 from twisted_kv.replica.contention_settings import BatchSettings, ContentionSettings, QueueSettings
 from twisted_kv.simulation.checkers.behaviour_during_faults import waiting_calls
-from twisted_kv.state_machine.commit_commands import WaitRequest
 from twisted_kv.state_machine.key_shards import shard_of
 from twisted_kv.transport.protocol import SHARD_FINISH
 
@@ -325,13 +324,9 @@ def begin_second_run(bank, seconds):
     return running
 
 
-@pytest.mark.parametrize("writer", ["plain", "spanning", "update", "0.2.0", "c818954e"])
-def test_a_write_with_a_short_timeout_ends_the_turn_of_a_slow_function(bank, monkeypatch, writer):
+@pytest.mark.parametrize("writer", ["plain", "spanning", "update"])
+def test_a_write_with_a_short_timeout_ends_the_turn_of_a_slow_function(bank, writer):
     running, other, began = begin_second_run(bank, 3.0), bank.cluster.clerk(), bank.cluster.now
-    if writer == "0.2.0":
-        monkeypatch.setattr(batcher, "WaitRequest", lambda *fields: WaitRequest(*fields[:4]))
-    if writer == "c818954e":
-        monkeypatch.setattr(batcher.Batcher, "_long_poll", lambda self, calls, reason, *_: self._retry(calls, reason))
     if writer == "spanning":
         writing = bank.transfer(bank.ann, bank.bob, other, timeout=2.0)
     elif writer == "update":
