@@ -249,5 +249,5 @@ def redis_settings(request: pytest.FixtureRequest) -> Any:
 
 
 def _marked_changes(request: pytest.FixtureRequest, name: str) -> dict[str, Any]:
-    """Return the arguments of a test's marks with this name. They take precedence over those of its module."""
+    """Return the arguments of a test's marks with this name. They take precedence over its module's marks."""
     return {key: value for mark in reversed([*request.node.iter_markers(name)]) for key, value in mark.kwargs.items()}
