@@ -70,14 +70,15 @@ def test_the_accounts_are_repaired_and_no_transfer_is_lost(tmp_path, monkeypatch
         cluster.run(bad_script(script))
         cluster.pass_time(8)
 
+        left = set()
         for commands, shown in shell_blocks(PAGE):
             for line in commands.replace("s3://backups/kv", "backups").splitlines():
                 command, _, file = line.partition(" > ")
                 printed = kv(*shlex.split(command)[1:]).out
                 assert {*map(shape_of, shown.splitlines())} <= {*map(shape_of, printed.splitlines())}
+                left.update(re.findall(r"^left '(.+)'", printed, re.MULTILINE))
                 if file:
                     Path(file).write_text(printed)
-        left = {json.loads(line).get("key") for line in Path("left.jsonl").read_text().splitlines()} - {None}
         assert 0 < len(left) < 250
         assert {key for key, text in kv.items().items() if not json.loads(text)["email"]} == left
 

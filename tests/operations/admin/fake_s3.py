@@ -32,14 +32,17 @@ class FakeS3:
         """Execute one request. Tests replace this to let it fail."""
         return execute()
 
-    def call_s3(self, method, Bucket, Prefix="", ContinuationToken="", Key="", UploadId="", Delimiter=""):
+    def call_s3(
+        self, method, Bucket, Prefix="", ContinuationToken="", Key="", UploadId="", Delimiter="", StartAfter=""
+    ):
         def folders():
             parts = [key.removeprefix(Prefix).partition("/") for key in self.objects if key.startswith(Prefix)]
             names = {name for name, slash, _ in parts if slash}
             return {"CommonPrefixes": [{"Prefix": f"{Prefix}{name}/"} for name in names], "IsTruncated": False}
 
         def objects():
-            keys = sorted(key for key in self.objects if key.startswith(Prefix) and key > ContinuationToken)
+            after = ContinuationToken or StartAfter
+            keys = sorted(key for key in self.objects if key.startswith(Prefix) and key > after)
             found = [{"Key": key, "Size": len(self.objects[key])} for key in keys[:7]]
             return {"Contents": found, "IsTruncated": len(keys) > 7, "NextContinuationToken": keys[:7] and keys[:7][-1]}
 

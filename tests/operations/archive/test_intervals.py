@@ -124,3 +124,10 @@ def test_a_gap_is_reported_between_the_changes_around_it(kv):
     assert kv("changes", kv.folder, "--since", "now", "--until", "1m ago").status == 2
     shutil.rmtree(Path(kv.folder, "changes"))
     assert "has no archived changes" in kv("changes", kv.folder, "--since", since).err
+
+
+def test_listing_a_folder_skips_the_segments(monkeypatch):
+    storage, asked = FakeS3(monkeypatch), []
+    storage.objects |= {f"kv/changes/{number}": b"" for number in range(100)} | {"kv/changes0": b"", "kv/z/z": b""}
+    storage.answer = lambda kind, key, execute: asked.append(kind) or execute()
+    assert storage.folder.listing() == {"changes": None, "changes0": 0, "z": None} and len(asked) == 2

@@ -17,7 +17,7 @@ from twisted_kv.listeners.redis.settings import RedisSettings
 from twisted_kv.operations.admin.change_feed import KeyChange
 from twisted_kv.operations.archive import undo as undo_module
 from twisted_kv.operations.archive.intervals import ChangeFilter
-from twisted_kv.operations.archive.undo_plan import Outcome, UndoPlan
+from twisted_kv.operations.archive.undo_plan import UndoOutcome, UndoPlan
 
 pytestmark = pytest.mark.slow
 
@@ -49,6 +49,17 @@ def test_changes_are_reverted_unless_the_key_has_changed_since(kv):
         assert left == dict.fromkeys(["later", "rewritten", "flickering"], "changed")
         assert (summary["changes"], summary["reverted"], summary["same"]) == (7, reverted, same)
         assert kv.items() == {"twice": "1", "deleted": b"\xff", "later": "good", "rewritten": "1!"}
+
+
+def test_a_key_that_has_changed_after_its_revert_is_not_listed(kv):
+    kv.do("put", "key", "good")
+    since = kv.mark()
+    kv.do("put", "key", "bad")
+    until = kv.mark()
+    undo(kv, since, until)
+    kv.do("append", "key", "!")
+    kv.flush()
+    assert (undo(kv, since, until)[0], kv.items()) == ({}, {"key": "good!"})
 
 
 def test_the_keys_of_a_bulk_write_are_independent(kv):
@@ -134,23 +145,37 @@ def test_a_redis_collection_returns_with_its_pages(kv, mistake):
         assert kv.items("redis:") == before and client.ask("HGETALL hash") == content
 
 
-def test_the_plan_is_shown_and_changes_during_the_prompt_are_kept(kv, monkeypatch):
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_the_plan_is_shown_and_changes_during_the_prompt_are_kept(kv, monkeypatch, is_deleted):
     kv.do("put_many", {"a": "good", "b": "good"})
     since = kv.mark()
-    kv.do("put_many", {"a": "bad", "b": "bad"})
+    kv.do("put", "a", "bad")
+    kv.do("delete", "b") if is_deleted else kv.do("put", "b", "bad")
     monkeypatch.setattr("builtins.input", lambda: "no")
     done = kv("undo", kv.folder, "--since", since)
-    assert done.status == 1 and "'a'  'bad' -> 'good'" in done.err and kv.items() == {"a": "bad", "b": "bad"}
+    assert done.status == 1 and "'a'  'bad' -> 'good'" in done.err and kv.items()["a"] == "bad"
     apply = undo_module.Undo.apply
 
     async def apply_late(*arguments):
         await kv.clerk.put("b", "newer")
+        if is_deleted:
+            await kv.clerk.delete("b")
         await apply(*arguments)
 
     monkeypatch.setattr(undo_module.Undo, "apply", apply_late)
     monkeypatch.setattr("builtins.input", lambda: "undo")
-    done = kv("undo", kv.folder, "--since", since)
-    assert "left 'b': changed since" in done.out and kv.items() == {"a": "good", "b": "newer"}
+    assert "left 'b': changed since" in kv("undo", kv.folder, "--since", since).out
+    assert kv.items() == {"a": "good"} | ({} if is_deleted else {"b": "newer"})
+
+
+def test_a_stalled_archive_is_mentioned(kv):
+    since = kv.mark()
+    kv.do("put", "archived", "bad")
+    kv.flush()
+    kv.archived.storage_error = OSError("the storage is down")
+    kv.do("put", "later", "bad")
+    assert "are not archived yet" in kv("undo", kv.folder, "--since", since, "--yes").err
+    assert kv.items() == {"later": "bad"}
 
 
 def test_an_interrupted_undo_continues(kv, monkeypatch):
@@ -220,7 +245,7 @@ def test_a_plan_leads_to_the_state_without_the_reverted_transactions():
 
 
 def test_a_part_that_needs_several_transactions_is_left():
-    for is_partial, outcome in ((False, Outcome.TOO_LARGE), (True, Outcome.PENDING)):
+    for is_partial, outcome in ((False, UndoOutcome.TOO_LARGE), (True, UndoOutcome.PENDING)):
         plan, _ = planned(["ab", "bc", "d"], {1, 2, 3}, is_partial=is_partial, part_keys_max=2)
         with closing(plan):
-            assert dict(plan.keys_with(*Outcome)) == dict.fromkeys("abc", outcome) | {"d": Outcome.PENDING}
+            assert dict(plan.keys_with(*UndoOutcome)) == dict.fromkeys("abc", outcome) | {"d": UndoOutcome.PENDING}

@@ -26,18 +26,18 @@ from twisted_kv.operations.archive.ranges import choose_lines, require_lines
 from twisted_kv.operations.archive.segments import find_lines
 from twisted_kv.operations.archive.times import LATEST, ParsedTime, exact_text
 from twisted_kv.operations.archive.undo import Undo, gaps_text
-from twisted_kv.operations.archive.undo_plan import Outcome, UndoPlan
+from twisted_kv.operations.archive.undo_plan import UndoOutcome, UndoPlan
 from twisted_kv.operations.cluster_status.number_ranges import counted
 from twisted_kv.state_machine.rows import Value
 
 SHOWN_CHARACTERS: Final = 60
 EXAMPLES_MAX: Final = 10
 _LEFT: Final = {
-    Outcome.CHANGED: "changed since",
-    Outcome.TIED: "in a transaction with a key that has changed since",
-    Outcome.PARTLY: "only its last selected changes can be reverted",
-    Outcome.TOO_LARGE: "too large for one transaction: use --partial, or restore --at",
-    Outcome.INCOMPLETE: "a Redis collection whose old pages are not all archived: try again, or use restore --at",
+    UndoOutcome.CHANGED: "changed since",
+    UndoOutcome.TIED: "in a transaction with a key that has changed since",
+    UndoOutcome.PARTLY: "only its last selected changes can be reverted",
+    UndoOutcome.TOO_LARGE: "too large for one transaction: use --partial, or restore --at",
+    UndoOutcome.INCOMPLETE: "a Redis collection whose old pages are not all archived: try again, or use restore --at",
 }
 
 
@@ -213,10 +213,8 @@ def undo_command(options: ConnectionOptions, location: str, selection: ChangeFil
             with render.progress_bar("reading changes", None) as on_progress:
                 await undo.prepare(on_progress)
             if total := await _show_plan(plan, clients, timeout, now.latest().timestamp()):
-                if not yes:
-                    if not ask_for("undo", "to go on"):
-                        raise CommandRefused("nothing was changed; --yes skips this prompt")
-                    await undo.update()
+                if not (yes or ask_for("undo", "to go on")):
+                    raise CommandRefused("nothing was changed; --yes skips this prompt")
                 await _apply(undo, total, problems.append)
             for problem in problems:
                 write_error(problem)
@@ -230,7 +228,7 @@ def undo_command(options: ConnectionOptions, location: str, selection: ChangeFil
 async def _show_plan(plan: UndoPlan, clients: CommandClients, timeout: float, now: float) -> int:
     """Write the plan to standard error, and return the number of keys that it writes."""
     counts = plan.counts()
-    if not (total := counts[Outcome.PENDING] + counts[Outcome.PARTLY]):
+    if not (total := counts[UndoOutcome.PENDING] + counts[UndoOutcome.PARTLY]):
         return 0
     others = f", {plan.others} of them only because they share a transaction with a match" if plan.others else ""
     write_error(f"selected {counted(plan.changes, 'change')}{others}")
@@ -265,7 +263,7 @@ def _write_outcomes(plan: UndoPlan, selection: ChangeFilter, as_json: bool) -> i
             render.write_json({"key": key, "reason": outcome})
         else:
             render.write_line(f"left {key!r}: {_LEFT[outcome]}")
-    reverted, same = counts[Outcome.REVERTED], counts[Outcome.SAME]
+    reverted, same = counts[UndoOutcome.REVERTED], counts[UndoOutcome.SAME]
     if as_json:
         times = {"since": exact_text(selection.since), "until": exact_text(selection.until)}
         render.write_json(

@@ -328,6 +328,11 @@ class S3Target(ObjectTarget):
                 if not page.get("IsTruncated"):
                     return
                 following = {"ContinuationToken": page["NextContinuationToken"]}
+                # One object proves that a subfolder exists, and an archive has tens of thousands for each day.
+                last = "" if options or not page.get("Contents") else page["Contents"][-1]["Key"]
+                name, slash, _ = last.removeprefix(where["Prefix"]).partition("/")
+                if slash and not last.endswith("/"):
+                    following = {"StartAfter": max(last, f"{where['Prefix']}{name}/~")}
 
     def delete_if_empty(self) -> None:
         """Do nothing, since an S3 folder disappears with its last object."""

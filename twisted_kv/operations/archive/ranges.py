@@ -139,19 +139,6 @@ def read_sequence(line: Line, sequence: Sequence[tuple[int, SegmentName]]) -> It
         yield segment
 
 
-def segments_after(line: Line, stamp: int, names: Iterable[SegmentName]) -> Iterator[tuple[SegmentName, Segment]]:
-    """Yield those of the segments that continue a line after a stamp. Raises DamagedBackup, also if one is missing."""
-    sequence = [*_without_gaps(line, in_sequence(names, stamp))]
-    return zip([name for _, name in sequence], read_sequence(line, sequence), strict=True)
-
-
-def _without_gaps(line: Line, sequence: Iterable[tuple[int, SegmentName]]) -> Iterator[tuple[int, SegmentName]]:
-    for stamp, name in sequence:
-        if name.after > stamp:
-            raise DamagedBackup(f"the archive {line.name}", f"the segment before {name.file} is missing")
-        yield stamp, name
-
-
 class Replay:
     """The segments that turn a base into the last consistent state without a change after ``time``.
 
@@ -170,7 +157,9 @@ class Replay:
             names.append(name)
         self._sequence: list[tuple[int, SegmentName]] = []
         self.complete_until = base.time
-        for stamp, name in _without_gaps(line, in_sequence(names, base.stamp)):
+        for stamp, name in in_sequence(names, base.stamp):
+            if name.after > stamp:
+                raise DamagedBackup(f"the archive {line.name}", f"the segment before {name.file} is missing")
             self._sequence.append((stamp, name))
             self.complete_until = max(base.time, min(time, name.until))
             if name.until > time:

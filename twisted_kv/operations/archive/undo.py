@@ -26,7 +26,7 @@ from twisted_kv.operations.admin.redis_collections import COLLECTIONS_AT_ONCE, R
 from twisted_kv.operations.archive.intervals import ChangeFilter, Interval
 from twisted_kv.operations.archive.segments import Line
 from twisted_kv.operations.archive.times import exact_text
-from twisted_kv.operations.archive.undo_plan import BATCH_BYTES, BATCH_KEYS, Outcome, Revert, UndoPlan
+from twisted_kv.operations.archive.undo_plan import BATCH_BYTES, BATCH_KEYS, Revert, UndoOutcome, UndoPlan
 from twisted_kv.state_machine.redis_values.paged_values import PagedValue, has_pages
 from twisted_kv.state_machine.transactions import STEPS_MAX
 
@@ -37,6 +37,7 @@ ROUNDS_MAX: Final = 5
 """After a conflict, the rest of a part is planned again, up to this many times."""
 _KEYS_PER_SECOND: Final = 1000
 """Large transactions get more time, at this rate."""
+_UNSEEN: Final = "a deleted key that was created and deleted again in the missing time counts as unchanged"
 
 OnProgress = Callable[[int, float], None]
 
@@ -79,28 +80,28 @@ class Undo:
             CommandRefused: a part of the interval is not archived, or is damaged.
         """
         since, until = self.selection.since, self.selection.until
-        end = await self._wait_for(self._now() if until == inf else until)
+        end = await self._wait_for(wanted := self._now() if until == inf else until)
         if end < (since if until == inf else until):
             advice = "" if end < since else ", or use --until latest"
             raise CommandRefused(
                 f"the end of the interval is not archived yet, only the changes up to {exact_text(end)}: check "
                 f"twisted-kv status{advice}; nothing was changed"
             )
+        if end < wanted:
+            self._say(f"warning: the changes after {exact_text(end)} are not archived yet: check twisted-kv status")
         self.selection = self._plan.selection = self.selection._replace(until=end if until == inf else until)
         if gaps := self._run_read(lambda: Interval(self._lines, since, self.selection.until).gaps):
             raise CommandRefused(f"{gaps_text(gaps)}: choose an interval without a gap; nothing was changed")
         self._run_read(partial(self._read, on_progress))
-        await self.update()
-
-    async def update(self) -> None:
-        """Take out of the plan what has changed since it was made."""
-        if self._plan.has_absent_keys:
-            now = self._now()
-            await self._wait_for(now)
-            self._run_read(partial(self._read, lambda *_: None))
-            if self._read_until < now:
-                self._say(f"warning: the archive ends at {exact_text(self._read_until)}; {_UNSEEN}")
         self._plan.selection = None
+        await self._compare()
+
+    async def _catch_up(self) -> None:
+        """Take out of the plan what has changed up to now. Only a deleted key needs the archive for that."""
+        await self._wait_for(now := self._now())
+        self._run_read(partial(self._read, lambda *_: None))
+        if self._read_until < now:
+            self._say(f"warning: the archive ends at {exact_text(self._read_until)}; {_UNSEEN}")
         await self._compare()
 
     async def apply(self, on_progress: Callable[[int], None], report: Report) -> None:
@@ -109,13 +110,15 @@ class Undo:
         Raises:
             KVError: some parts may be reverted, and others not.
         """
+        if self._plan.has_absent_keys:
+            await self._catch_up()
         done = 0
         for number in range(1, ROUNDS_MAX + 1):
             parts, has_conflicts = self._plan.parts(), False
             while batch := _next_batch(parts):
                 results = await wait_for_all([Deferred.fromCoroutine(self._revert(part, report)) for part in batch])
                 for part, result in zip(batch, results, strict=True):
-                    if result is Outcome.CHANGED and number < ROUNDS_MAX:
+                    if result is UndoOutcome.CHANGED and number < ROUNDS_MAX:
                         has_conflicts = True
                     else:
                         self._plan.settle(part, result)
@@ -155,7 +158,7 @@ class Undo:
             self._plan.compare(keys, {key: Entry(*fields) for key, fields in found.items()}, self._now())
         self._run_read(self._plan.decide)
 
-    async def _revert(self, part: list[Revert], report: Report) -> Outcome:
+    async def _revert(self, part: list[Revert], report: Report) -> UndoOutcome:
         when, then = [Is(each.key, revision=each.revision) for each in part], list[AnyStep]()
         now, collections = self._now(), []
         for each in [each for each in part if each.needs_write]:
@@ -171,14 +174,14 @@ class Undo:
             await register(self._clerk, key, self._timeout)
         try:
             if not await self._clerk.transact(when, then, timeout=self._timeout + len(when) / _KEYS_PER_SECOND):
-                return Outcome.CHANGED
+                return UndoOutcome.CHANGED
         except ValueTooLarge:
-            return Outcome.TOO_LARGE
+            return UndoOutcome.TOO_LARGE
         # Only a collection that keeps its generation has pages that the listeners would not delete by themselves.
         await check_collections(self._clerk, dict.fromkeys(collections), self._timeout, report)
-        return Outcome.REVERTED
+        return UndoOutcome.REVERTED
 
-    async def _add_pages(self, value: PagedValue, when: list[Is], then: list[AnyStep]) -> Outcome | None:
+    async def _add_pages(self, value: PagedValue, when: list[Is], then: list[AnyStep]) -> UndoOutcome | None:
         """Make a transaction restore a collection's deleted pages, and require its others. Return why it cannot."""
         size = 0
         while wanted := [*islice(value.missing, self._clerk.router.settings.collection_pages)]:
@@ -186,16 +189,13 @@ class Undo:
             stored = await self._clerk.get_many([key for key in wanted if key not in deleted], timeout=self._timeout)
             value.take(wanted, deleted | stored)
             if not value.missing.isdisjoint(wanted):
-                return Outcome.INCOMPLETE
+                return UndoOutcome.INCOMPLETE
             when += [Is(key, exists=True) for key in stored]
             then += [Put(key, page) for key, page in deleted.items()]
             size += sum(map(len, deleted.values()))
             if size > VALUE_BYTES_CEILING or max(len(when), len(then)) > STEPS_MAX:
-                return Outcome.TOO_LARGE
+                return UndoOutcome.TOO_LARGE
         return None
-
-
-_UNSEEN: Final = "a deleted key that was created and deleted again in the missing time counts as unchanged"
 
 
 def _next_batch(parts: Iterator[list[Revert]]) -> list[list[Revert]]:

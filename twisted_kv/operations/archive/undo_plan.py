@@ -38,13 +38,13 @@ _LAYOUT: Final = re.compile(r"queue/\{[^{}]+\}/partitions")
 _JOB_ID: Final = re.compile(r"(queue/\{[^{}]+\}/)id(-[0-9]+)?/")
 
 
-class Outcome(StrEnum):
+class UndoOutcome(StrEnum):
     """What happens to a key."""
 
     PENDING = "pending"
     REVERTED = "reverted"
     SAME = "same"
-    """It has its old value already."""
+    """It has its old value already, or has had it since."""
     CHANGED = "changed"
     TIED = "tied"
     """It is in a transaction with a key that has changed since."""
@@ -78,17 +78,19 @@ CREATE TABLE keys (
     size DEFAULT 0,         -- of its value then
     barrier DEFAULT 0,      -- the number of its last change that is not selected
     is_same DEFAULT FALSE,  -- whether it has the value from before the first change
+    is_open DEFAULT FALSE,  -- whether its last archived change is selected
+    was_same DEFAULT FALSE, -- whether the change after the selected ones gave it that value, as an earlier undo does
     target,                 -- the number of its first change that is not blocked
     part,
     result,
     needs_write AS (target NOT NULL AND NOT (is_same AND target = first)),
     outcome AS (CASE
-        WHEN is_same AND NOT needs_write THEN iif(is_guard, NULL, '{Outcome.SAME}')
-        WHEN result != '{Outcome.REVERTED}' THEN result
-        WHEN target > first THEN '{Outcome.PARTLY}'
-        WHEN needs_write THEN coalesce(result, '{Outcome.PENDING}')
-        WHEN barrier > first THEN '{Outcome.CHANGED}'
-        ELSE '{Outcome.TIED}'
+        WHEN (is_same OR was_same AND NOT is_guard) AND NOT needs_write THEN iif(is_guard, NULL, '{UndoOutcome.SAME}')
+        WHEN result != '{UndoOutcome.REVERTED}' THEN result
+        WHEN target > first THEN '{UndoOutcome.PARTLY}'
+        WHEN needs_write THEN coalesce(result, '{UndoOutcome.PENDING}')
+        WHEN barrier > first THEN '{UndoOutcome.CHANGED}'
+        ELSE '{UndoOutcome.TIED}'
     END)
 );
 CREATE TABLE pages (key PRIMARY KEY, value);
@@ -96,6 +98,18 @@ CREATE TABLE blocked (unit INTEGER PRIMARY KEY);
 CREATE INDEX by_key ON rows (key, number, unit);
 CREATE INDEX by_unit ON rows (unit, key);
 CREATE INDEX by_part ON keys (part) WHERE part NOT NULL;
+"""
+_NOTE_CHANGE: Final = """
+WITH change(revision, size, barrier, is_selected, new, keeps_ttl, key) AS (VALUES (?, ?, ?, ?, ?, ?, ?))
+UPDATE keys SET
+    revision = change.revision,
+    size = change.size,
+    barrier = max(keys.barrier, change.barrier),
+    is_open = is_selected OR is_open AND NOT change.barrier,
+    was_same = NOT is_selected AND (
+        was_same OR is_open AND change.barrier AND NOT keeps_ttl AND new IS (SELECT old FROM rows WHERE number = first)
+    )
+FROM change WHERE keys.key = change.key
 """
 _BLOCK: Final = """
 INSERT OR IGNORE INTO blocked WITH RECURSIVE found(unit) AS (
@@ -118,7 +132,7 @@ WITH RECURSIVE linked(node) AS (
 ) UPDATE keys SET part = ? WHERE key IN linked
 """
 _REJECT_LARGE_PARTS: Final = f"""
-UPDATE keys SET result = '{Outcome.TOO_LARGE}' WHERE part IN (
+UPDATE keys SET result = '{UndoOutcome.TOO_LARGE}' WHERE part IN (
     SELECT part FROM keys JOIN rows ON number = target WHERE result IS NULL GROUP BY part
     HAVING count(*) > ? OR total(2 * length(keys.key) + coalesce(length(CAST(old AS BLOB)), 0) + ?) > ?
 )
@@ -172,7 +186,8 @@ class UndoPlan(TemporaryTable):
                 pages.append((key, change.old, owner.encode()))
             # An expiry is nobody's work that could be lost, and the mistake may have caused it.
             barrier = 0 if unit in selected or (change.user is None and change.new is None) else number
-            updates.append((0 if change.new is None else change.revision, len(change.new or ""), barrier, key))
+            revision, size = (0, 0) if change.new is None else (change.revision, len(change.new))
+            updates.append((revision, size, barrier, unit in selected, change.new, change.keeps_ttl, key))
         with self._opened() as database:
             database.executemany("INSERT INTO rows VALUES (?, ?, ?, ?, ?)", rows)
             database.executemany(
@@ -180,9 +195,7 @@ class UndoPlan(TemporaryTable):
                 "ON CONFLICT (key) DO UPDATE SET is_guard = is_guard AND excluded.is_guard",
                 keys,
             )
-            database.executemany(
-                "UPDATE keys SET revision = ?, size = ?, barrier = max(barrier, ?) WHERE key = ?", updates
-            )
+            database.executemany(_NOTE_CHANGE, updates)
             database.executemany("INSERT OR IGNORE INTO pages SELECT ?, ? FROM keys WHERE key = ?", pages)
 
     def _unit_of(self, change: KeyChange) -> tuple[object, ...]:
@@ -260,25 +273,25 @@ class UndoPlan(TemporaryTable):
             found = database.execute("SELECT value FROM pages WHERE key = ?", (key.encode(),)).fetchone()
         return None if found is None else found[0]
 
-    def settle(self, part: Iterable[Revert], result: Outcome) -> None:
+    def settle(self, part: Iterable[Revert], result: UndoOutcome) -> None:
         """Record the final outcome of a part."""
         with self._opened() as database:
             database.executemany(
                 "UPDATE keys SET result = ? WHERE key = ?", [(result, each.key.encode()) for each in part]
             )
 
-    def counts(self) -> dict[Outcome, int]:
+    def counts(self) -> dict[UndoOutcome, int]:
         """Return the number of keys with each outcome."""
         with self._opened() as database:
             found = dict(database.execute("SELECT outcome, count(*) FROM keys GROUP BY outcome").fetchall())
-        return {outcome: found.get(outcome, 0) for outcome in Outcome}
+        return {outcome: found.get(outcome, 0) for outcome in UndoOutcome}
 
-    def keys_with(self, *outcomes: Outcome) -> Iterator[tuple[str, Outcome]]:
+    def keys_with(self, *outcomes: UndoOutcome) -> Iterator[tuple[str, UndoOutcome]]:
         """Yield the keys that have one of these outcomes, in ascending order."""
         with self._opened() as database:
             query = f"SELECT key, outcome FROM keys WHERE outcome IN ({','.join('?' * len(outcomes))}) ORDER BY key"
             for key, outcome in database.execute(query, outcomes):
-                yield key.decode(), Outcome(outcome)
+                yield key.decode(), UndoOutcome(outcome)
 
 
 def _claim_of(key: str) -> str:
