@@ -134,7 +134,7 @@ def test_every_procedure_works(tmp_path: Path) -> None:
         blocks.append(PREPARATIONS.get(title, "\n"))
         # The old cluster has no hosts here, and the new one is a kv-node.
         blocks += [
-            block.replace("/var/lib/kv/group-2-3", "data/group-101-3").replace(
+            block.replace("/var/lib/kv.old", "data/group-101-3").replace(
                 "--data /var/lib/kv", "--controller tls:127.0.0.1:7401"
             )
             for block in PROCEDURES[title]

@@ -3,7 +3,7 @@
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from math import inf
 from pathlib import Path
@@ -21,13 +21,16 @@ from twisted_kv.operations.admin.backup_directory import Archive, open_archive
 from twisted_kv.operations.admin.backup_folders import CLUSTER_CHARACTERS, StoredBackup, find_backups, list_backups
 from twisted_kv.operations.admin.backup_targets import MANIFEST, STORAGE_ERRORS, Target, own_files, parse_target
 from twisted_kv.operations.admin.cluster_time import time_text
+from twisted_kv.operations.admin.surviving_directories import combine
 from twisted_kv.operations.archive.past_state import build_state
 from twisted_kv.operations.archive.ranges import RestorableRange, choose_lines, choose_range, find_ranges
 from twisted_kv.operations.archive.segments import CHANGES, find_lines
 from twisted_kv.operations.archive.times import ParsedTime, exact_text, parse_time
-from twisted_kv.operations.cluster_status.number_ranges import counted
+from twisted_kv.operations.cluster_status.number_ranges import counted, format_ranges
+from twisted_kv.state_machine.quoting import quote
 
 PARTLY_RESTORED: Final = "warning: this backup was taken during a restore, so it may lack keys"
+_KEYS_NAMED_MAX: Final = 20
 
 
 class TargetParameter(PathParameter):
@@ -156,6 +159,29 @@ def open_state(text: str, at: ParsedTime | None, cluster: str) -> Iterator[Archi
             if state.cached:
                 write_error(f"left out {counted(state.cached, 'key')} of caches, whose changes are not archived")
             yield _warn_if_partial(state.archive)
+
+
+@contextmanager
+def with_directories(archive: Archive, paths: Sequence[str]) -> Iterator[Archive]:
+    """Yield a backup in which surviving directories replace the older shards, and report each shard's source."""
+    if not paths:
+        yield archive
+        return
+    with TemporaryDirectory(prefix="twisted-kv-state-") as directory:
+        with render.progress_bar("reading directories", None) as on_progress:
+            state = combine(archive, paths, Path(directory), on_progress)
+        for path, shards in state.sources.items():
+            used = f"shards {format_ranges(shards)}" if shards else "not used, because it has no newer complete shard"
+            write_error(f"{path}: {used}{', and the users and quotas' if path == state.users_from else ''}")
+        write_error(f"the backup: {f'shards {format_ranges(state.from_backup)}' if state.from_backup else 'no shards'}")
+        if 0 < len(state.from_backup) < len(state.archive.manifest.shards):
+            write_error("warning: later transactions lack their changes in the shards that come from the backup")
+        if state.undecided:
+            write_error(
+                "warning: transactions whose decision is in none of the directories were left out; they had locked "
+                f"{counted(len(state.undecided), 'key')}: {', '.join(map(quote, state.undecided[:_KEYS_NAMED_MAX]))}"
+            )
+        yield state.archive
 
 
 def _ranges_of_cluster(folder: Target, cluster: str, is_latest: bool) -> list[RestorableRange]:

@@ -15,7 +15,14 @@ from twisted_kv.common.constants import KIB
 from twisted_kv.errors import CommandRefused, Unavailable
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.operations.admin.backup import Backup, groups_with_data
-from twisted_kv.operations.admin.backup_directory import Archive, ArchiveWriter, Manifest, ShardFile, open_archive
+from twisted_kv.operations.admin.backup_directory import (
+    Archive,
+    ArchiveWriter,
+    Manifest,
+    ShardEntry,
+    ShardFile,
+    open_archive,
+)
 from twisted_kv.operations.admin.backup_snapshots import GroupSnapshots
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration, shard_of
 from twisted_kv.transport.protocol import ADM_CUT, ADM_ROWS, ANSWERS, Cut, CutRows
@@ -126,12 +133,12 @@ def test_a_backup_that_cannot_be_read_back_is_deleted(
     cluster.run(filled(cluster.clerk(), DATA))
     keep = ArchiveWriter.commit_file
 
-    def damage(archive: ArchiveWriter, part: ShardFile, shard: int) -> str:
-        name = keep(archive, part, shard)
-        if shard == SHARDS - 1:
-            file = archive.directory / name
+    def damage(archive: ArchiveWriter, part: ShardFile, entry: ShardEntry) -> ShardEntry:
+        entry = keep(archive, part, entry)
+        if entry.shard == SHARDS - 1:
+            file = archive.directory / entry.file
             file.write_bytes(file.read_bytes()[:-1])
-        return name
+        return entry
 
     monkeypatch.setattr(ArchiveWriter, "commit_file", damage)
     with pytest.raises(CommandRefused, match=rf"shard-000{SHARDS - 1}.jsonl.gz cannot be read back"):

@@ -26,7 +26,6 @@ from twisted_kv.operations.admin.backup_directory import (
     open_archive,
 )
 from twisted_kv.operations.admin.import_formats import parse_line
-from twisted_kv.state_machine.keys.key_value_hash import format_hash
 
 CONFIGURATION = {"num": 1, "shards": [100] * 2, "groups": {"100": ["tcp:h:1"]}}
 DATA: dict[str, str | bytes] = {"a": "ä\n", "b": b"\xff\x00", "c": ""}
@@ -41,9 +40,7 @@ def written(directory: Path, data: dict[str, Any] = DATA) -> Archive:
         for key, value in held.items():
             part.add({key: value})
         part.finish()
-        name = archive.commit_file(part, shard)
-        sums = (part.keys, part.bytes, format_hash(part.content), name, part.file_bytes, part.sha256)
-        facts.append(ShardEntry(shard, 100, 1, 7, 2, *sums))
+        facts.append(archive.commit_file(part, ShardEntry(shard, 100, 1, 7, 2)))
     archive.finish(make_manifest("2026-01-01T00:00:00Z", "2026-01-01T00:00:01Z", "c0ffee", CONFIGURATION, facts))
     return open_archive(directory)
 
@@ -144,7 +141,7 @@ def test_abandon_deletes_all_files(tmp_path: Path) -> None:
     kept = archive.create_file(1, 1)
     kept.add({"k": "v"})
     kept.finish()
-    archive.commit_file(kept, 1)
+    archive.commit_file(kept, ShardEntry(1, 100, 1, 7, 2))
     archive.discard()
     part.discard()
     assert os.listdir(tmp_path) == []

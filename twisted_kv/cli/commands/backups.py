@@ -25,6 +25,7 @@ from twisted_kv.cli.backup_locations import (
     is_backup,
     open_backup,
     open_state,
+    with_directories,
 )
 from twisted_kv.cli.command_clients import CommandClients, run_with_clients
 from twisted_kv.cli.command_runner import (
@@ -422,6 +423,14 @@ def verify_backup_command(options: ConnectionOptions, target: str) -> int:
     "time is local.",
 )
 @cluster_option
+@click.option(
+    "--directory",
+    "directories",
+    multiple=True,
+    type=PathParameter(exists=True, file_okay=False),
+    help="The data of a stopped host or group member of the backup's cluster. Each shard is restored from its newest "
+    "complete copy (repeatable).",
+)
 @click.option("--merge", is_flag=True, help="Write only missing keys; allow other keys in the cluster.")
 @click.option("--overwrite", is_flag=True, help="Like --merge, but also overwrite keys that differ.")
 @click.option("--replace", is_flag=True, help="Match the backup exactly, deleting keys that are not in it.")
@@ -439,6 +448,7 @@ def restore_command(
     target: str,
     at: ParsedTime | None,
     cluster: str,
+    directories: tuple[str, ...],
     prefixes: tuple[str, ...],
     queues: tuple[str, ...],
     apps: dict[str, str],
@@ -467,6 +477,7 @@ def restore_command(
     twisted-kv restore --users --check backups/monday
     twisted-kv restore --replace --prefix shop/ --queue orders backups/monday
     twisted-kv restore --users --at latest s3://backups/kv
+    twisted-kv restore --users --at latest --directory /var/lib/kv.old s3://backups/kv
     twisted-kv restore --replace --app shop --at "2027-01-02 09:14:00" s3://backups/kv
     """
     chosen: list[Any] = [name for name, is_given in modes.items() if is_given]
@@ -477,13 +488,15 @@ def restore_command(
     names = {prefix: f"the app {quote(app)}" for prefix, app in apps.items()}
     names |= {queue_prefix("queue", name): f"the queue {quote(name)}" for name in queues}
     names |= {prefix: f"the prefix {quote(prefix)}" for prefix in prefixes}
-    with open_state(target, at, cluster) as archive:
+    with open_state(target, at, cluster) as saved, with_directories(saved, directories) as archive:
         saved_users = archive.read_users() if users else None
         if saved_users == []:
             write_error("this backup has no users: its cluster had none, or a version before 0.3 has taken it")
         mode: RestoreMode = chosen[0] if chosen else "empty"
         saved_quotas = archive.read_quotas() if quotas else None
-        request = _Restore(archive, mode, names, prefixes, queues, saved_users, saved_quotas, yes, age, options)
+        request = _Restore(
+            archive, mode, names, prefixes, queues, saved_users, saved_quotas, yes, age, options, bool(directories)
+        )
         return run_with_clients(options, request.check if check else request.write)
 
 
@@ -508,6 +521,7 @@ class _Restore:
     is_confirmed: bool
     age: float | None
     options: ConnectionOptions
+    has_directories: bool
     _problems: _Problems = field(default_factory=_Problems)
 
     def __post_init__(self) -> None:
@@ -515,7 +529,8 @@ class _Restore:
         self._selection = KeySelection([*self.names, *map(other_partitions_prefix, self.queues)])
         self._total = self._manifest.keys if self._selection.is_all else None
         self._scope = "" if self._selection.is_all else f" with {' or '.join(dict.fromkeys(self.names.values()))}"
-        self._origin = f"the backup of {self._manifest.begun}, which has {self._manifest.keys} keys"
+        sources = " and the directories, which have" if self.has_directories else ", which has"
+        self._origin = f"the backup of {self._manifest.begun}{sources} {self._manifest.keys} keys"
         self._marks: dict[str, str | bytes] = {}
 
     async def write(self, clients: CommandClients) -> int:

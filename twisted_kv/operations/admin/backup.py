@@ -58,7 +58,6 @@ from twisted_kv.operations.cluster_status.number_ranges import format_ranges
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
-from twisted_kv.state_machine.keys.key_value_hash import format_hash
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import (
@@ -169,12 +168,7 @@ class Backup:
             "shards": list(configuration.shards),
             "groups": {str(gid): list(endpoints) for gid, endpoints in configuration.groups.items()},
         }
-        if self._users.users:
-            plain["users"] = self._archive.write_users(self._users)
-        if self._users.quotas:
-            plain["quotas"] = [
-                {**msgspec.structs.asdict(each), "prefixes": [*each.prefixes]} for each in self._users.quotas
-            ]
+        plain |= self._archive.add_users(self._users)
         if self._cluster_time:
             plain["ttl_from"] = self._taken_at
         if self._tail is not None:
@@ -297,22 +291,9 @@ class Backup:
         for shard, copy in chosen.items():
             snapshot = by_number[copy.snapshot]
             part = await self._apply_ends(snapshot.files.pop((shard, copy.num)), shard)
-            sums = (part.keys, part.bytes, format_hash(part.content))
-            file = self._archive.commit_file(part, shard)
-            facts = ShardEntry(
-                shard,
-                snapshot.gid,
-                copy.num,
-                snapshot.index,
-                snapshot.term,
-                *sums,
-                file,
-                part.file_bytes,
-                part.sha256,
-                part.leased,
-                max([copy.revision, *[change.revision for change in self._changes_after(copy).values()]]),
-            )
-            self._finished[shard] = facts
+            revision = max([copy.revision, *[change.revision for change in self._changes_after(copy).values()]])
+            entry = ShardEntry(shard, snapshot.gid, copy.num, snapshot.index, snapshot.term, revision=revision)
+            self._finished[shard] = self._archive.commit_file(part, entry)
         for snapshot in snapshots:
             for part in snapshot.files.values():
                 part.discard()

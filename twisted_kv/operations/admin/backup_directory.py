@@ -12,6 +12,7 @@ To load the keys of an incomplete backup without any checks: ``gzip -dc DIR/*.gz
 import hashlib
 import os
 import re
+import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -69,12 +70,12 @@ class ShardEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     num: int
     index: int
     term: int
-    keys: int
-    bytes: int
-    content: str
-    file: str
-    file_bytes: int
-    sha256: str
+    keys: int = 0
+    bytes: int = 0
+    content: str = format_hash(0)
+    file: str = ""
+    file_bytes: int = 0
+    sha256: str = ""
     leased: int = 0
     revision: int = 0
 
@@ -195,15 +196,38 @@ class ArchiveWriter:
         self._created.append(path)
         return ShardFile(path)
 
-    def commit_file(self, part: ShardFile, shard: int) -> str:
-        """Rename a finished shard file, and return its final name. If it has no keys, delete it and return ""."""
-        name = f"shard-{shard:04}.jsonl.gz"
-        if not part.keys:
+    def commit_file(self, part: ShardFile, entry: ShardEntry) -> ShardEntry:
+        """Rename a finished shard file, or delete it if it has no keys. Return ``entry`` with the file's metadata."""
+        name = f"shard-{entry.shard:04}.jsonl.gz" if part.keys else ""
+        if name:
+            self._created.append(self.directory / name)
+            os.rename(part.path, self.directory / name)
+        else:
             part.discard()
-            return ""
-        self._created.append(self.directory / name)
-        os.rename(part.path, self.directory / name)
-        return name
+        return msgspec.structs.replace(
+            entry,
+            keys=part.keys,
+            bytes=part.bytes,
+            content=format_hash(part.content),
+            file=name,
+            file_bytes=part.file_bytes,
+            sha256=part.sha256,
+            leased=entry.leased + part.leased,
+        )
+
+    def add_users(self, users: Users) -> dict[str, Any]:
+        """Write the users, if there are any. Return the entries of ``Manifest.configuration`` for users and quotas."""
+        quotas = [{**msgspec.structs.asdict(each), "prefixes": [*each.prefixes]} for each in users.quotas]
+        return ({"users": self.write_users(users)} if users.users else {}) | ({"quotas": quotas} if quotas else {})
+
+    def copy_users(self, other: Archive) -> dict[str, Any]:
+        """Like ``add_users``, with the users and quotas of another backup. Raises DamagedBackup."""
+        plain = other.manifest.configuration
+        if "users" in plain:
+            other.read_users()
+            self._created.append(self.directory / USERS)
+            shutil.copy(other.directory / USERS, self.directory)
+        return {name: plain[name] for name in ("users", "quotas") if name in plain}
 
     def write_users(self, users: Users) -> str:
         """Write the file of users, and return its SHA-256."""
@@ -263,12 +287,12 @@ class ShardFile:
         """Add keys and their values. ``created`` has creation revisions, which determine the order of queued jobs."""
         page = KeyPage(values, ttls)
         self._jobs.hold(page, created)
-        self._add_page(page)
+        self.add_page(page)
 
     def finish(self) -> None:
         """Write and sync what is left, and close the file."""
         for page in self._jobs.release():
-            self._add_page(page)
+            self.add_page(page)
         if self._file is not None:
             self._write(self._gzip.flush())
             sync_file(self._file)
@@ -281,7 +305,7 @@ class ShardFile:
                 for lines in _read_lines(file):
                     page = decode_page(lines)
                     ended = self.ends.apply(page.values)
-                    other._add_page(ended._replace(ttls={**page.ttls, **ended.ttls}))
+                    other.add_page(ended._replace(ttls={**page.ttls, **ended.ttls}))
                     yield
 
     def discard(self) -> None:
@@ -292,7 +316,8 @@ class ShardFile:
         self.ends.close()
         self.path.unlink(missing_ok=True)
 
-    def _add_page(self, page: KeyPage) -> None:
+    def add_page(self, page: KeyPage) -> None:
+        """Add keys whose order is already that of the queued jobs."""
         self.leased += len(page.leased)
         if not page.values:
             return

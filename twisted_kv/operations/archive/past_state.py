@@ -4,7 +4,6 @@ The last change of each key is collected in a temporary table, and merged into t
 thereby verified before the result is used. All functions block, and raise one of STORAGE_ERRORS.
 """
 
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from itertools import batched
@@ -15,7 +14,6 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from twisted_kv.operations.admin.backup_directory import (
-    USERS,
     Archive,
     ArchiveWriter,
     DamagedBackup,
@@ -28,7 +26,6 @@ from twisted_kv.operations.admin.cluster_time import time_text
 from twisted_kv.operations.admin.key_pages import TemporaryTable
 from twisted_kv.operations.admin.restore_marks import MARK_PREFIX
 from twisted_kv.operations.archive.ranges import Replay, RestorableRange
-from twisted_kv.state_machine.keys.key_value_hash import format_hash
 from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.quotas import Quota
 from twisted_kv.state_machine.rows import Value
@@ -177,9 +174,7 @@ class _Merger:
         of_base = ("stamp", "stamp_time", "lines", "unfinished_restore")
         configuration = {name: each for name, each in old.configuration.items() if name not in of_base}
         configuration |= {"ttl_from": time} | ({"unfinished_restore": True} if self._has_marks else {})
-        if "users" in configuration:
-            self._base.read_users()
-            shutil.copy(self._base.directory / USERS, self._writer.directory)
+        configuration |= self._writer.copy_users(self._base)
         manifest = make_manifest(time_text(time), time_text(time), old.cluster, configuration, shards)
         self._writer.finish(manifest := replace(manifest, revision=max(manifest.revision, revision)).with_digest())
         return PastState(Archive(self._writer.directory, manifest), time, self.changes, self._cached)
@@ -200,16 +195,8 @@ class _Merger:
         except BaseException:
             file.discard()
             raise
-        return replace(
-            entry,
-            keys=file.keys,
-            bytes=file.bytes,
-            content=format_hash(file.content),
-            file=self._writer.commit_file(file, entry.shard),
-            file_bytes=file.file_bytes,
-            sha256=file.sha256,
-            revision=max(entry.revision, self._revisions.get(entry.shard, 0)),
-        )
+        revision = max(entry.revision, self._revisions.get(entry.shard, 0))
+        return self._writer.commit_file(file, replace(entry, revision=revision))
 
     def _read_shard(self, entry: ShardEntry) -> Iterator[list[_Key]]:
         """Yield the keys of the base with their changes, and then the new keys."""

@@ -187,6 +187,27 @@ def check_survivors(survivors: Sequence[Survivor], again: bool = False) -> None:
         )
 
 
+class SurvivingLog(NamedTuple):
+    """The most advanced directory of a group, the entries that follow its checkpoint, and the members after them.
+
+    ``empty_slots`` is as in Recovery.
+    """
+
+    survivor: Survivor
+    entries: Sequence[Entry]
+    members: Members
+    empty_slots: tuple[int, ...] = ()
+
+
+def surviving_log(survivors: Sequence[Survivor]) -> SurvivingLog:
+    """Return the log that the directories of one group have together."""
+    chosen = _most_advanced(survivors)
+    if chosen.facts["consensus"] != "paxos":
+        return SurvivingLog(chosen, chosen.entries, chosen.members)
+    combined, empty = _combine_slots(chosen, survivors)
+    return SurvivingLog(chosen, *chosen.end_epoch(combined), empty)
+
+
 def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> Recovery:
     """Return the log changes that make the most advanced directory the only voter of the recovered group.
 
@@ -195,15 +216,11 @@ def recover(survivors: Sequence[Survivor], incarnation: str, identity: str) -> R
         incarnation: new random id of this directory.
         identity: new random id of the group.
     """
-    chosen = _most_advanced(survivors)
+    chosen, entries, members, empty = surviving_log(survivors)
     is_paxos, term = chosen.facts["consensus"] == "paxos", max(each.hard_state.term for each in survivors)
-    entries, members = chosen.entries, chosen.members
     replaced: tuple[Entry, ...] = ()
-    empty: tuple[int, ...] = ()
     if is_paxos:
         term = next_ballot(chosen.node, term)
-        combined, empty = _combine_slots(chosen, survivors)
-        entries, members = chosen.end_epoch(combined)
         replaced = tuple(entries)
     else:
         term += 1
