@@ -118,8 +118,8 @@ def with_locked(
 
     The result ends at the first executed operation for which ``outcomes`` has no outcome.
 
-    >>> with_locked([Done(1), Done(2)], [True, False, True, True, False]) == (Done(1), LOCKED, Done(2))
-    True
+    >>> with_locked(["first", "second"], [True, False, True, True, False], "locked")
+    ('first', 'locked', 'second')
     """
     left = iter(outcomes)
     merged: list[Any] = [next(left, None) if each else locked for each in is_executed]
