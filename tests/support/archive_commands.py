@@ -86,7 +86,7 @@ class Commands:
         """Leave a gap in the archive, and return a time in it. The new line has no full backup."""
         self.flush()
         self.archived.stop_archiver(self.archiver)
-        self.cluster.run(self.archiver.end_line())
+        self.archived.end_line(self.archiver)
         in_gap = self.mark()
         self.archiver = self.archived.start_archiver()
         return in_gap

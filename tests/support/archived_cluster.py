@@ -13,7 +13,7 @@ from twisted_kv.operations.admin.backup_folders import ScheduledBackup
 from twisted_kv.operations.admin.backup_targets import Target
 from twisted_kv.operations.admin.change_feed import ChangeFeed
 from twisted_kv.operations.admin.cluster_time import time_text
-from twisted_kv.operations.archive.archiver import Archiver
+from twisted_kv.operations.archive.archiver import Archiver, end_lines
 from twisted_kv.operations.archive.ranges import changes_until, find_ranges
 
 EPOCH = 1_800_000_000
@@ -57,6 +57,10 @@ class ArchivedCluster:
     def stop_archivers(self):
         for archiver in [*self._running]:
             self.stop_archiver(archiver)
+
+    def end_line(self, archiver):
+        """Make the groups stop keeping changes for an archiver that has stopped."""
+        self.cluster.run(end_lines(self._feed(), [archiver.state.line], self.cluster.clock, 10))
 
     def wait_until(self, is_done, seconds=60):
         assert self.cluster.pass_until(lambda: bool(is_done()), seconds)

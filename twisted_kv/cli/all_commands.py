@@ -1,6 +1,7 @@
 """The root command ``cli`` with all its commands, and the function that runs it."""
 
 from twisted_kv.cli.command_groups import cli
+from twisted_kv.cli.commands import archiving as archiving
 from twisted_kv.cli.commands import backups as backups
 from twisted_kv.cli.commands import changes as changes
 from twisted_kv.cli.commands import coordination as coordination

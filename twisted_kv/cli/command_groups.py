@@ -35,6 +35,7 @@ COMMANDS: Final = {
     "data": ("get", "put", "append", "puthash", "delete", "incr", "scan", "txn"),
     "usage": ("usage",),
     "backups": ("load", "dump", "copy-redis", "backup", "verify-backup", "restore"),
+    "archiving": ("archive",),
     "changes": ("changes", "undo"),
     "coordination": ("watch", "lock", "once", "elect", "holders"),
     "queues": ("queue",),

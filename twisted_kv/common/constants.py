@@ -78,6 +78,13 @@ ELECTION_TICKS: Final = 8
 # takes.
 REPLACE_SECONDS_DEFAULT: Final = 300
 
+# The interval between scheduled backups, and the number that are kept.
+BACKUP_SECONDS_MIN: Final = 10
+BACKUP_SECONDS_DEFAULT: Final = 86400
+BACKUP_SECONDS_MAX: Final = 10**9
+BACKUPS_KEPT_DEFAULT: Final = 7
+BACKUPS_KEPT_MAX: Final = 1000
+
 HOST_PORT_DEFAULT: Final = 7000
 # A host's report, including all its servers, must fit in an unauthenticated request.
 PLACES_MAX: Final = 100

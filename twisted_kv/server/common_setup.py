@@ -13,6 +13,7 @@ from twisted_kv.common.memory.request_memory import request_memory
 from twisted_kv.common.scheduling.tasks import Periodic
 from twisted_kv.listeners.access import revocations
 from twisted_kv.listeners.access.control import AccessControl
+from twisted_kv.operations.cluster_status.report import BackupStatus
 from twisted_kv.replica.member import Member
 from twisted_kv.server.factory import Failed, make_authenticator, make_network
 from twisted_kv.server.options import ServiceOptions
@@ -99,10 +100,15 @@ class CommonSetup:
             settings.listen, network, make_parts, self._failed, authenticator, self, self.directories
         )
 
-    def observe(self, lag: ReactorLag, *members: tuple[Settings, Member]) -> None:
+    def observe(
+        self,
+        lag: ReactorLag,
+        *members: tuple[Settings, Member],
+        backups: Callable[[], BackupStatus | None] = lambda: None,
+    ) -> None:
         """Give the web server or the host's monitor access to the replicas, if there is either."""
         if self.web is not None:
-            self.web.set_members(lag, *members)
+            self.web.set_members(lag, *members, backups=backups)
 
     def listen(self, port: Any) -> Deferred[None]:
         """Start the optional listeners, one after the other."""

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -11,9 +10,12 @@ from twisted.python.failure import Failure
 from twisted_kv.client.routing.leader_pool import LeaderPool
 from twisted_kv.interfaces import INetwork
 from twisted_kv.operations.cluster_status.member_status import controller_status, to_wire
+from twisted_kv.operations.cluster_status.report import MemberStatus
+from twisted_kv.operations.cluster_status.reported_backups import ReportedBackups
 from twisted_kv.operations.cluster_status.unjoined_groups import UnjoinedGroups
+from twisted_kv.operations.hosts.archiver_supervisor import ArchiverSupervisor
 from twisted_kv.operations.hosts.arranger import Arranger
-from twisted_kv.operations.hosts.backup_process import take_backup
+from twisted_kv.operations.hosts.backup_process import BackupProcesses
 from twisted_kv.replica.member import Member
 from twisted_kv.server.common_setup import CommonSetup, make_service
 from twisted_kv.server.factory import Failed, UserTable, fresh_random, make_controller
@@ -60,10 +62,16 @@ def controller_server(
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
         arranger = make_arranger(member, settings.data, reactor, network, failed)
+        reported = ReportedBackups(reactor.seconds)
         if setup.web is not None:
-            setup.web.set_members(lag, (settings, member), placement=arranger.overview)
+            setup.web.set_members(lag, (settings, member), placement=arranger.overview, backups=reported.status)
         setup.connect(clients, settings.peers.get(settings.node, ""))
-        own = {"status": lambda: to_wire(controller_status(member, lag.status(), unjoined.status(), arranger.status()))}
+
+        def status() -> Any:
+            parts = lag.status(), unjoined.status(), arranger.status(), MemberStatus(backups=reported.status())
+            return to_wire(controller_status(member, *parts))
+
+        own: dict[str, Callable[..., Any]] = {"status": status, **reported.functions}
         return ServerParts(
             (member,),
             (arranger, clerks, lag, events),
@@ -79,5 +87,7 @@ def controller_server(
 def make_arranger(controller: Member, data: Path, reactor: Any, network: INetwork, failed: Failed) -> Arranger:
     """Return the part of a controller that manages hosts. ``data`` is its directory, inside its host's."""
     assert isinstance(controller.machine, ControllerMachine)
-    call_leader, take = LeaderPool(reactor, fresh_random(), network), partial(take_backup, reactor, data.parent)
-    return Arranger(controller, controller.machine, call_leader, time.time, failed, take)
+    call_leader = LeaderPool(reactor, fresh_random(), network)
+    processes = BackupProcesses(reactor, data.parent, ["--data", str(data.parent)])
+    archiver = ArchiverSupervisor(processes, reactor.seconds)
+    return Arranger(controller, controller.machine, call_leader, time.time, failed, processes.take, archiver=archiver)

@@ -23,7 +23,8 @@ from twisted.python.failure import Failure
 
 from twisted_kv.client.controller_clerk import ControllerClerk
 from twisted_kv.common.codec import Malformed
-from twisted_kv.errors import KVError, StartRefused
+from twisted_kv.common.constants import BACKUP_SECONDS_DEFAULT, BACKUPS_KEPT_DEFAULT
+from twisted_kv.errors import CommandRefused, KVError, StartRefused
 from twisted_kv.interfaces import Handler
 from twisted_kv.listeners.script_api import ScriptFunction
 from twisted_kv.operations.cluster_status.member_status import (
@@ -33,7 +34,11 @@ from twisted_kv.operations.cluster_status.member_status import (
     server_status,
     to_wire,
 )
+from twisted_kv.operations.cluster_status.report import BackupStatus, MemberStatus
+from twisted_kv.operations.cluster_status.reported_backups import ReportedBackups
 from twisted_kv.operations.cluster_status.unjoined_groups import UnjoinedGroups
+from twisted_kv.operations.hosts.backup_process import BackupProcesses
+from twisted_kv.operations.hosts.local_backups import LINE_FILE, LocalBackups, absolute_location
 from twisted_kv.replica.membership.fencing import Moment, refusal_of
 from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
@@ -49,6 +54,7 @@ from twisted_kv.server.twistd_service import ServerService
 from twisted_kv.settings.server_settings import Kind, Settings
 from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
+from twisted_kv.state_machine.hosts import BackupSettings
 from twisted_kv.transport.local_calls import LocalCalls
 from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
@@ -92,6 +98,7 @@ def makeService(options: Options) -> ServerService:
 
 def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], None]) -> ListeningServer:
     """Return a server with a controller and a member of a group; it does not listen yet."""
+    wanted_backups = _backup_settings(settings)
     setup = CommonSetup(settings, reactor, failed)
     network = setup.network
 
@@ -112,7 +119,14 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         admin, admins, clerks = clients.controller_clerk(), clients.controller_functions(), clients.key_functions()
         lag = ReactorLag(reactor)
         unjoined, events = UnjoinedGroups(reactor.seconds), RecentEvents()
-        setup.observe(lag, (for_controller, controller), (for_group, group))
+        processes = BackupProcesses(reactor, settings.data, _own_connection(settings, endpoint))
+        line_file, reported = settings.data / LINE_FILE, ReportedBackups(reactor.seconds)
+        backups = LocalBackups(wanted_backups, processes, lambda: group.cluster, reactor, time.time, line_file)
+
+        def backup_status() -> BackupStatus | None:
+            return backups.status() or reported.status()
+
+        setup.observe(lag, (for_controller, controller), (for_group, group), backups=backup_status)
         local = LocalCalls(
             network, reactor, lambda: (endpoint, settings.advertise), {**controller.handlers, **group.handlers}
         )
@@ -120,8 +134,9 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         announcement = Announcement(admin, settings.advertise or endpoint, reactor, failed)
 
         def status() -> dict[str, Any]:
+            parts = lag.status(), unjoined.status(), MemberStatus(backups=backup_status())
             return {
-                "controller": to_wire(controller_status(controller, lag.status(), unjoined.status())),
+                "controller": to_wire(controller_status(controller, *parts)),
                 "group": to_wire(server_status(group, lag.status())),
             }
 
@@ -132,11 +147,11 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
                 "activity": partial(group_activity, group, time.time),
                 "time": time.time,
             }
-            return {**admins.names(caller), **clerks.names(caller), **own}
+            return {**admins.names(caller), **clerks.names(caller), **reported.functions, **own}
 
         # In a kv-node, the arranger only responds that there are no hosts.
         arranger = make_arranger(controller, settings.data, reactor, network, failed)
-        helpers = (announcement, arranger, admin, admins, clerks, lag, events)
+        helpers = (announcement, backups, arranger, admin, admins, clerks, lag, events)
         members = single_members(controller.handlers[ADM_MEMBERS], group.handlers[ADM_MEMBERS])
         on_handshake = stop_if_grown(group.handlers[PEER_HELLO], controller.record, controller.handshakes, failed)
         others = {
@@ -151,6 +166,24 @@ def node_server(settings: Settings, reactor: Any, failed: Callable[[Failure], No
         return ServerParts((controller, group), helpers, plain, UserTable(controller), others)
 
     return setup.server(make_parts)
+
+
+def _backup_settings(settings: Settings) -> BackupSettings | None:
+    """Return the backup schedule, if there is one. An unusable destination is reported later, and the node serves."""
+    if settings.backup_to is None:
+        return None
+    try:
+        target = absolute_location(settings.backup_to)
+    except CommandRefused as refusal:
+        raise StartRefused(f"--backup-to: {refusal}") from None
+    every, keep = settings.backup_every or BACKUP_SECONDS_DEFAULT, settings.backup_keep or BACKUPS_KEPT_DEFAULT
+    return BackupSettings(target, every, keep)
+
+
+def _own_connection(settings: Settings, endpoint: str) -> list[str]:
+    """Return the options with which a command connects to this node, with the node's own certificate."""
+    files = {"tls-ca": settings.tls_ca, "tls-cert": settings.tls_cert, "tls-key": settings.tls_key}
+    return [f"--controller={endpoint}", *[f"--{name}={path}" for name, path in files.items() if path is not None]]
 
 
 def naming_endpoint(query: Handler, endpoint: str) -> Handler:

@@ -14,6 +14,7 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import LeaderCall
 from twisted_kv.listeners.access.client_cache import FunctionCache, IClosable
 from twisted_kv.listeners.access.control import AccessControl
+from twisted_kv.operations.cluster_status.report import BackupStatus
 from twisted_kv.operations.hosts.host_admin import HostAdmin
 from twisted_kv.operations.hosts.messages import Overview
 from twisted_kv.operations.hosts.processes import ChildProcesses
@@ -85,6 +86,7 @@ class WebSetup:
         reactor_lag: ReactorLag,
         *members: MemberWithSettings,
         placement: Callable[[], Overview | None] = lambda: None,
+        backups: Callable[[], BackupStatus | None] = lambda: None,
     ) -> None:
         """Give the web server or the monitor access to the members. Their directories must be open."""
         views = [
@@ -101,9 +103,8 @@ class WebSetup:
             )
             for settings, member in members
         ]
-        view = ServerView(
-            views, self._port, self._network, reactor_lag, self._access.refusal_counters, self.redis, None, placement
-        )
+        refusals = self._access.refusal_counters
+        view = ServerView(views, self._port, self._network, reactor_lag, refusals, self.redis, None, placement, backups)
         if self._monitor is not None:
             self._monitor.start(view)
         first = members[0][1]

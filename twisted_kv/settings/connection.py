@@ -159,7 +159,7 @@ class ConnectionSettings:
         if self.user is not None and self.tls_cert is not None:
             raise self._conflict("user", "tls_cert")
         if (self.user is None) != (self.secret_file is None):
-            names = [VARIABLES[name] if self.inherited & {*_LOGINS[1]} else _option(name) for name in _LOGINS[1]]
+            names = [VARIABLES[name] if self.inherited & {*_LOGINS[1]} else option_name(name) for name in _LOGINS[1]]
             raise BadRequest(f"a login needs both {' and '.join(names)}")
         try:
             files = [file and expand_home(file) for file in (self.tls_cert, self.tls_key)]
@@ -170,7 +170,7 @@ class ConnectionSettings:
         return with_secret_file(credentials, self.secret_file)
 
     def _conflict(self, *settings: str) -> BadRequest:
-        names = [VARIABLES[name] if name in self.inherited else _option(name) for name in settings]
+        names = [VARIABLES[name] if name in self.inherited else option_name(name) for name in settings]
         return BadRequest(f"{' and '.join(names)} exclude each other: drop one")
 
 
@@ -190,5 +190,6 @@ def client_settings(controllers: Endpoints | None, credentials: object, test_sto
     return replace(ConnectionSettings.from_environment().with_options(options), test_store=test_store)
 
 
-def _option(setting: str) -> str:
+def option_name(setting: str) -> str:
+    """Return the command-line option of a setting other than ``controllers``."""
     return "--credentials" if setting == "credentials_file" else f"--{setting.replace('_', '-')}"

@@ -11,6 +11,11 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from twisted_kv.common.constants import (
+    BACKUP_SECONDS_DEFAULT,
+    BACKUP_SECONDS_MAX,
+    BACKUP_SECONDS_MIN,
+    BACKUPS_KEPT_DEFAULT,
+    BACKUPS_KEPT_MAX,
     CONNECTIONS_DEFAULT_MAX,
     CONNECTIONS_DEFAULT_MIN,
     HISTORY_BYTES_DEFAULT,
@@ -105,6 +110,7 @@ class Settings:
         stored_options: the raw values of the options that a host keeps for its next start, by name.
         memory_max: the memory limit, or None to derive it from the machine, cgroups and resource limits.
         host_id: a host's ID, once it has one.
+        backup_to, backup_every, backup_keep: a kv-node's backup options, or None if they are not given.
     """
 
     kind: Kind
@@ -147,6 +153,9 @@ class Settings:
     host_id: str = ""
     memory_max: int | None = None
     certificate_names: tuple[str, ...] = ()
+    backup_to: str | None = None
+    backup_every: int | None = None
+    backup_keep: int | None = None
     stored_options: Mapping[str, Any] = field(default_factory=dict, compare=False)
 
     @property
@@ -199,6 +208,8 @@ def _check_together(settings: Settings) -> None:
         if settings.join_token and settings.join_file:
             raise BadSettings("--join and --join-file exclude each other: give the token in one way")
         return
+    if settings.backup_to is None and (settings.backup_every or settings.backup_keep):
+        raise BadSettings("--backup-every and --backup-keep need --backup-to, which says where to keep the backups")
     if settings.kind != "node" and not settings.joins and not settings.peers:
         raise BadSettings(
             "--peer is missing: give --peer N=tcp:HOST:PORT for each member of a new group, or --join if the group "
@@ -421,6 +432,27 @@ _OPTIONS: Final = (
         "advertise",
         read_client_endpoint,
         "Endpoint that clients connect to (default: derived from --listen).",
+        ("node",),
+        None,
+    ),
+    Option(
+        "backup-to",
+        read_text,
+        "Destination for continuous backups: an existing directory, or a URL such as s3://BUCKET/kv (default: none).",
+        ("node",),
+        None,
+    ),
+    Option(
+        "backup-every",
+        number(BACKUP_SECONDS_MIN, BACKUP_SECONDS_MAX),
+        f"Seconds between full backups (default {BACKUP_SECONDS_DEFAULT}).",
+        ("node",),
+        None,
+    ),
+    Option(
+        "backup-keep",
+        number(1, BACKUPS_KEPT_MAX),
+        f"Number of full backups to keep (default {BACKUPS_KEPT_DEFAULT}).",
         ("node",),
         None,
     ),

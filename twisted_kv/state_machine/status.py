@@ -64,6 +64,7 @@ class MachineStatus(ServerFields):
     locks: int = 0  # the locks of cross-shard transactions
     open_transactions: int = 0  # the unfinished cross-shard transactions that its group coordinates
     history_bytes: int = 0  # the size of the changes retained for watches
+    journal_bytes: int = 0  # the size of the changes that backups do not have yet
     writes: int | None = None  # this and the next five fields are counted since the server started
     reads: int = 0
     transactions: int = 0

@@ -66,6 +66,8 @@ def state_parts(seen: StatusSample, loads: Loads, loads_before: Loads) -> Parts:
             "unreachable": report.unreachable,
             "strangers": to_plain(report.strangers),
             "trouble": next((each.details for each in found if each.kind is ProblemKind.OWNERLESS), None),
+            "backups": " ".join(backup_lines(report)),
+            "backup_troubles": [each.details for each in found if each.kind is ProblemKind.BACKUPS],
         },
         "hosts": [_host(host, found) for host in report.hosts],
         "groups": [
@@ -92,7 +94,7 @@ def placement_part(overview: Overview, report: ClusterReport) -> Parts:
         "hosts": msgspec.to_builtins([host for host in overview.hosts if host.state != "removed"]),
         "steps": msgspec.to_builtins(overview.steps),
         "history": [{"at": event.at, "text": event.text} for event in reversed(overview.history)],
-        "survives": " ".join([survival_text(report), *group_count_lines(report), *backup_lines(report)]),
+        "survives": " ".join([survival_text(report), *group_count_lines(report)]),
         "troubles": [each.details for each in found if each.severity > Severity.NOTICE],
         "hosted_groups": [name for name, listed in groups if {*listed} - {""} <= hosted],
     }

@@ -407,6 +407,12 @@ _OF_GROUP: Final[Metrics[_Member]] = (
         lambda member: member.status.history_bytes,
         act_when="it uses too much memory: lower `--history-bytes`, or watch only prefixes with a hash tag",
     ),
+    Gauge(
+        "twisted_kv_journal_bytes",
+        "Size of the changes that are kept until they are archived.",
+        lambda member: member.status.journal_bytes,
+        act_when="it keeps growing: near 256 MiB or an eighth of the capacity, the archive gets a gap",
+    ),
     Counter(
         "twisted_kv_transactions_total",
         "Transactions applied.",

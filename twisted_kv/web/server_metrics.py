@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import twisted
 from twisted_kv._version import __version__
-from twisted_kv.operations.cluster_status.report import BackupStatus, GroupsStatus
+from twisted_kv.operations.cluster_status.report import ArchiveStatus, BackupStatus, GroupsStatus
 from twisted_kv.operations.hosts.messages import HostSummary, Overview
 from twisted_kv.operations.hosts.overview import judge
 from twisted_kv.operations.placement.layout import Action
@@ -43,7 +43,9 @@ def server_samples(server: ServerView | None) -> Iterator[Sample]:
                 yield from read_samples(_OF_EACH_HOST, host, host.name)
         yield from read_samples(_OF_PLACEMENT, overview)
         yield from read_samples(_OF_GROUP_COUNT, overview.groups)
-        yield from read_samples(_OF_BACKUPS, overview.backups)
+    if (backups := (overview and overview.backups) or server.backups()) is not None:
+        yield from read_samples(_OF_BACKUPS, backups)
+        yield from read_samples(_OF_ARCHIVE, backups.archive)
 
 
 _OF_BUILD: Final[Metrics[tuple[str, ...]]] = (
@@ -237,6 +239,43 @@ _OF_BACKUPS: Final[Metrics[BackupStatus]] = (
         lambda backups: backups.interval_seconds,
     ),
 )
+_OF_ARCHIVE: Final[Metrics[ArchiveStatus]] = (
+    Gauge(
+        "twisted_kv_archive_lag_seconds",
+        "Age of the last archived state: the writes that the loss of all servers would lose. Up to 12 s when idle.",
+        lambda archive: archive.lag_seconds,
+        act_when="above 60: see `twisted-kv status`",
+    ),
+    Gauge(
+        "twisted_kv_archive_failing",
+        "1 if the archiver reports an error, such as a full or unreachable destination.",
+        lambda archive: bool(archive.error) and not archive.awaits_upgrade,
+        act_when="1: see `twisted-kv status`",
+    ),
+    Gauge(
+        "twisted_kv_archive_gap",
+        "1 if new changes can be restored only after the next full backup.",
+        lambda archive: archive.needs_backup,
+        act_when="1 for longer than a backup takes: see `twisted-kv status`",
+    ),
+    Gauge(
+        "twisted_kv_restorable_since_timestamp_seconds",
+        "First Unix time of the latest range that can be restored.",
+        lambda archive: archive.since,
+    ),
+    Gauge(
+        "twisted_kv_restorable_until_timestamp_seconds",
+        "Last Unix time of that range.",
+        lambda archive: archive.until,
+    ),
+)
 
 SERVER_METRICS: Final[Metrics[Any]] = (*_OF_BUILD, *_OF_SERVER, *_OF_REFUSALS, *_OF_CERTIFICATE, *_OF_REDIS, *_OF_ETCD)
-HOST_METRICS: Final[Metrics[Any]] = (*_OF_HOST, *_OF_EACH_HOST, *_OF_PLACEMENT, *_OF_GROUP_COUNT, *_OF_BACKUPS)
+HOST_METRICS: Final[Metrics[Any]] = (
+    *_OF_HOST,
+    *_OF_EACH_HOST,
+    *_OF_PLACEMENT,
+    *_OF_GROUP_COUNT,
+    *_OF_BACKUPS,
+    *_OF_ARCHIVE,
+)

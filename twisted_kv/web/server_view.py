@@ -11,6 +11,7 @@ from typing import Protocol
 
 from twisted.internet.defer import Deferred
 
+from twisted_kv.operations.cluster_status.report import BackupStatus
 from twisted_kv.operations.hosts.messages import Overview
 from twisted_kv.replica.member import Member
 from twisted_kv.state_machine.shards.status import ShardStats
@@ -120,6 +121,7 @@ class ServerView:
 
     Attributes:
         placement: returns the hosts of the cluster if this server leads their controllers; otherwise None.
+        backups: returns the state of the backups of a kv-node or of ``twisted-kv archive``, if there are any.
     """
 
     members: Sequence[MemberView]
@@ -130,3 +132,4 @@ class ServerView:
     redis: IRedisListener | None = None
     host: HostView | None = None
     placement: Callable[[], Overview | None] = lambda: None
+    backups: Callable[[], BackupStatus | None] = lambda: None

@@ -244,7 +244,7 @@ def test_an_emptied_folder_gets_a_new_line(archived):
 def test_ending_the_line_stops_the_recording(archived):
     clerk, archiver = begin(archived)
     archived.stop_archiver(archiver)
-    archived.cluster.run(archiver.end_line())
+    archived.end_line(archiver)
     archived.cluster.run(clerk.put("key", "value"))
     archived.cluster.settle()
     assert not any(journal.is_kept or len(journal) for journal in journals(archived))

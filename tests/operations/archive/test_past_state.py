@@ -144,7 +144,7 @@ def test_the_latest_state_may_be_a_backup_after_the_end_of_the_archive(kv):
     kv.back_up()
     kv.flush()
     kv.archived.stop_archiver(kv.archiver)
-    kv.cluster.run(kv.archiver.end_line())
+    kv.archived.end_line(kv.archiver)
     kv.do("put", "key", "not archived")
     kv.back_up()
     assert "key" in dumped(kv, "--at", "latest")

@@ -12,11 +12,12 @@ from tests.operations.hosts.test_host_registry import ADDRESS, Leader
 from tests.support.real_hosts import RealHosts, wait_until
 from twisted_kv.cli.command_groups import cli
 from twisted_kv.errors import BadRequest
+from twisted_kv.operations.cluster_status.poll import StatusSample
 from twisted_kv.operations.hosts.backup_schedule import LIMIT_SECONDS_MIN, TRIAL_KEPT_SECONDS, BackupOutcome
 from twisted_kv.operations.hosts.overview import judge
 from twisted_kv.state_machine.hosts import HostRow, HostsChange
 from twisted_kv.transport.protocol import ADM_HOSTS, ANSWERS, HOSTS_REQUESTS, Busy, HostsRequest
-from twisted_kv.web.console_state import placement_part
+from twisted_kv.web.console_state import state_parts
 
 
 class BackingUp(Leader):
@@ -166,7 +167,8 @@ def test_list_and_console_show_the_age(monkeypatch):
     leader.run(42, GOOD)
     shown, text = three_hosts(backups=leader.overview().backups), "The last good backup, s3://bucket/kv/1, is 42 s old."
     result, report = run_with(monkeypatch, shown, "host", "list")
-    assert text in result.output and text in placement_part(shown, report)["survives"]
+    report.backups = shown.backups
+    assert text in result.output and text in state_parts(StatusSample(report), {}, {})["cluster"]["backups"]
 
 
 @pytest.mark.long
@@ -188,9 +190,9 @@ def test_backups_go_on_when_the_host_that_took_them_has_died(tmp_path):
         wait_until(lambda: backups().get("last"), "there is a backup")
         [destination] = [number for number in (1, 2, 3) if " is complete" in hosts.log(number)][-1:]
         hosts.kill(destination)
-        hosts.admin, earlier = destination % 3 + 1, {*folder.iterdir()}
+        hosts.admin, earlier = destination % 3 + 1, {*folder.glob("backup-*")}
         hosts.kv("put", "greeting", "hello again")
-        earlier |= {*folder.iterdir()}
+        earlier |= {*folder.glob("backup-*")}
         wait_until(lambda: earlier.isdisjoint(folder.iterdir()), "a new backup has replaced the others")
         hosts.kv("host", "set", "--backup-to", "")
         hosts.kv("delete", "greeting")

@@ -26,7 +26,13 @@ from twisted_kv.cli.options import (
     pass_connection_options,
 )
 from twisted_kv.cli.stdio import make_output_private
-from twisted_kv.common.constants import SHARDS_DEFAULT, SHARDS_MAX, VALUE_BYTES_CEILING
+from twisted_kv.common.constants import (
+    BACKUP_SECONDS_MIN,
+    BACKUPS_KEPT_MAX,
+    SHARDS_DEFAULT,
+    SHARDS_MAX,
+    VALUE_BYTES_CEILING,
+)
 from twisted_kv.errors import CommandRefused, NotAuthorized, Unavailable
 from twisted_kv.operations.cluster_status.group_count import group_count_lines
 from twisted_kv.operations.cluster_status.number_ranges import counted
@@ -38,8 +44,6 @@ from twisted_kv.operations.hosts.backup_schedule import TRIAL_SECONDS
 from twisted_kv.operations.hosts.host_admin import HostAdmin
 from twisted_kv.operations.hosts.host_directory import START_ADVICE, HostDirectory, InitRequest
 from twisted_kv.operations.hosts.messages import (
-    BACKUP_SECONDS_MIN,
-    BACKUPS_KEPT_MAX,
     MAINTENANCE_SECONDS_DEFAULT,
     MAINTENANCE_SECONDS_MAX,
     REPLICAS_MAX,
@@ -500,20 +504,20 @@ def maintain_host(options: ConnectionOptions, name: str, seconds: float, ends: b
     "--backup-to",
     "backup_target",
     metavar="TARGET",
-    help="Destination for scheduled backups, such as s3://BUCKET/kv or /mnt/backups; '' disables them.",
+    help="Destination for continuous backups, such as s3://BUCKET/kv or /mnt/backups; '' disables them.",
 )
 @click.option(
     "--backup-every",
     "backup_seconds",
     type=IntegerRange(BACKUP_SECONDS_MIN, AFTER_SECONDS_MAX),
     metavar="SECONDS",
-    help=f"Interval between scheduled backups (initially {_BACKUP_DEFAULTS.interval_seconds}).",
+    help=f"Interval between full backups (initially {_BACKUP_DEFAULTS.interval_seconds}).",
 )
 @click.option(
     "--backup-keep",
     type=IntegerRange(1, BACKUPS_KEPT_MAX),
     metavar="N",
-    help=f"Number of scheduled backups to keep (initially {_BACKUP_DEFAULTS.keep}).",
+    help=f"Number of full backups to keep (initially {_BACKUP_DEFAULTS.keep}).",
 )
 @pass_connection_options
 def set_command(

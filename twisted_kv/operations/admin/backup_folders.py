@@ -4,7 +4,8 @@ A folder has a subdirectory for each backup. The time in a subdirectory's name i
 be wrong. Backups are ordered by the revisions of their shards, which never decrease in a cluster.
 
 A missing file is never a reason to delete anything. A complete backup is deleted once enough later backups are
-confirmed to have all their files.
+confirmed to have all their files. A gap in the archive causes an additional backup. So that these do not displace the
+older ones early, one backup per interval from before a gap is also kept until it has reached its usual age.
 
 A backup without a manifest may still be in progress on another host. It is therefore first marked by writing the file
 GIVEN_UP, and is deleted only if a later listing shows that file and still no manifest. A marked backup never counts
@@ -72,6 +73,11 @@ class StoredBackup(NamedTuple):
         location = self.target.location
         name = location if is_scheduled(self.target) else os.path.join(location, MANIFEST)
         return f"{name} ({self.begun}, {self.keys} keys{'' if self.is_whole else ', lacks files'})"
+
+    @property
+    def lines(self) -> list[str]:
+        """The archives that have all later changes (operations/archive/segments)."""
+        return [*self.manifest.configuration.get("lines", ())]
 
     def includes(self, other: StoredBackup) -> bool:
         """Return whether this backup has every change that another one has."""
@@ -181,8 +187,14 @@ class ScheduledBackup:
             raise CommandRefused(f"{self.target.location} lacks files, or another host has given it up")
         return new
 
-    def delete_older(self, new: StoredBackup, keep: int) -> None:
-        """Delete each backup that has at least ``keep`` good later ones."""
+    def delete_older(self, new: StoredBackup, keep: int, interval_seconds: int = 0) -> list[StoredBackup]:
+        """Delete each backup that has at least ``keep`` good later ones.
+
+        Args:
+            interval_seconds: the time between two scheduled backups.
+        Returns:
+            the remaining backups, or none if there are fewer than ``keep`` good ones or if there was any problem.
+        """
         found = [new]
         for target in self._others():
             with _noting(self.problems):
@@ -192,10 +204,16 @@ class ScheduledBackup:
                     found.append(other)
         found.sort(key=lambda backup: backup.rank, reverse=True)
         kept = [backup for backup in found if backup.is_whole and not backup.is_given_up][:keep]
-        for old in found if len(kept) == keep else ():
-            if old is not new and old.rank < kept[-1].rank and all(backup.includes(old) for backup in kept):
+        if len(kept) < keep:
+            return []
+        spared, remaining = [new, *_displaced_early(found, kept, interval_seconds)], []
+        for old in found:
+            if old not in spared and old.rank < kept[-1].rank and all(backup.includes(old) for backup in kept):
                 with _noting(self.problems):
                     self._delete(old.target, _listing_of(old.target))
+            else:
+                remaining.append(old)
+        return [] if self.problems else remaining
 
     def _is_ours(self, name: str) -> bool:
         return (match := _NAME.fullmatch(name)) is not None and match[1] == self._owner
@@ -233,6 +251,25 @@ class ScheduledBackup:
         if GIVEN_UP in files and len(self.problems) == failures:
             target.delete(GIVEN_UP)
         target.delete_if_empty()
+
+
+def _displaced_early(found: list[StoredBackup], kept: list[StoredBackup], interval_seconds: int) -> list[StoredBackup]:
+    """Return the first good backup of each recent interval that precedes a gap. Both lists have the newest first."""
+    now, first = _begun_at(kept[0]), dict[float, StoredBackup]()
+    for index, old in enumerate(found):
+        is_recent = abs(now - _begun_at(old)) < len(kept) * interval_seconds
+        if (
+            is_recent
+            and old.is_whole
+            and not old.is_given_up
+            and any(each.lines != old.lines for each in found[:index])
+        ):
+            first[_begun_at(old) // interval_seconds] = old
+    return [*first.values()]
+
+
+def _begun_at(backup: StoredBackup) -> float:
+    return datetime.fromisoformat(backup.begun).timestamp()
 
 
 def _require_directory(folder: Target) -> None:

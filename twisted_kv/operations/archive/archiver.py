@@ -5,7 +5,7 @@ on any host, and a slow destination delays no write.
 """
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
@@ -15,14 +15,16 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from twisted.internet.task import deferLater
-from twisted.logger import Logger
 
 from twisted_kv.common.constants import MIB
 from twisted_kv.common.scheduling.tasks import RunningTasks
+from twisted_kv.errors import Unavailable
+from twisted_kv.operations.admin.backup_folders import try_folder
 from twisted_kv.operations.admin.backup_targets import STORAGE_ERRORS, Target
 from twisted_kv.operations.admin.change_feed import ChangeFeed, KeyChange, SealedChanges
 from twisted_kv.operations.archive.segments import Line, SegmentName, encode_segment, find_lines, line_name
 from twisted_kv.operations.cluster_status.number_ranges import format_ranges
+from twisted_kv.state_machine.feature_level import JOURNAL_LEVEL
 
 LEAD_SECONDS: Final = 0.05
 """A stamp ends this long before a whole second, so that a restore to that second includes it."""
@@ -61,12 +63,16 @@ class ArchiveState(NamedTuple):
         until: the Unix time up to which that line is stored, or None before its first segment.
         problem: why changes are not being stored, or "".
         gaps: how many lines it has had to begin because an earlier one could not be continued.
+        is_refused: whether the problem is that a group is too old to keep changes.
+        outages: how often the storage has worked again after a failure.
     """
 
     line: str = ""
     until: float | None = None
     problem: str = ""
     gaps: int = 0
+    is_refused: bool = False
+    outages: int = 0
 
 
 class _WaitingSegment(NamedTuple):
@@ -86,8 +92,6 @@ class Archiver:
         run_blocking: runs a function that uses the folder, usually in a thread.
         on_state: called after each round.
     """
-
-    log = Logger(__name__)
 
     def __init__(
         self,
@@ -125,11 +129,6 @@ class Archiver:
                 self._uploads.clear()
             self._feed = self._make_feed()
 
-    async def end_line(self) -> None:
-        """Make the groups stop keeping changes, because archiving is turned off. Cancel ``run`` first."""
-        if self._feed.reader:
-            await self._feed.close(self._feed.reader)
-
     # ── lines ──────────────────────────────────────────────────────────────────────────────────────
 
     async def _find_line(self) -> tuple[Line, SegmentName]:
@@ -149,19 +148,18 @@ class Archiver:
                 if is_whole and newest is not None and newest.until < self._wall() + CLOCK_STEP_SECONDS:
                     return line, newest
                 break
-        for line in lines:
-            if line.name in feed.any_readers:
-                await feed.close(line.name)
+        for name in sorted({self.state.line, *[line.name for line in lines]} & feed.any_readers):
+            await feed.close(name)
         return await self._begin_line(is_gap=bool(lines or self.state.line))
 
     async def _begin_line(self, is_gap: bool) -> tuple[Line, SegmentName]:
         self._feed.stop()
+        # The groups would keep changes for a line that no later archiver can find.
+        await self._use_folder(partial(try_folder, self._folder))
         feed = self._feed = self._make_feed()
         await self._poll_until(lambda: feed.readers is not None)  # no group may get a stamp while another is too old
         line = Line(self._folder, line_name(feed.cluster, self._wall(), self._random.getrandbits(32)))
         self.state = ArchiveState(gaps=self.state.gaps + is_gap)
-        if is_gap:
-            self.log.warn("The archive has a gap, which the next full backup closes", event="archive_gap")
         feed.reader = line.name
         await self._poll_until(lambda: feed.is_open, opens=True)
         now = round(self._wall(), 3)
@@ -175,7 +173,10 @@ class Archiver:
             await feed.poll(self._settings.stamp_seconds, feed.stamp if opens else None, opens, reads=False)
             if is_done():
                 return
-            self._report(feed.failure or "not every shard is being served")
+            if feed.is_refused and feed.readers is None:
+                self._report(f"a group is below feature level {JOURNAL_LEVEL}, until all servers are upgraded", True)
+            else:
+                self._report(feed.failure or "not every shard is being served")
             await deferLater(self._clock, self._settings.stamp_seconds)
 
     async def _use_folder(self, work: Callable[[], Any]) -> Any:
@@ -188,11 +189,13 @@ class Archiver:
                 self._report("")
                 await deferLater(self._clock, self._settings.segment_seconds)
             else:
+                if self._storage_problem:
+                    self.state = self.state._replace(outages=self.state.outages + 1)
                 self._storage_problem = ""
                 return result
 
-    def _report(self, problem: str) -> None:
-        self.state = self.state._replace(problem=self._storage_problem or problem)
+    def _report(self, problem: str, is_refused: bool = False) -> None:
+        self.state = self.state._replace(problem=self._storage_problem or problem, is_refused=is_refused)
         self._on_state(self.state)
 
     # ── segments ───────────────────────────────────────────────────────────────────────────────────
@@ -200,7 +203,7 @@ class Archiver:
     async def _follow(self, line: Line, newest: SegmentName) -> None:
         """Continue a line. Return when it has a gap, when another archiver is ahead, or when the clock is set back."""
         feed, settings = self._feed, self._settings
-        self.state = self.state._replace(line=line.name, until=newest.until)
+        self.state = self.state._replace(line=line.name, until=newest.until, problem="", is_refused=False)
         # The time at which each open stamp has begun. All changes before then have lower stamps.
         began: dict[int, float] = {}
         sealed_until, sealed_at = newest.until, self._clock.seconds()
@@ -266,3 +269,24 @@ class Archiver:
             self.state = self.state._replace(until=done.name.until)
             if done.frees is not None:
                 self._feed.acknowledge(done.frees)
+
+
+async def end_lines(feed: ChangeFeed, lines: Collection[str], clock: Any, seconds: float) -> list[str]:
+    """Make the groups stop keeping changes for these lines, whose archivers have stopped. Return those that were open.
+
+    Raises:
+        Unavailable: not every shard has been reached within ``seconds``. The others have stopped.
+    """
+    deadline, step = clock.seconds() + seconds, ArchiverSettings.stamp_seconds
+    try:
+        await feed.poll(step, reads=False)
+        while feed.readers is None and not feed.is_refused and clock.seconds() < deadline:
+            await deferLater(clock, step)
+            await feed.poll(step, reads=False)
+        for line in (found := sorted(feed.any_readers.intersection(lines))):
+            await feed.close(line)
+    finally:
+        feed.stop()
+    if feed.readers is None and not feed.is_refused:
+        raise Unavailable(feed.failure or "not every shard is being served")
+    return found

@@ -22,9 +22,10 @@ import msgspec
 from isal import isal_zlib
 
 from twisted_kv.errors import CommandRefused
+from twisted_kv.operations.admin.atomic_file import TEMPORARY_SUFFIX
 from twisted_kv.operations.admin.backup_directory import DamagedBackup
 from twisted_kv.operations.admin.backup_folders import CLUSTER_CHARACTERS
-from twisted_kv.operations.admin.backup_targets import Target
+from twisted_kv.operations.admin.backup_targets import ObjectTarget, Target
 from twisted_kv.operations.admin.change_feed import KeyChange
 from twisted_kv.state_machine.quotas import Quota
 
@@ -35,6 +36,7 @@ _GZIP: Final = 16 + isal_zlib.MAX_WBITS
 _LINE: Final = re.compile(rf"[0-9]{{8}}T[0-9]{{6}}Z-([0-9a-z]{{{CLUSTER_CHARACTERS}}})[0-9a-f]{{8}}")
 _HOUR: Final = re.compile(r"[0-9]{8}T[0-9]{2}")
 _SEGMENT: Final = re.compile(r"([0-9]+)-([0-9]+)-([0-9]+)-([0-9]+)\.gz")
+_UNFINISHED: Final = re.compile(rf"{_SEGMENT.pattern}\.[0-9a-f]+{re.escape(TEMPORARY_SUFFIX)}")
 
 
 class SegmentName(NamedTuple):
@@ -109,6 +111,10 @@ class Line:
         """Store a segment durably. It is never visible in part."""
         self._folder.store(f"{CHANGES}/{self.name}/{_hour_of(name.until)}/{name.file}", content)
 
+    def has(self, name: SegmentName) -> bool:
+        """Return whether a segment is listed."""
+        return name in self._names_in(_hour_of(name.until))
+
     def newest(self) -> SegmentName | None:
         """Return the segment with the last stamp, or None if there is none."""
         names = next(filter(None, map(self._names_in, reversed(self._hours()))), None)
@@ -156,7 +162,8 @@ class Line:
         return segment
 
     def delete_up_to(self, stamp: float) -> None:
-        """Delete the segments without a later stamp."""
+        """Delete the segments without a later stamp, including unfinished ones."""
+        self.delete_unfinished(stamp)
         for hour in self._hours():
             names, target = self._names_in(hour), self._target.child(hour)
             for name in names:
@@ -165,6 +172,19 @@ class Line:
                 target.delete(name.file)
             target.delete_if_empty()
         self._target.delete_if_empty()
+
+    def delete_unfinished(self, stamp: float) -> None:
+        """Delete the remains of interrupted writes of segments without a later stamp."""
+
+        def is_stale(pattern: re.Pattern[str], name: str) -> bool:
+            return (match := pattern.fullmatch(name)) is not None and int(match[2]) <= stamp
+
+        self._target.abort_uploads(lambda path: is_stale(_SEGMENT, path.partition("/")[2]))
+        # Object storage has no temporary files, and listing it is expensive.
+        for hour in () if isinstance(self._target, ObjectTarget) else map(self._target.child, self._hours()):
+            for name in hour.listing() or ():
+                if is_stale(_UNFINISHED, name):
+                    hour.delete(name)
 
     def _hours(self) -> list[str]:
         return [*filter(_HOUR.fullmatch, self._target.folders())]

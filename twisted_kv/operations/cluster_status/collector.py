@@ -48,13 +48,24 @@ from twisted_kv.operations.cluster_status.report import (
     leader_of,
     with_controllers,
 )
+from twisted_kv.operations.cluster_status.scheduled_backups import find_backups
 from twisted_kv.operations.cluster_status.stalled_moves import find_stalled_moves
 from twisted_kv.replica.status import GroupName, LearnerStatus
 from twisted_kv.state_machine.configuration import NO_GROUP, is_other_cluster
 
 RATE_SECONDS: Final = 1.0
 
-_ABOUT_OTHERS: Final = ("abandoned", "config", "earlier", "former", "keepers", "peers", "placement", "waiting")
+_ABOUT_OTHERS: Final = (
+    "abandoned",
+    "backups",
+    "config",
+    "earlier",
+    "former",
+    "keepers",
+    "peers",
+    "placement",
+    "waiting",
+)
 """The status fields that describe other servers, which are omitted from the report."""
 
 
@@ -174,6 +185,7 @@ class StatusCollector:
             lagging=find_lagging(needed),
             survives=find_survived(needed, unserved),
             placement=leader_of(members).placement,
+            backups=find_backups(members),
             unreachable=unreachable,
         )
         report.hosts, report.survives_hosts = find_hosts(report, groups)

@@ -26,6 +26,7 @@ from twisted_kv.operations.cluster_status.report import (
     lag_of,
     leader_of,
 )
+from twisted_kv.operations.cluster_status.scheduled_backups import backup_problems
 from twisted_kv.operations.cluster_status.stalled_moves import stalled_move_text
 from twisted_kv.operations.cluster_status.throttled_users import throttled_users
 from twisted_kv.replica.status import GroupName, LearnerStatus, OldestLock
@@ -83,6 +84,7 @@ class ProblemKind(Enum):
     CUT_OFF = auto()
     UNREACHED = auto()
     PLACEMENT = auto()
+    BACKUPS = auto()  # on hosts, these are among the problems of the placement
     NO_LEADER = auto()  # no server that answers is the leader
     SILENT_SERVERS = auto()  # some servers of a group are unreachable
     MEMBER = auto()  # a member answers, but has stopped, does not vote, lags or was blocked
@@ -237,6 +239,8 @@ def _of_placement(report: ClusterReport) -> Iterator[Problem]:
         yield Problem(
             ProblemKind.PLACEMENT, Severity.__members__.get(each.severity.upper(), Severity.DANGER), each.text
         )
+    for each in () if report.placement and report.placement.backups else backup_problems(report.backups):
+        yield Problem(ProblemKind.BACKUPS, Severity[each.severity.upper()], each.text)
 
 
 def _of_members(report: ClusterReport) -> Iterator[Problem]:

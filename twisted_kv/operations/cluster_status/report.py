@@ -39,8 +39,19 @@ class PlacementProblem(Struct):
     text: str
 
 
+class ArchiveStatus(Struct):
+    """The archive of the changes between backups (hosts/archiver_supervisor)."""
+
+    since: float | None  # the first and the last Unix time of the latest range that can be restored, if there is one
+    until: float | None
+    lag_seconds: float  # the age of the last stored state, or else the time since the archiver was started
+    needs_backup: bool  # the changes that are being archived can be restored only after the next full backup
+    error: str  # why changes are not being archived
+    awaits_upgrade: bool  # whether that is because of older servers
+
+
 class BackupStatus(Struct):
-    """The scheduled backups of a cluster of hosts (hosts/backup_schedule)."""
+    """The scheduled backups of a cluster (hosts/backup_schedule)."""
 
     target: str
     interval_seconds: int
@@ -49,6 +60,7 @@ class BackupStatus(Struct):
     age_seconds: float  # since that backup started, or else since the target was chosen
     is_running: bool
     error: str  # the error of the current leader's last attempt
+    archive: ArchiveStatus | None = None  # None from version 0.5
 
 
 class GroupsStatus(Struct):
@@ -99,6 +111,7 @@ class MemberStatus(ReplicaStatus):
     abandoned: list[int] = []  # the groups in ``former`` and ``earlier`` that were abandoned
     waiting: dict[int, list[str]] = {}  # gid → endpoints of servers whose group has not joined
     placement: PlacementStatus | None = None  # only from the leader in a cluster of hosts
+    backups: BackupStatus | None = None  # from a kv-node, or as ``twisted-kv archive`` reports it
 
     def has_configuration(self, num: int | None) -> bool:
         """Return whether it has applied this configuration and its status lists all its shard copies."""
@@ -256,6 +269,7 @@ class ClusterReport(Struct, kw_only=True):
     survives_hosts: list[Redundancy] = []  # the same counted by host, if there are several hosts
     hosts: list[HostReport] = []
     placement: PlacementStatus | None = None
+    backups: BackupStatus | None = None  # on hosts, the same as in ``placement``
     unreachable: list[str]
 
     @property

@@ -16,6 +16,7 @@ from twisted.python.failure import Failure
 from twisted_kv.errors import KVError
 from twisted_kv.interfaces import Handler, LeaderCall
 from twisted_kv.operations.cluster_status.report import MemberStatus
+from twisted_kv.operations.hosts.archiver_supervisor import ArchiverSupervisor
 from twisted_kv.operations.hosts.backup_schedule import BackupSchedule, TakeBackup
 from twisted_kv.operations.hosts.messages import SILENT_SECONDS, Overview
 from twisted_kv.operations.hosts.observer import ClusterObserver
@@ -53,6 +54,7 @@ class Arranger:
         machine: the state machine of the member.
         wall: returns the Unix time.
         failed: called after an error in this code.
+        archiver: None to take only full backups.
     """
 
     log = Logger(__name__)
@@ -66,6 +68,7 @@ class Arranger:
         failed: Callable[[Failure], None],
         take_backup: TakeBackup,
         thresholds: Thresholds = THRESHOLDS,
+        archiver: ArchiverSupervisor | None = None,
     ) -> None:
         self._member = member
         self._machine = machine
@@ -73,7 +76,7 @@ class Arranger:
         self._observer = ClusterObserver(
             machine, lambda: member.peers, call_leader, member.parts.clock, wall, thresholds
         )
-        self._backups = BackupSchedule(take_backup, wall)
+        self._backups = BackupSchedule(take_backup, wall, archiver)
         self._registry = HostRegistry(member, machine, self._observer, self._backups, wall)
         self._silent: set[str] = set()
         self._blocked: set[str] = set()

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Struct, field
 
 from twisted_kv.common.codec import Codec
+from twisted_kv.common.constants import BACKUP_SECONDS_MIN, BACKUPS_KEPT_MAX
 from twisted_kv.errors import BadRequest, CommandRefused, by_name
 from twisted_kv.operations.admin.backup_targets import ObjectTarget, parse_target
 from twisted_kv.operations.cluster_status.report import BackupStatus, GroupsStatus
@@ -27,8 +28,6 @@ NAMES_CHARACTERS_MAX: Final = 300
 """The limit on a host's address plus its additional names, since an unauthenticated request must be small."""
 MAINTENANCE_SECONDS_DEFAULT: Final = 3600
 MAINTENANCE_SECONDS_MAX: Final = 7 * 86400
-BACKUP_SECONDS_MIN: Final = 10
-BACKUPS_KEPT_MAX: Final = 1000
 TARGET_CHARACTERS_MAX: Final = 1000
 NO_HOSTS: Final = "this cluster has no hosts: its servers were not started by twistd kv-host"
 ZONES_MIN: Final = 3

@@ -102,6 +102,7 @@ def group_status(shard_table: ShardTable, drops: Mapping[tuple[int, int], int]) 
             id_ != fence_id(copy.shard) for copy in copies for id_ in copy.unchecked.keys.coordinated.rows
         ),
         history_bytes=sum(copy.unchecked.keys.history.bytes for copy in copies),
+        journal_bytes=sum(copy.unchecked.keys.journal.bytes for copy in copies),
     )
 
 

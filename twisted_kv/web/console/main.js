@@ -67,6 +67,8 @@ function draw(parts) {
   if (parts.slow) slow.show(data.slow);
   placeKeys(groupList.filter((group) => group.group !== "controller" && group.listed).length <= 1);
   drawFigures(cluster, groupList);
+  setText(byId("backups"), cluster.backups);
+  byId("backups").hidden = !cluster.backups;
   drawProblems(cluster, groupList, here);
   actions.setGroups(cluster, groupList);
   setText(byId("here"), `status from ${here.names.join(" and ")}, version ${here.version}`);
@@ -118,6 +120,7 @@ function drawProblems(cluster, groupList, here) {
   const lines = groupList.filter((group) => group.trouble).map((group) => [`#g${group.group}`, group.trouble]);
   lines.unshift(...hosts.troubles(data.hosts, data.placement).map((text) => ["#hosts-title", text]));
   lines.push(...quotas.troubles(data.quotas).map((text) => ["#quotas-title", text]));
+  lines.push(...cluster.backup_troubles.map((text) => ["#backups", text]));
   if (cluster.trouble) lines.unshift(["", cluster.trouble]);
   for (const text of here.wrong) lines.push(["", `here: ${text}`]);
   for (const each of cluster.strangers) lines.push(["", `${each.endpoint} is listed in group ${each.listed}, but belongs to ${each.gid === each.listed ? "another group with this gid" : each.gid ? `group ${each.gid}` : "the controllers"}`]);

@@ -76,6 +76,30 @@ groups:
           summary: No scheduled backup has succeeded for over two intervals
           description: twisted-kv status shows the age of the last good backup, and why the last attempt failed.
 
+      - alert: TwistedKvArchiveBehind
+        expr: min by (job) (twisted_kv_archive_lag_seconds) > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Recent changes are not in the backups
+          description: twisted-kv status shows why. Repair it before the groups run out of room for the changes.
+
+      - alert: TwistedKvArchiveFailing
+        expr: min by (job) (twisted_kv_archive_failing) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Changes cannot be archived
+          description: twisted-kv status shows the error. Usually the destination is full, unreachable or missing.
+
+      - alert: TwistedKvArchiveGap
+        expr: min by (job) (twisted_kv_archive_gap) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The archive has a gap, and no full backup has closed it yet
+          description: The backup starts by itself. twisted-kv status shows whether it is running or has failed.
+
       - alert: TwistedKvZoneCritical
         expr: max by (job) (twisted_kv_placement_warnings) > 0
         for: 15m
