@@ -9,6 +9,7 @@ import pytest
 from tests.support.real_hosts import LIMIT_SECONDS, RealHosts
 from tests.support.real_processes import wait_until
 from twisted_kv.blocking import Clerk
+from twisted_kv.operations.admin.local_cluster import free_ports
 
 pytestmark = [pytest.mark.console, pytest.mark.process]
 
@@ -93,3 +94,14 @@ def test_one_console_shows_and_changes_the_whole_cluster(console: Any, tmp_path:
         assert len(hosts.settle(1, 2, 4)[4]) == 2
         assert "root" in hosts.kv("audit", "--last", 1)
         page.close()  # before its host ends
+
+
+def test_a_node_shows_its_restorable_times_and_a_problem_with_its_backups(console: Any, real_servers: Any) -> None:
+    folder, [port] = real_servers.path / "backups", free_ports(1)
+    real_servers.start_node("--backup-to", folder, "--web", f"tcp:{port}:interface=127.0.0.1")
+    wait_until(lambda: "Metrics and console at" in real_servers.log("node"), "the console is served")
+    page = console(f"http://127.0.0.1:{port}/console/")
+    wait_until(lambda: "is not a directory" in page.locator("#troubles").text_content(), "the problem is shown")
+    folder.mkdir()
+    wait_until(lambda: "can be restored." in page.locator("#backups").inner_text(), "the range is shown")
+    wait_until(page.locator("#attention").is_hidden, "the problem has gone")

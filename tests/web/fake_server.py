@@ -46,7 +46,7 @@ class Replica:
 class Machine:
     def __init__(self, **facts: Any) -> None:
         self.facts = {"configuration": 3, "keys": 7, "bytes": 70, "shards": 2, "migrations": 1, "sessions": 9, **facts}
-        self.facts |= {"expiring": 31, "leases": 32, "history_bytes": 33, "locks": 36}
+        self.facts |= {"expiring": 31, "leases": 32, "history_bytes": 33, "journal_bytes": 43, "locks": 36}
         self.facts |= {"transactions": 34, "lease_changes": 35, "two_phase_commits": 38, "aborts": 39}
         self.facts.setdefault("oldest_lock", {"shard": 2, "seconds": 37, "home": 1, "home_gid": 9, "waits_for": "home"})
         self.facts.setdefault("arriving", [{"shard": 5, "from": 9, "bytes": 30, "total_bytes": 300}])

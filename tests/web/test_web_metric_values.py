@@ -23,7 +23,7 @@ from tests.web.fake_server import (
 )
 from twisted_kv import JobCounts
 from twisted_kv.consensus.types import Role
-from twisted_kv.operations.cluster_status.report import BackupStatus, GroupsStatus
+from twisted_kv.operations.cluster_status.report import ArchiveStatus, BackupStatus, GroupsStatus
 from twisted_kv.operations.hosts.messages import HostSummary, Overview, StepSummary
 from twisted_kv.operations.placement.layout import Action
 from twisted_kv.replica.stats import Histogram, Throttling
@@ -102,6 +102,7 @@ def test_values_of_a_member_of_a_group(tmp_path: Path) -> None:
         ("locks", *GROUP): 36,
         ("oldest_lock_seconds", *GROUP, "9", "home"): 37,
         ("watch_history_bytes", *GROUP): 33,
+        ("journal_bytes", *GROUP): 43,
         ("transactions_total", *GROUP): 34,
         ("lease_changes_total", *GROUP): 35,
         ("comparisons_total", *GROUP, "undecided"): 0,
@@ -183,7 +184,8 @@ def of_hosts() -> dict[tuple[str, tuple[str, ...]], Any]:
     hosts = tuple([HostSummary(name, "", "", "", 1, state, silent, 0, 0, ()) for name, state, silent in states])
     hosts += (HostSummary("d", "", "", "", 1, "active", 0, 0, 0, (), maintenance_seconds=9.0, far_ms=120.0),)
     steps = tuple([StepSummary(action, "") for action in (Action.BLOCKED, Action.NOTE, Action.WAIT, Action.ADD)])
-    further = {"broken_links": (("a", "d"),), "backups": BackupStatus("/a", 60, 1, "/a/1", 42.0, False, "")}
+    archive = ArchiveStatus(1000.0, 2000.0, 70.0, False, "it is full", False)
+    further = {"broken_links": (("a", "d"),), "backups": BackupStatus("/a", 60, 1, "/a/1", 42.0, False, "", archive)}
     further["groups"] = GroupsStatus("auto", 1, 2, 15, 2, "", "no idle cores")
     overview = Overview("", PlacementSettings(), hosts, steps, -3, None, (), **further)
     host = HostView("a", tuple, str, lambda: {"controller-1": "", "group-1-1": "it is stopping"}, unused, unused)
@@ -211,6 +213,11 @@ def test_hosts_and_placement() -> None:
         ("twisted_kv_growth_held_back", ()): 1,
         ("twisted_kv_backup_age_seconds", ()): 42,
         ("twisted_kv_backup_interval_seconds", ()): 60,
+        ("twisted_kv_archive_lag_seconds", ()): 70,
+        ("twisted_kv_archive_failing", ()): 1,
+        ("twisted_kv_archive_gap", ()): 0,
+        ("twisted_kv_restorable_since_timestamp_seconds", ()): 1000,
+        ("twisted_kv_restorable_until_timestamp_seconds", ()): 2000,
     }
     assert of_hosts().items() >= expected.items()
     assert ("twisted_kv_host_silent_seconds", ("c",)) not in of_hosts()

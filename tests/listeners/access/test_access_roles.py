@@ -52,7 +52,7 @@ VERBS = {
     if isinstance(value, str) and name.isupper() and value == name.lower()
 }
 PLAIN = {*group_functions(None), *controller_functions(None), "status", "loads", "activity"}  # type: ignore[arg-type]
-PLAIN |= {"old_passwords", "has_password", "time"}
+PLAIN |= {"old_passwords", "has_password", "time", "report_backups"}
 TABLE = Users(2, (User("bob", reads=("a/",)), User("root", admin=True)))
 OPERATION = Operation("p", "k", "v", 1, 1, 1)
 
@@ -85,6 +85,20 @@ def test_every_verb_has_allowed_roles() -> None:
     assert ALLOWED_ROLES.keys() == VERBS | forwarded | PLAIN
 
 
+@pytest.mark.parametrize("name", [name for name, roles in ALLOWED_ROLES.items() if roles == {CallerRole.ADMIN}])
+def test_only_a_nodes_own_certificate_may_back_it_up_and_gains_nothing_else(name: str) -> None:
+    def may(role: CallerRole, kind: str, owner: str) -> bool:
+        try:
+            RecordedCalls().permissions(role, owner, Identity("l", kind, owner)).check_role(name)
+        except NotAuthorized:
+            return False
+        return True
+
+    assert may(CallerRole.PEER, "node", "1") == (name in ("adm_pause", "adm_cut", "adm_rows", "adm_journal"))
+    assert not (may(CallerRole.PEER, "group", "1/1") or may(CallerRole.PEER, "controller", "1"))
+    assert not (may(CallerRole.PEER, "node", "2") or may(CallerRole.HOST, "node", "1"))
+
+
 WRITING = " ".join(OPERATION_NAMES.values())
 EXPECTED = {
     CallerRole.USER: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
@@ -92,7 +106,7 @@ EXPECTED = {
     CallerRole.ADMIN: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
     " ctl_query ctl_enroll ctl_change ctl_users ctl_audit"
     " adm_pause adm_cut adm_rows adm_revisions adm_digests adm_events adm_members adm_hosts adm_load who"
-    " get entry transact"
+    " adm_journal report_backups get entry transact"
     f" query time items watch join leave move readdress old_passwords has_password status loads activity {WRITING}",
     CallerRole.GROUP: "kv_write kv_read kv_wait kv_open kv_close kv_scan kv_watch kv_controllers"
     " ctl_query ctl_next ctl_claim ctl_end_epoch shard_pull shard_drop shard_lock shard_finish shard_ask shard_usage"

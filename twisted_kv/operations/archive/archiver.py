@@ -185,7 +185,8 @@ class Archiver:
             try:
                 result = await self._run_blocking(work)
             except STORAGE_ERRORS as error:
-                self._storage_problem = str(error)
+                reason = error.strerror if isinstance(error, OSError) else None
+                self._storage_problem = f"{self._folder.location}: {reason}" if reason else str(error)
                 self._report("")
                 await deferLater(self._clock, self._settings.segment_seconds)
             else:

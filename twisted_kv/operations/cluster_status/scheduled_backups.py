@@ -39,11 +39,9 @@ def backup_lines(report: ClusterReport) -> list[str]:
 
 def range_lines(archive: ArchiveStatus | None) -> list[str]:
     """Return the line about the restorable times, or no lines if there are none."""
-    if archive is None or archive.since is None or archive.until is None:
+    if archive is None or archive.since is None or archive.until is None or archive.until < ceil(archive.since):
         return []
-    first, last = (
-        datetime.fromtimestamp(at, UTC) for at in (ceil(archive.since), max(ceil(archive.since), archive.until))
-    )
+    first, last = (datetime.fromtimestamp(at, UTC) for at in (ceil(archive.since), archive.until))
     lag = "" if archive.needs_backup else f" ({format_age(archive.lag_seconds)} ago)"
     return [f"Any time from {first:%Y-%m-%dT%H:%M:%SZ} to {last:%Y-%m-%dT%H:%M:%SZ}{lag} can be restored."]
 
