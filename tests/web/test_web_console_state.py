@@ -20,7 +20,7 @@ def group(parts: Parts, gid: Any) -> dict[str, Any]:
 def test_a_healthy_cluster_has_no_trouble() -> None:
     parts = state_of(healthy())
     fields = {"configuration": 5, "shards": [100, 200] * 2, "unreachable": [], "strangers": [], "trouble": None}
-    assert parts["cluster"] == fields
+    assert parts["cluster"] == fields | {"backups": "", "backup_troubles": []}
     assert [each["group"] for each in parts["groups"]] == ["controller", 100, 200]
     assert [each["trouble"] for each in parts["groups"]] == [None] * 3
     assert (group(parts, 100)["up"], group(parts, 100)["servers"], group(parts, 100)["leader"]) == (3, 3, 1)

@@ -14,6 +14,8 @@ QUOTAS = [
     {"name": "full", "memory": 100, "used": 101, "exhausted": True},
     {"name": "roomy", "memory": 100, "used": 79},
 ]
+BACKUPS = {"target": "/a", "interval_seconds": 60, "keep": 1, "last": "", "age_seconds": 5.0, "is_running": False}
+BACKUPS |= {"error": "access denied"}
 HEALTHY: dict[str, Any] = {
     "controller": [LEADER],
     "groups": {7: [LEADER]},
@@ -43,6 +45,7 @@ def test_every_problem_has_a_message() -> None:
             6: [LEADER | {"oldest_lock": LOCK, "full": True, "throttled": {"shop": 50}} | MEMORY],
             5: [LEADER | {"quotas": QUOTAS}],
         },
+        "backups": BACKUPS,
         "unconfirmed": True,
         "other_controllers": ["tcp:h:1", "tcp:i:1"],
         "foreign": {"tcp:g:1": "5f00"},
@@ -128,6 +131,7 @@ def test_every_problem_has_a_message() -> None:
         "--controller",
         "node 2 of group 7 cannot reach its leader: check the network link between them",
         "WARNING: a text",
+        "the last regular backup has failed: access denied",
     ]
     assert set(found) == set(ClusterReport.__struct_fields__)
     assert {problem.kind for problem in problems(report)} == set(ProblemKind)

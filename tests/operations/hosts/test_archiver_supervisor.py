@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 from twisted_kv.errors import BadRequest
-from twisted_kv.operations.archive.reports import ArchiverReport, Coverage
+from twisted_kv.operations.archive.reports import ArchiverReport, FolderCoverage
 from twisted_kv.operations.cluster_status.reported_backups import REPORT_BACKUPS, ReportedBackups
 from twisted_kv.operations.cluster_status.scheduled_backups import backup_problems, range_lines
 from twisted_kv.operations.hosts.archiver_supervisor import SILENT_SECONDS, STALLED_SECONDS, START_SECONDS
@@ -56,7 +56,10 @@ class Node:
                 fields = {"until": self.clock.seconds() - 2, "lag_seconds": 2.0} if self.line else {}
                 found = {"coverage": archiver.coverage, "backups": archiver.backups}
                 archiver.on_report(ArchiverReport(self.line, **fields | found | self.report))
-                archiver.coverage, archiver.backups = Coverage(self.line, self.since, None, self.last), archiver.heard
+                archiver.coverage, archiver.backups = (
+                    FolderCoverage(self.line, self.since, None, self.last),
+                    archiver.heard,
+                )
             if self._running is not None and not self._running.called:
                 self.since = self.since or (self.clock.seconds() if self.gives_base and self.line else None)
                 self._running.callback(BackupOutcome("/a/backup"))

@@ -17,7 +17,7 @@ from twisted_kv.operations.admin.backup_targets import STORAGE_ERRORS, Target
 from twisted_kv.operations.admin.change_feed import ChangeFeed
 from twisted_kv.operations.archive.archiver import Archiver
 from twisted_kv.operations.archive.coverage import is_still_there, survey
-from twisted_kv.operations.archive.reports import ArchiverReport, Coverage
+from twisted_kv.operations.archive.reports import ArchiverReport, FolderCoverage
 
 REPORT_SECONDS: Final = 0.5
 CLOCK_SECONDS: Final = 60.0
@@ -65,7 +65,7 @@ class ArchiveRunner:
         self._on_report = on_report
         self._offset = own_time() - clock.seconds()
         self._archiver = Archiver(partial(make_feed, self._now), folder, clock, random, self._now, run_blocking)
-        self._coverage: Coverage | None = None
+        self._coverage: FolderCoverage | None = None
         self._survey_problem = ""
         self._surveyed_backups = self.backups = 0
 

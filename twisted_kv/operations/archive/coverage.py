@@ -11,12 +11,12 @@ from operator import attrgetter
 from twisted_kv.operations.admin.backup_folders import list_backups
 from twisted_kv.operations.admin.backup_targets import MANIFEST, Target
 from twisted_kv.operations.archive.ranges import Base, RestorableRange, find_ranges, in_sequence
-from twisted_kv.operations.archive.reports import Coverage
+from twisted_kv.operations.archive.reports import FolderCoverage
 from twisted_kv.operations.archive.segments import Line, SegmentName
 from twisted_kv.state_machine.hosts import LastBackup
 
 
-def survey(folder: Target, cluster: str, line: str) -> Coverage:
+def survey(folder: Target, cluster: str, line: str) -> FolderCoverage:
     """Return the coverage of a cluster. This reads all manifests and lists segments, but reads none."""
     whole = [each for each in list_backups(folder) if each.cluster == cluster and each.is_whole]
     last = None
@@ -27,14 +27,16 @@ def survey(folder: Target, cluster: str, line: str) -> Coverage:
         if found.line.belongs_to(cluster):
             base, segment = _oldest_usable_base(found)
             if base is not None and found.line.name == line:
-                return Coverage(line, base.time, None, last, os.path.basename(base.backup.target.location), segment)
+                return FolderCoverage(
+                    line, base.time, None, last, os.path.basename(base.backup.target.location), segment
+                )
             if base is not None:
                 earlier = base.time, found.until
                 break
-    return Coverage(line, None, earlier, last)
+    return FolderCoverage(line, None, earlier, last)
 
 
-def is_still_there(folder: Target, coverage: Coverage) -> bool:
+def is_still_there(folder: Target, coverage: FolderCoverage) -> bool:
     """Return whether two files of a coverage still exist. This cheaply reveals a folder that was emptied."""
     if coverage.newest is None:
         return True

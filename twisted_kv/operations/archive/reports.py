@@ -5,7 +5,7 @@ from msgspec import Struct
 from twisted_kv.state_machine.hosts import LastBackup
 
 
-class Coverage(Struct, frozen=True):
+class FolderCoverage(Struct, frozen=True):
     """What a folder has of one cluster. The times are Unix times.
 
     Attributes:
@@ -39,5 +39,5 @@ class ArchiverReport(Struct, frozen=True):
     lag_seconds: float | None = None
     problem: str = ""
     is_refused: bool = False
-    coverage: Coverage | None = None
+    coverage: FolderCoverage | None = None
     backups: int = 0

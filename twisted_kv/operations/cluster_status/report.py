@@ -48,6 +48,7 @@ class ArchiveStatus(Struct):
     needs_backup: bool  # the changes that are being archived can be restored only after the next full backup
     error: str  # why changes are not being archived
     awaits_upgrade: bool  # whether that is because of older servers
+    times: str = ""  # the whole seconds from ``since`` to ``until`` as text, or "" if there are none
 
 
 class BackupStatus(Struct):

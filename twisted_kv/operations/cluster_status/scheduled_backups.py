@@ -1,8 +1,6 @@
 """Describes the scheduled backups of a cluster and its archive of changes, for the command line and the console."""
 
 from collections.abc import Iterator
-from datetime import UTC, datetime
-from math import ceil
 from typing import Final
 
 from twisted_kv.operations.cluster_status.report import (
@@ -39,11 +37,10 @@ def backup_lines(report: ClusterReport) -> list[str]:
 
 def range_lines(archive: ArchiveStatus | None) -> list[str]:
     """Return the line about the restorable times, or no lines if there are none."""
-    if archive is None or archive.since is None or archive.until is None or archive.until < ceil(archive.since):
+    if archive is None or not archive.times:
         return []
-    first, last = (datetime.fromtimestamp(at, UTC) for at in (ceil(archive.since), archive.until))
     lag = "" if archive.needs_backup else f" ({format_age(archive.lag_seconds)} ago)"
-    return [f"Any time from {first:%Y-%m-%dT%H:%M:%SZ} to {last:%Y-%m-%dT%H:%M:%SZ}{lag} can be restored."]
+    return [f"Any time from {archive.times}{lag} can be restored."]
 
 
 def backup_problems(backups: BackupStatus | None, host: str = "") -> Iterator[PlacementProblem]:

@@ -4,11 +4,13 @@ Restarting an archiver loses nothing, because the groups keep each change until 
 """
 
 from collections.abc import Callable
+from math import ceil
 from typing import Final, Protocol
 
 from twisted.logger import Logger
 
-from twisted_kv.operations.archive.reports import ArchiverReport, Coverage
+from twisted_kv.operations.admin.cluster_time import time_text
+from twisted_kv.operations.archive.reports import ArchiverReport, FolderCoverage
 from twisted_kv.operations.cluster_status.report import ArchiveStatus
 
 RESTART_SECONDS_MAX: Final = 30.0
@@ -62,7 +64,7 @@ class ArchiverSupervisor:
         self.stop()
 
     @property
-    def coverage(self) -> Coverage | None:
+    def coverage(self) -> FolderCoverage | None:
         """What the folder has after all backups so far, or None if that is not known yet."""
         report = self._report
         is_current = report.coverage and report.coverage.line == report.line and report.backups == self._backups
@@ -115,13 +117,14 @@ class ArchiverSupervisor:
 
     def status(self) -> ArchiveStatus:
         """Return the state of the archive."""
-        report, coverage = self._report, self._report.coverage or Coverage()
+        report, coverage = self._report, self._report.coverage or FolderCoverage()
         since, until = coverage.earlier or (None, None)
         if coverage.since is not None and coverage.line == report.line:
             since, until = coverage.since, max(coverage.since, report.until or 0.0)
         lag = round(self._steady() - self._stored_at, 1)
         needs_base = bool(coverage.line) and coverage.since is None and report.backups == self._backups
-        return ArchiveStatus(since, until, lag, needs_base, self._error or report.problem, report.is_refused)
+        times = f"{time_text(ceil(since))} to {time_text(until)}" if since and until and ceil(since) <= until else ""
+        return ArchiveStatus(since, until, lag, needs_base, self._error or report.problem, report.is_refused, times)
 
     def _kill(self) -> None:
         if self._process is not None:

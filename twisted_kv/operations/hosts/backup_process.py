@@ -50,22 +50,22 @@ class BackupProcesses:
         if settings.keep:
             numbers = map(str, (settings.keep, settings.interval_seconds))
             words = ["take", settings.target, cluster, *numbers, str(self._directory)]
-        return self._spawn(_Child(), words).ended
+        return self._spawn(_JobProcess(), words).ended
 
     def start_archiver(
         self, target: str, cluster: str, on_report: Callable[[ArchiverReport], None], on_ended: Callable[[str], None]
     ) -> IArchiverProcess:
         """Implements ``IArchiverProcesses``."""
-        child = _ArchiverChild(on_report)
+        child = _ArchiverProcess(on_report)
         child.ended.addCallback(lambda outcome: None if child.is_killed else on_ended(outcome.error or "interrupted"))
         self._spawn(child, ["archive", target, cluster])
         return child
 
     def end_line(self, line: str, cluster: str) -> Deferred[BackupOutcome]:
         """Implements ``IArchiverProcesses``."""
-        return self._spawn(_Child(), ["end", line, cluster]).ended
+        return self._spawn(_JobProcess(), ["end", line, cluster]).ended
 
-    def _spawn(self, child: _Child, words: Sequence[str]) -> _Child:
+    def _spawn(self, child: _JobProcess, words: Sequence[str]) -> _JobProcess:
         job = msgspec.json.encode([self._connection, words]).decode()
         arguments = [sys.executable, "-P", "-m", "twisted_kv.cli.regular_backup", job]
         # These variables would give the command another cluster or another login.
@@ -77,7 +77,7 @@ class BackupProcesses:
         return child
 
 
-class _Child(ProcessProtocol):
+class _JobProcess(ProcessProtocol):
     transport: Any
 
     def __init__(self) -> None:
@@ -99,7 +99,7 @@ class _Child(ProcessProtocol):
             self.ended.callback(outcome)
 
 
-class _ArchiverChild(_Child):
+class _ArchiverProcess(_JobProcess):
     def __init__(self, on_report: Callable[[ArchiverReport], None]) -> None:
         super().__init__()
         self._on_report = on_report
