@@ -12,6 +12,7 @@ import pytest
 from twisted.internet.defer import CancelledError, ensureDeferred, maybeDeferred, succeed
 from twisted.internet.task import Clock
 
+from tests.operations.admin.fake_s3 import FakeS3
 from tests.support.archived_cluster import archived_cluster
 from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.backup_folders import ScheduledBackup, list_backups
@@ -75,8 +76,10 @@ class Running:
 
 
 @pytest.fixture
-def running(tmp_path):
+def running(request, monkeypatch, tmp_path):
     with archived_cluster(tmp_path / "backups", groups=1, members=1, shards=2) as archived:
+        if getattr(request, "param", "") == "s3":
+            archived.folder = FakeS3(monkeypatch).folder
         running = Running(archived)
         yield running
         running.running.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
@@ -114,6 +117,16 @@ def test_deleted_files_are_noticed_and_another_backup_repairs_the_archive(runnin
     assert running.archived.values_at(running.write("3")) == {"key": "3"}
 
 
+def test_a_gap_is_reported_while_the_destination_is_still_full(running):
+    running.back_up()
+    running.error = OSError(errno.ENOSPC, "No space left on device")
+    running.archived.wait_until(lambda: running.report.problem)
+    running.archived.end_line(SimpleNamespace(state=running.report))
+    running.archived.wait_until(lambda: running.report.is_lost)
+    running.error = None
+    running.archived.wait_until(lambda: not running.report.is_lost and running.report.coverage.since is None)
+
+
 def test_a_full_destination_is_reported_with_a_growing_lag(running):
     running.back_up()
     running.error = OSError(errno.ENOSPC, "No space left on device")
@@ -123,6 +136,7 @@ def test_a_full_destination_is_reported_with_a_growing_lag(running):
     assert running.archived.values_at(running.write("1")) == {"key": "1"} and not running.report.problem
 
 
+@pytest.mark.parametrize("running", ["directory", "s3"], indirect=True)
 def test_changes_are_deleted_with_the_last_backup_that_needs_them(running):
     foreign = Line(running.archived.folder, line_name("0" * 16, 0, 0))
     foreign.add(SegmentName(0, 0, 1.0, 1.0), b"")

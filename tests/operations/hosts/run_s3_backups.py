@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -107,6 +108,12 @@ def back_up_and_lose_all(hosts, storage):
     hosts.kv("put", "late", "after the death of a host")
     next_backup(hosts)
     wait_until(lambda: first not in complete(storage) and len(complete(storage)) == 2, "two backups are kept")
+    hosts.kv("host", "set", "--backup-every", 3600)
+    wait_until(lambda: not backups(hosts).get("is_running", True), "no backup is running")
+    hosts.kv("put", "archived", "after the last backup")
+    now = time.time()
+    wait_until(lambda: (backups(hosts).get("archive", {}).get("until") or 0) > now, "the change is archived")
+    assert len({name.split("/")[3] for name in storage.find(f"{TARGET}/changes")}) == 1, "the failover has left a gap"
     hosts.kill(*hosts.processes)
     assert storage.cat_file(f"{TARGET}/notes.txt") == b"not ours"
     wait_until(lambda: not [*hosts.path.glob("host-*/backup.*")], "no temporary file is left")
@@ -119,11 +126,12 @@ def restore(hosts, file):
     hosts.found()
     refusal = hosts.kv("restore", TARGET, status=1, env=os.environ | {"AWS_SECRET_ACCESS_KEY": WRONG_SECRET})
     assert refusal.startswith(f"twisted-kv: {TARGET}: ") and WRONG_SECRET not in refusal, refusal
-    sys.stdout.write(hosts.run("verify-backup", TARGET) + hosts.kv("restore", "--users", TARGET))
+    sys.stdout.write(hosts.run("verify-backup", TARGET) + hosts.kv("restore", "--users", "--at", "latest", TARGET))
     # The user has its old password. Only the addresses and the authority are new.
     credentials = replace(read_credentials_file(str(file))[1], authority=str(hosts.data(1) / "tls/ca.pem"))
     with Clerk([f"tls:{hosts.address(1)}:7000"], credentials=credentials, timeout=60) as clerk:
         assert (clerk.get("late"), clerk.get("key-1999")) == ("after the death of a host", "1999")
+        assert clerk.get("archived") == "after the last backup"
         for expected in JOBS:
             with clerk.queue("mail").next() as job:
                 assert job.value == expected

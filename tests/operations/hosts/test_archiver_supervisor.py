@@ -101,7 +101,10 @@ def test_a_restart_takes_no_backup_before_it_is_due():
 def test_a_gap_is_a_problem_until_a_backup_has_closed_it():
     node = Node()
     node.run(10)
-    node.line, node.since = "second", None
+    node.report = {"is_lost": True}
+    node.run(20)
+    assert "has a gap" in node.problems[0][1] and len(node.begun) == 1, "a backup is of no use before the next line"
+    node.line, node.since, node.report = "second", None, {}
     node.run(2)
     assert "has a gap" in node.problems[0][1]
     node.run(100)

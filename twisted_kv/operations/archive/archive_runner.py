@@ -104,7 +104,7 @@ class ArchiveRunner:
             problem_since = min(problem_since, now) if problem else inf
             lag = None if state.until is None else max(0.0, self._now() - state.until)
             shown = problem if state.is_refused or now - problem_since >= PROBLEM_SECONDS else ""
-            found = self._coverage, self._surveyed_backups
+            found = self._coverage, self._surveyed_backups, state.is_lost
             self._on_report(ArchiverReport(state.line, state.until, lag, shown, state.is_refused, *found))
             await deferLater(self._clock, REPORT_SECONDS)
 

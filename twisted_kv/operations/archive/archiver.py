@@ -64,6 +64,7 @@ class ArchiveState(NamedTuple):
         problem: why changes are not being stored, or "".
         gaps: how many lines it has had to begin because an earlier one could not be continued.
         is_refused: whether the problem is that a group is too old to keep changes.
+        is_lost: whether the groups have dropped changes of the line, and no new one has begun yet.
         outages: how often the storage has worked again after a failure.
     """
 
@@ -72,6 +73,7 @@ class ArchiveState(NamedTuple):
     problem: str = ""
     gaps: int = 0
     is_refused: bool = False
+    is_lost: bool = False
     outages: int = 0
 
 
@@ -204,7 +206,7 @@ class Archiver:
     async def _follow(self, line: Line, newest: SegmentName) -> None:
         """Continue a line. Return when it has a gap, when another archiver is ahead, or when the clock is set back."""
         feed, settings = self._feed, self._settings
-        self.state = self.state._replace(line=line.name, until=newest.until, problem="", is_refused=False)
+        self.state = ArchiveState(line.name, newest.until, gaps=self.state.gaps, outages=self.state.outages)
         # The time at which each open stamp has begun. All changes before then have lower stamps.
         began: dict[int, float] = {}
         sealed_until, sealed_at = newest.until, self._clock.seconds()
@@ -224,6 +226,7 @@ class Archiver:
                 feed.failure or f"shards {format_ranges(feed.late_shards())} are moving or locked" if is_late else ""
             )
             await deferLater(self._clock, self._seconds_to_next_stamp())
+        self.state = self.state._replace(is_lost=feed.is_lost)
         while feed.is_lost and self._uploads:  # the line ends here, and these are its last states
             await deferLater(self._clock, settings.stamp_seconds)
 

@@ -28,7 +28,7 @@ class ArchiverReport(Struct, frozen=True):
     """The state of an ArchiveRunner.
 
     Attributes:
-        line, until, problem, is_refused: as in ArchiveState.
+        line, until, problem, is_refused, is_lost: as in ArchiveState.
         lag_seconds: the age of ``until``.
         coverage: the last survey of the folder, or None before the first.
         backups: the value of ``ArchiveRunner.backups`` when that survey started.
@@ -41,3 +41,4 @@ class ArchiverReport(Struct, frozen=True):
     is_refused: bool = False
     coverage: FolderCoverage | None = None
     backups: int = 0
+    is_lost: bool = False

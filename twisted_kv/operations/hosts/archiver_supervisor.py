@@ -124,7 +124,8 @@ class ArchiverSupervisor:
         lag = round(self._steady() - self._stored_at, 1)
         needs_base = bool(coverage.line) and coverage.since is None and report.backups == self._backups
         times = f"{time_text(ceil(since))} to {time_text(until)}" if since and until and ceil(since) <= until else ""
-        return ArchiveStatus(since, until, lag, needs_base, self._error or report.problem, report.is_refused, times)
+        error = self._error or report.problem
+        return ArchiveStatus(since, until, lag, needs_base or report.is_lost, error, report.is_refused, times)
 
     def _kill(self) -> None:
         if self._process is not None:
