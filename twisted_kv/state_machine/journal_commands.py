@@ -45,6 +45,7 @@ class JournalEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
         new, old: its records (keys/records), which may be packed, or None if it is absent.
         ttl_ms: its new time to live, or 0 for none. If it keeps the earlier one, this is the rest of that, negated.
         old_ttl_ms: the rest of its earlier time to live, or 0.
+        is_first_half: whether it only has ``old`` for the next entry, since a message could not hold both records.
     """
 
     origin: Origin
@@ -54,6 +55,7 @@ class JournalEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     old: Value | None
     ttl_ms: int = 0
     old_ttl_ms: int = 0
+    is_first_half: bool = False
 
 
 class Reader(msgspec.Struct, frozen=True, array_like=True, gc=False):

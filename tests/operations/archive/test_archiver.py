@@ -11,10 +11,12 @@ import pytest
 from tests.support.archived_cluster import archived_cluster
 from tests.support.settings import knobs_with
 from twisted_kv import Increment, Is
+from twisted_kv.common.constants import VALUE_BYTES_CEILING
 from twisted_kv.errors import KVError
 from twisted_kv.operations.admin.backup_directory import DamagedBackup, open_archive
 from twisted_kv.operations.archive.ranges import changes_until, find_ranges
 from twisted_kv.operations.archive.segments import find_lines
+from twisted_kv.replica.assembly import assemble_controller
 from twisted_kv.replica.settings import JournalSettings
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.state_machine.configuration import shard_of
@@ -266,3 +268,21 @@ def test_a_damaged_or_missing_segment_is_noticed(archived, damage):
         segment.unlink()
     with pytest.raises(DamagedBackup):
         all_changes(archived)
+
+
+def test_a_change_between_two_of_the_largest_values_is_archived_and_moves_with_its_shard(tmp_path, monkeypatch):
+    def assemble(*arguments):
+        return assemble_controller(*arguments[:4], VALUE_BYTES_CEILING)
+
+    monkeypatch.setattr("twisted_kv.simulation.cluster.member_factory.assemble_controller", assemble)
+    with archived_cluster(tmp_path / "backups", members=1) as archived:
+        cluster, (clerk, archiver) = archived.cluster, begin(archived)
+        key, _ = keys_in_both_groups(archived, clerk)
+        archived.stop_archiver(archiver)
+        for letter in "ab":
+            cluster.run(clerk.put(key, letter * VALUE_BYTES_CEILING))
+        cluster.run(cluster.controller_clerk().move(shard_of(key, 8), 101))
+        archived.wait_until(lambda: shard_of(key, 8) in cluster.leading_member(101).machine.serving, 10)
+        archived.flush(archived.start_archiver())
+        sizes = [(each.old[0], len(each.old), each.new[0], len(each.new)) for each in all_changes(archived)]
+        assert sizes == [("0", 1, "a", VALUE_BYTES_CEILING), ("a", VALUE_BYTES_CEILING, "b", VALUE_BYTES_CEILING)]

@@ -92,7 +92,8 @@ class _Journal:
     """What a feed knows about one shard.
 
     Attributes:
-        changes, numbers: the changes that were not taken yet, and the numbers of their entries.
+        changes, numbers: the changes that were not taken yet, and the numbers of their first entries.
+        first_halves: the old record of a change that has two entries, by the first number, until the second is read.
         readers: the readers that the shard has had in every answer, or None before the first.
         heard_in: the last round in which a group has reported it.
     """
@@ -102,6 +103,7 @@ class _Journal:
     floor: int = 0
     changes: list[KeyChange] = field(default_factory=list)
     numbers: list[int] = field(default_factory=list)
+    first_halves: dict[int, Value | None] = field(default_factory=dict)
     readers: set[str] | None = None
     heard_in: int = -1
 
@@ -206,7 +208,7 @@ class ChangeFeed:
             later = [index for index, change in enumerate(each.changes) if change.stamp > stamp]
             taken += [change for change in each.changes if change.stamp <= stamp] if later else each.changes
             each.changes, each.numbers = [each.changes[at] for at in later], [each.numbers[at] for at in later]
-            positions[shard] = each.numbers[0] - 1 if later else each.last
+            positions[shard] = each.numbers[0] - 1 if later else each.last - (each.last in each.first_halves)
         taken.sort(key=_BY_STAMP)
         # The last quotas may also have hidden changes with later stamps.
         caches, self._caches = (*filter(None, self._caches),), dict.fromkeys([*self._caches][-1:])
@@ -307,6 +309,12 @@ class ChangeFeed:
         jobs = {*keys_that_offer_jobs({entry.key: entry.new for _, entry in entries if entry.new is not None})}
         for number, entry in entries:
             origin, new, old = entry.origin, entry.new, entry.old
+            if entry.is_first_half:
+                journal.first_halves = {number: old}
+                continue
+            first_number = number
+            if number - 1 in journal.first_halves:
+                first_number, old = number - 1, journal.first_halves.pop(number - 1)
             change = KeyChange(
                 origin.stamp,
                 round(offset + (origin.at or now), 3),
@@ -324,7 +332,7 @@ class ChangeFeed:
             if jobs and new is not None and entry.key in jobs:
                 change.created = numbers_of(new)[1]
             journal.changes.append(change)
-            journal.numbers.append(number)
+            journal.numbers.append(first_number)
         journal.last, journal.floor = max(journal.last, found.last), max(journal.floor, found.floor)
 
 

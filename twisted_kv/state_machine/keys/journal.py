@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from twisted_kv.common.codec import Codec
+from twisted_kv.common.constants import MIB
 from twisted_kv.state_machine.commit_commands import TransactionId
 from twisted_kv.state_machine.journal_commands import (
     READERS_MAX,
@@ -28,6 +29,8 @@ from twisted_kv.state_machine.slices import KEY_WORK, Work
 JOURNAL_SPACE: Final = "journal"
 ENTRY_BYTES: Final = 300
 """The memory of an entry besides its key and records."""
+_SPLIT_BYTES: Final = 1 * MIB
+"""A change with larger records has two entries, so that no entry is much larger than the largest value."""
 _STATE_ROW: Final = "state"
 _TRIMMED_AT_ONCE: Final = 200
 _ENTRIES: Final[Codec[JournalEntry]] = Codec(JournalEntry)
@@ -83,9 +86,16 @@ class Journal:
 
     def add(self, revision: int, key: str, new: Value | None, old: Value | None, ttl_ms: int, old_ttl_ms: int) -> None:
         """Record a change. The arguments are as in JournalEntry."""
+        size = (len(new) if new else 0) + (len(old) if old else 0)
+        if size > _SPLIT_BYTES and new and old:
+            self._append(JournalEntry(self.cause.origin, revision, key, None, old, is_first_half=True), len(old))
+            old, size = None, len(new)
+        self._append(JournalEntry(self.cause.origin, revision, key, new, old, ttl_ms, old_ttl_ms), size)
+
+    def _append(self, entry: JournalEntry, records_size: int) -> None:
         self.last += 1
-        self.entries[self.last] = JournalEntry(self.cause.origin, revision, key, new, old, ttl_ms, old_ttl_ms)
-        self.bytes += ENTRY_BYTES + len(key) + (len(new) if new else 0) + (len(old) if old else 0)
+        self.entries[self.last] = entry
+        self.bytes += ENTRY_BYTES + len(entry.key) + records_size
         if self._listener is not None:
             self._listener(str(self.last))
             self._listener(_STATE_ROW)
