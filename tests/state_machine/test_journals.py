@@ -125,3 +125,10 @@ def test_a_recovery_removes_the_readers(store):
     members = Members(identity="first")
     group.apply(SetMembers(members.recovered(GroupMember(1, "new", ""), "second")))
     assert (journal(store, ANN).reader, journal(store, ANN).readers) == (None, ())
+
+
+@pytest.mark.parametrize(("stored", "stays"), [(4, True), (5, False)])
+def test_a_reader_is_removed_if_it_has_stored_changes_that_were_rolled_back(store, stored, stays):
+    advance(store, ANN, 5)
+    store.owner(ANN).apply(AdvanceJournals("r", 6, {0: 0}, stored))
+    assert (journal(store, ANN).reader is not None) == stays

@@ -1,6 +1,7 @@
 """The archive has every change once, and each of its states is one that the cluster could have had."""
 
 import errno
+import shutil
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -286,3 +287,21 @@ def test_a_change_between_two_of_the_largest_values_is_archived_and_moves_with_i
         archived.flush(archived.start_archiver())
         sizes = [(each.old[0], len(each.old), each.new[0], len(each.new)) for each in all_changes(archived)]
         assert sizes == [("0", 1, "a", VALUE_BYTES_CEILING), ("a", VALUE_BYTES_CEILING, "b", VALUE_BYTES_CEILING)]
+
+
+def test_a_cluster_that_was_rolled_back_does_not_continue_its_line(tmp_path):
+    """Two clusters with one seed stand for the same machines, before and after a return to their snapshots."""
+    with archived_cluster(tmp_path / "later") as later:
+        clerk, archiver = begin(later)
+        later.cluster.run(clerk.put("key", "rolled back"))
+        later.cluster.pass_time(10)
+        later.flush(archiver)
+    with archived_cluster(tmp_path / "backups") as archived:
+        clerk, first = begin(archived)
+        archived.stop_archiver(first)
+        assert first.state.line == archiver.state.line
+        shutil.copytree(tmp_path / "later", tmp_path / "backups", dirs_exist_ok=True)
+        archived.offset += 60
+        second = archived.start_archiver()
+        archived.wait_until(lambda: second.state.line not in ("", first.state.line), 10)
+        assert second.state.gaps == 1

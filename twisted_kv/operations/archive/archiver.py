@@ -207,6 +207,8 @@ class Archiver:
         """Continue a line. Return when it has a gap, when another archiver is ahead, or when the clock is set back."""
         feed, settings = self._feed, self._settings
         self.state = ArchiveState(line.name, newest.until, gaps=self.state.gaps, outages=self.state.outages)
+        if newest.after < newest.last:  # a shard that has not sealed this stamp was rolled back, and ends the line
+            feed.acknowledge(SealedChanges(newest.last, [], {}, ()))
         # The time at which each open stamp has begun. All changes before then have lower stamps.
         began: dict[int, float] = {}
         sealed_until, sealed_at = newest.until, self._clock.seconds()

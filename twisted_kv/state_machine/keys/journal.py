@@ -105,6 +105,10 @@ class Journal:
     ) -> Work[None]:
         """Apply a command. ``stamp`` is the group's stamp, and ``locks`` are the shard's current locks."""
         reader = self.readers.get(command.reader)
+        if reader is not None and command.stored >= self.stamp:
+            # This stamp was never sealed here, so the group was started from older copies of its directories.
+            yield from self.close([command.reader])
+            return
         if reader is not None:
             position = max(reader.position, min(position, self.last))
             self.readers[command.reader] = Reader(position, max(reader.stored, command.stored))
