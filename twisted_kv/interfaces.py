@@ -12,7 +12,7 @@ lazy from twisted.internet.defer import Deferred
 
 lazy from twisted_kv.consensus.types import Entry, HardState, Ready, Restored, Ticket
 lazy from twisted_kv.state_machine.parted_dict import UnchangedRows
-lazy from twisted_kv.state_machine.rows import Batch, Changes, Row, RowKey, SpaceKey
+lazy from twisted_kv.state_machine.rows import Batch, Changes, RowKey, SpaceKey
 lazy from twisted_kv.state_machine.runs import Run
 lazy from twisted_kv.state_machine.slices import Work
 lazy from twisted_kv.state_machine.status import MachineStatus
@@ -332,7 +332,7 @@ class ISnapshot(Protocol):
     term: int
     run_count: int
 
-    def rows(self, after: RowKey | None, bytes_max: int) -> Sequence[Row]:
+    def batches(self, after: RowKey | None, bytes_max: int) -> Sequence[Batch]:
         """Return the next rows in key order, about ``bytes_max`` but at least one; empty at the end."""
 
     def runs(self, first: int, bytes_max: int) -> Sequence[Run]:

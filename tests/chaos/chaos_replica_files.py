@@ -11,7 +11,6 @@ from twisted_kv.common.codec import Codec
 from twisted_kv.consensus.types import Entry
 from twisted_kv.state_machine.controller.config_controller import ControllerMachine
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.state_machine.rows import batches_of
 from twisted_kv.storage.data_store import Snapshot
 from twisted_kv.storage.schema import DATA, LOG
 from twisted_kv.storage.sqlite_file import open_reader
@@ -30,7 +29,7 @@ def digest_at(directory: Path, gid: int, index: int) -> int:
         machine: Any = GroupMachine(gid) if gid else ControllerMachine()
         with closing(Snapshot(str(directory / DATA.file))) as snapshot:
             at = snapshot.index
-            machine.load(batches_of(snapshot.rows(None, 1 << 40)))
+            machine.load(snapshot.batches(None, 1 << 40))
         with closing(open_reader(str(directory / LOG.file))) as log:
             found = log.execute("SELECT entry FROM entries WHERE idx > ? AND idx <= ? ORDER BY idx", (at, index))
             entries = [_ENTRIES.decode(entry) for (entry,) in found.fetchall()]

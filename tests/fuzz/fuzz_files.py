@@ -190,7 +190,7 @@ def _contents(path: Path) -> Any:
     directory = open_directory(str(path), synchronous="OFF", ballast_bytes=0, create=False)
     try:
         with closing(directory.data.snapshot()) as snapshot:
-            rows = snapshot.rows(None, 1 << 40)
+            rows = [row for batch in snapshot.batches(None, 1 << 40) for row in batch.rows()]
         return directory.log.restore(), directory.log.identity(), directory.data.position(), rows
     finally:
         directory.close()

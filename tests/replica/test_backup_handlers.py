@@ -86,7 +86,8 @@ def request_snapshot(handlers: BackupHandlers, gid: int = 7) -> Deferred[bytes]:
     return handlers.handlers[ADM_CUT](CUT_REQUEST.encode(CutRequest(gid)))
 
 
-def test_a_snapshot_contains_all_that_was_committed_when_it_was_requested(env: Any) -> None:
+@pytest.mark.parametrize("in_batches", [False, True])
+def test_a_snapshot_contains_all_that_was_committed_when_it_was_requested(env: Any, in_batches: bool) -> None:
     group, handlers, _ = env
     answer = request_snapshot(handlers)
     assert not answer.called
@@ -97,11 +98,10 @@ def test_a_snapshot_contains_all_that_was_committed_when_it_was_requested(env: A
     rows: list[Row] = []
     while True:
         after = rows[-1].key if rows else None
-        answer = decoded(
-            handlers.handlers[ADM_ROWS](ROWS_REQUEST.encode(RowsRequest(7, snapshot.snapshot, after, 1000)))
-        )
+        request = RowsRequest(7, snapshot.snapshot, after, 1000, reads_batches=in_batches)
+        answer = decoded(handlers.handlers[ADM_ROWS](ROWS_REQUEST.encode(request)))
         assert (type(answer), answer.index, answer.term) == (CutRows, 300, 1)
-        rows += answer.rows
+        rows += [row for batch in answer.batches for row in batch.rows()] if in_batches else answer.rows
         if answer.last:
             break
     assert [(row.name, row.value) for row in rows] == [(f"k{number:04}", "v" * 50) for number in range(300)]
@@ -166,7 +166,7 @@ def test_a_damaged_data_file_is_reported(env: Any) -> None:
     class DamagedSnapshot:
         index, term = 1, 1
 
-        def rows(self, after: Any, bytes_max: int) -> Any:
+        def batches(self, after: Any, bytes_max: int) -> Any:
             raise Damaged("data.sqlite3 is damaged")
 
         def close(self) -> None: ...

@@ -38,7 +38,11 @@ def write(directory, rows, index):
 
 
 def request_rows(snapshots, number=0, after=None, gid=7):
-    return ensureDeferred(snapshots.page(RowsRequest(gid, number, after, 1000), after)).result
+    return with_rows(ensureDeferred(snapshots.page(RowsRequest(gid, number, after, 1000), after)).result)
+
+
+def with_rows(page):
+    return page._replace(chunk=tuple(row for batch in page.chunk for row in batch.rows()))
 
 
 def test_all_chunks_are_of_one_index_despite_writes(env):
@@ -142,7 +146,7 @@ def test_a_snapshot_is_closed_after_its_last_read(tmp_path, logged_errors):
     def answers(*requests):
         deferreds = [ensureDeferred(snapshots.page(RowsRequest(7, *request), request[1])) for request in requests]
         disk.work()
-        return [deferred.result for deferred in deferreds]
+        return [with_rows(deferred.result) for deferred in deferreds]
 
     (first,) = answers((0, None, 1000))
     assert len(first.chunk) == 3
@@ -167,7 +171,7 @@ def test_a_snapshot_that_is_opened_during_a_stop_is_closed(env, monkeypatch):
     assert ROWS_ANSWER.decode(answer.result).snapshot == 0
     assert clock.getDelayedCalls() == []
     with pytest.raises(sqlite3.ProgrammingError, match="closed"):
-        opened.rows(None, 1000)
+        opened.batches(None, 1000)
 
 
 def test_the_next_chunk_is_read_while_the_previous_one_is_sent(env):
@@ -175,8 +179,8 @@ def test_the_next_chunk_is_read_while_the_previous_one_is_sent(env):
     snapshots, _, clock = env
     answer = request_rows(snapshots)
     (opened,) = snapshots._open.values()
-    read, reads = opened.snapshot.rows, []
-    opened.snapshot.rows = lambda after, size: (reads.append(after), read(after, size))[1]
+    read, reads = opened.snapshot.batches, []
+    opened.snapshot.batches = lambda after, size: (reads.append(after), read(after, size))[1]
     got = list(answer.chunk)
     while answer.chunk:
         clock.advance(0)
@@ -197,7 +201,7 @@ def test_a_chunk_that_was_read_ahead_is_discarded_if_another_is_requested(env):
     clock.advance(0)
     assert request_rows(snapshots, first.snapshot, None).chunk == first.chunk
     (opened,) = snapshots._open.values()
-    opened.snapshot.rows = lambda after, size: 1 / 0
+    opened.snapshot.batches = lambda after, size: 1 / 0
     clock.advance(0)
     snapshots.stop()
 

@@ -240,7 +240,7 @@ def test_a_reader_with_write_access_is_detected(checked: CheckedFiles, monkeypat
     _, store = wrap(checked, Machine())
     snapshot = store.snapshot()
     assert (checked.found, snapshot.index) == (set(), 0)
-    assert snapshot.rows(None, 1000) == []
+    assert snapshot.batches(None, 1000) == []
     snapshot.close()
     monkeypatch.setattr("twisted_kv.storage.data_store.open_reader", lambda path: connect(path, "rw"))
     store.snapshot().close()

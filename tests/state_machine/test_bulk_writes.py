@@ -1,5 +1,7 @@
 """A write of many keys has the effect of single writes, and needs the rights and the locks of all its keys."""
 
+import dataclasses
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -8,7 +10,9 @@ from hypothesis import strategies as st
 from twisted_kv.state_machine.bulk_writes import BULK_KEYS_MAX, BULK_WRITES, BulkWrite, check_bulk_write
 from twisted_kv.state_machine.commands import LOCKED, Done, ErrorOutcome, Operation
 from twisted_kv.state_machine.commit_commands import LockedPart
+from twisted_kv.state_machine.keys.key_table import KeyTable
 from twisted_kv.state_machine.keys.permissions import _keys_to_check, keys_written
+from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.shards.shard import Shard
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACTIONS, Step, Transaction
@@ -84,3 +88,23 @@ def test_it_needs_the_right_for_each_of_its_keys() -> None:
 def test_an_invalid_one_is_not_logged(operation: Operation, error: str) -> None:
     refused = check_bulk_write(operation, LIMIT, 16)
     assert isinstance(refused, ErrorOutcome) and refused.error == error
+
+
+@pytest.mark.parametrize("large_keys", [4, 1000])
+def test_adding_new_keys_together_equals_changing_each(large_keys):
+    settings = dataclasses.replace(MACHINE_SETTINGS, large_keys=large_keys)
+    together, singly = KeyTable(settings), KeyTable(settings)
+    values = {"a": "x\n", "é": "é", "b": b"\t\n", "c": "", "redis:r": b"", "queue/{q}/waiting/1": "1"}
+
+    def state(table):
+        counts = table.bytes, table.wide_bytes, table.may_have_queues, table.revision, table.digest()
+        finish(table.order.sort())
+        return dict(table.records.items()), [*table.keys_between("", "\uffff")], counts, table.take_changes()
+
+    for suffix in "123":  # the revisions get a second digit
+        new = {key + suffix: value for key, value in values.items()}
+        assert together.add_new(new)
+        for key, value in new.items():
+            singly.change(key, value)
+        assert not together.add_new({"other": "", "a1": ""}) and not together.add_new({"other": "", "deleted": None})
+        assert state(together) == state(singly)

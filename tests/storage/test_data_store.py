@@ -19,7 +19,7 @@ from hypothesis.stateful import (
 )
 from sqlite_utils.cli import cli
 
-from tests.support.row_helpers import key_row, write_checkpoint, write_rows
+from tests.support.row_helpers import key_row, page_of, write_checkpoint, write_rows
 from twisted_kv.interfaces import SaveRefused
 from twisted_kv.state_machine.rows import MACHINE_SHARD, Row, RowKey
 from twisted_kv.storage import sqlite_file
@@ -36,7 +36,7 @@ def read(store, bytes_max=1 << 20):
 
 def read_pages(snapshot, bytes_max=1 << 20):
     rows, after = [], None
-    while page := snapshot.rows(after, bytes_max):
+    while page := page_of(snapshot, after, bytes_max):
         rows += page
         after = page[-1].key
     return rows
@@ -73,8 +73,8 @@ def test_rows_are_read_in_order_of_their_keys(data):
     write_checkpoint(data, rows[::-1])
     assert [row.key for row in read(data, 1)] == sorted(row.key for row in rows)
     with closing(data.snapshot()) as snapshot:
-        assert snapshot.rows(RowKey(2, 3, "key", "b"), 1)[0].key == RowKey(2, 3, "key", "é")
-        assert snapshot.rows(RowKey(2, 3, "zzz", ""), 1)[0].key == RowKey(10, 1, "key", "")
+        assert page_of(snapshot, RowKey(2, 3, "key", "b"), 1)[0].key == RowKey(2, 3, "key", "é")
+        assert page_of(snapshot, RowKey(2, 3, "zzz", ""), 1)[0].key == RowKey(10, 1, "key", "")
 
 
 def test_the_size_of_a_page_of_rows(data):
@@ -83,7 +83,7 @@ def test_the_size_of_a_page_of_rows(data):
     )
     sizes, after = [], None
     with closing(data.snapshot()) as snapshot:
-        while page := snapshot.rows(after, 10_000):
+        while page := page_of(snapshot, after, 10_000):
             sizes.append(sum(row.size for row in page))
             after = page[-1].key
     assert sizes[-1] > 50_000
@@ -169,11 +169,11 @@ def test_a_fresh_checkpoint_replaces_all_rows_atomically(data, path, tmp_path):
 def test_a_snapshot_does_not_change_during_writes(data):
     write_checkpoint(data, [key_row("a", "1"), key_row("b", "1")])
     snapshot = data.snapshot()
-    first = snapshot.rows(None, 1)
+    first = page_of(snapshot, None, 1)
     write_checkpoint(data, [key_row("b", "2"), key_row("c", "2")], index=2)
     assert (snapshot.index, snapshot.term) == (1, 1)
-    assert [*first, *snapshot.rows(first[-1].key, 1 << 20)] == [key_row("a", "1"), key_row("b", "1")]
-    assert snapshot.rows(RowKey(0, 1, "key", "b"), 1) == []
+    assert [*first, *page_of(snapshot, first[-1].key, 1 << 20)] == [key_row("a", "1"), key_row("b", "1")]
+    assert page_of(snapshot, RowKey(0, 1, "key", "b"), 1) == []
     assert read_pages(snapshot) == [key_row("a", "1"), key_row("b", "1")], "a snapshot can be read twice"
     snapshot.close()
     assert len(read(data)) == 3

@@ -30,7 +30,7 @@ def read_rows(store: Any) -> list[Row]:
     """Return all rows of the last checkpoint, in key order."""
     snapshot = store.snapshot()
     try:
-        return list(snapshot.rows(None, 1 << 40))
+        return page_of(snapshot, None, 1 << 40)
     finally:
         snapshot.close()
 
@@ -48,6 +48,11 @@ def key_counts(store: Any) -> Mapping[tuple[int, int, str], int]:
 def runs_of(rows: Iterable[Row]) -> tuple[Run, ...]:
     """Encode rows with different keys, as servers send them."""
     return tuple(run for batch in batches_of(sorted(rows, key=lambda row: row.key)) for run in encode_batch(batch, 0))
+
+
+def page_of(snapshot, after, bytes_max):
+    """Return the rows of one page of a snapshot."""
+    return [row for batch in snapshot.batches(after, bytes_max) for row in batch.rows()]
 
 
 def rows_in(runs: Iterable[Run]) -> list[Row]:

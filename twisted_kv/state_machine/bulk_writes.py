@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from twisted_kv.common.codec import Codec, Malformed
-from twisted_kv.common.constants import MIB
+from twisted_kv.common.constants import KEY_BYTES_MAX, MIB
 from twisted_kv.state_machine.commands import ErrorOutcome, Operation
 from twisted_kv.state_machine.key_shards import shards_of
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
@@ -51,9 +51,19 @@ def check_bulk_write(operation: Operation, value_bytes_max: int, shards: int) ->
         return ErrorOutcome("BadRequest", f"not a write of many keys: {error}")
     if bulk.ttls_ms and len(bulk.ttls_ms) != len(bulk.values):
         return ErrorOutcome("BadRequest", "a write of many keys has a time to live for each key, or for none")
-    for key, value in bulk.values.items():
+    for key, value in () if _is_plainly_valid(bulk.values, value_bytes_max) else bulk.values.items():
         if refused := validate_write(DELETE if value is None else PUT, key, value, value_bytes_max):
             return refused
     if shards and len({*shards_of([operation.key, *bulk.values], shards)}) > 1:
         return ErrorOutcome("BadRequest", "the keys of a write of many keys must be in one shard")
     return bulk
+
+
+def _is_plainly_valid(values: dict[str, Any], value_bytes_max: int) -> bool:
+    """Return True if these are puts whose keys and values are valid even if each character takes four bytes."""
+    return (
+        {*map(type, values.values())} <= {str, bytes}
+        and "" not in values
+        and 4 * max(map(len, values), default=0) <= KEY_BYTES_MAX
+        and 4 * max(map(len, values.values()), default=0) <= value_bytes_max
+    )

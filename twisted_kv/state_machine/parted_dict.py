@@ -4,7 +4,7 @@ A dict rehashes all its keys when it grows. With a million keys, that blocks the
 takes a few milliseconds, and code that reads all keys can pause after each part.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Final, cast
 
@@ -62,6 +62,11 @@ class PartedDict:
         """Return the value of a key, None if there is no such key."""
         parts = self.parts
         return (parts[0] if len(parts) == 1 else parts[part_of(key)]).get(key)
+
+    def has_any(self, keys: Iterable[str]) -> bool:
+        """Return whether any of these keys is present."""
+        parts = self.parts
+        return not parts[0].keys().isdisjoint(keys) if len(parts) == 1 else any(key in self.part(key) for key in keys)
 
     def items(self) -> Iterator[tuple[str, Value]]:
         """Yield all keys with their values."""

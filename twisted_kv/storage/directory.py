@@ -244,7 +244,7 @@ def _refuse_foreign_ballast(path: str, size: int) -> None:
 
 def _applied_members(data: DataStore) -> str | None:
     with closing(data.snapshot()) as snapshot:
-        rows = snapshot.rows(RowKey(MACHINE_SHARD, 0, "members", ""), 1)
+        rows = [row for batch in snapshot.batches(RowKey(MACHINE_SHARD, 0, "members", ""), 1) for row in batch.rows()]
     return next((str(row.value) for row in rows if (row.shard, row.space) == (MACHINE_SHARD, "members")), None)
 
 

@@ -54,6 +54,7 @@ Called by administrators:
 - ``adm_hosts``: list and remove hosts, create tokens, and change the placement settings.
 - ``adm_members``: change the servers of a group.
 - ``adm_pause``, ``adm_cut``, ``adm_rows``: pause new locks, take a snapshot for a backup, and read it.
+- ``adm_journal``: read and acknowledge the changes that backups do not have yet.
 - ``adm_revisions``: raise the revisions during a restore.
 - ``adm_digests``: get hashes for ``twisted-kv hash``.
 - ``adm_events``: get recent log events for ``twisted-kv debug bundle``.
@@ -112,7 +113,7 @@ from twisted_kv.state_machine.journal_commands import JournalPage
 from twisted_kv.state_machine.members import Membership
 from twisted_kv.state_machine.move_commands import PullAnswer
 from twisted_kv.state_machine.quotas import ShardUsage
-from twisted_kv.state_machine.rows import Row, RowKey
+from twisted_kv.state_machine.rows import Batch, Row, RowKey
 from twisted_kv.state_machine.runs import Run
 from twisted_kv.state_machine.users import Users
 
@@ -475,6 +476,7 @@ class RowsRequest(msgspec.Struct, frozen=True, array_like=True):
         identity: the group's identity, as in Iam.
         first_run: for a member, the number of the first run (a block of rows, see storage/run_table) to send.
         node: the requesting member's node number, or 0 for a backup.
+        reads_batches: whether the backup accepts ``CutRows.batches``. Servers of version 0.5 ignore it.
     """
 
     gid: int
@@ -484,6 +486,7 @@ class RowsRequest(msgspec.Struct, frozen=True, array_like=True):
     identity: str = ""
     first_run: int = 0
     node: int = 0
+    reads_batches: bool = False
 
 
 class RowsAnswer(msgspec.Struct, frozen=True, array_like=True):
@@ -610,7 +613,7 @@ class CutRows(msgspec.Struct, frozen=True, array_like=True, tag="cr"):
 
     ``created`` maps each key that determines the order of a queue's jobs to its creation revision. ``sender_term`` and
     ``runs`` are unused, and only keep the field positions that versions with data format 2 expect. The other fields are
-    as in RowsAnswer.
+    as in RowsAnswer. The rows are either in ``rows`` or, on request, in ``batches``, which cost less to encode.
     """
 
     snapshot: int
@@ -621,6 +624,7 @@ class CutRows(msgspec.Struct, frozen=True, array_like=True, tag="cr"):
     sender_term: int = 0
     runs: tuple[Run, ...] = ()
     created: dict[str, int] = {}
+    batches: tuple[Batch, ...] = ()
 
 
 class UsageRequest(msgspec.Struct, frozen=True, array_like=True):

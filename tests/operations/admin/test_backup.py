@@ -297,6 +297,23 @@ def test_a_group_that_has_left_is_blamed_last(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_server_of_version_0_5_sends_single_rows(cluster: InspectedCluster, tmp_path: Path) -> None:
+    cluster.run(filled(cluster.clerk(), DATA))
+    network = Network(cluster)
+
+    def to_rows(verb: str, answer: bytes) -> bytes:
+        if verb != ADM_ROWS:
+            return answer
+        sent = ANSWERS.decode(answer)
+        rows = tuple(row for batch in sent.batches for row in batch.rows())
+        return ANSWERS.encode(CutRows(sent.snapshot, sent.index, sent.term, rows, sent.last, created=sent.created))
+
+    network.changed = to_rows
+    cluster.run(backup(cluster, network, tmp_path / "b"))
+    assert contents(open_archive(tmp_path / "b")) == DATA
+
+
+@pytest.mark.slow
 def test_an_expired_snapshot_is_repeated(cluster: InspectedCluster, tmp_path: Path) -> None:
     cluster.run(filled(cluster.clerk(), DATA))
     network = Network(cluster)

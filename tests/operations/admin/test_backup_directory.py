@@ -26,6 +26,7 @@ from twisted_kv.operations.admin.backup_directory import (
     open_archive,
 )
 from twisted_kv.operations.admin.import_formats import parse_line
+from twisted_kv.state_machine.keys.key_value_hash import format_hash
 
 CONFIGURATION = {"num": 1, "shards": [100] * 2, "groups": {"100": ["tcp:h:1"]}}
 DATA: dict[str, str | bytes] = {"a": "ä\n", "b": b"\xff\x00", "c": ""}
@@ -132,6 +133,20 @@ def test_a_directory_with_files_is_refused(tmp_path: Path) -> None:
         ArchiveWriter(tmp_path)
     with pytest.raises(CommandRefused, match="no backup"):
         open_archive(tmp_path)
+
+
+def test_large_and_small_pages_stay_in_order(tmp_path: Path) -> None:
+    """Only the large ones are compressed in another thread."""
+    data = {f"k{number}": str(number) * (100_000 if number % 3 else 1) for number in range(12)}
+    archive = written(tmp_path / "b", data)
+    assert [*read(archive).items()] == [*data.items()] and sum(archive.verify()) == len(data)
+
+
+def test_verifying_compares_the_keys_with_their_hash(tmp_path: Path) -> None:
+    archive = written(tmp_path / "b")
+    shards = [msgspec.structs.replace(each, content=format_hash(1)) for each in archive.manifest.shards]
+    with pytest.raises(CommandRefused, match="is damaged"):
+        [*Archive(archive.directory, make_manifest("", "", "", CONFIGURATION, shards)).verify()]
 
 
 def test_abandon_deletes_all_files(tmp_path: Path) -> None:

@@ -269,7 +269,7 @@ def _dump_backup(archive: Archive, file: str, prefix: str) -> int:
     _verify(archive)
     leased = 0 if prefix else archive.manifest.leased
     with _open_output(file, _Problems()) as opened:
-        for _, page in KeySelection([prefix]).read_pages(archive, lambda: 0.0, is_verified=True):
+        for _, page in KeySelection([prefix]).read_pages(archive, lambda: 0.0):
             opened.write(encode_page(page, archive.manifest.ttl_from).decode())
             leased += len(page.leased)
     if leased:
@@ -541,6 +541,12 @@ class _Restore:
         now = await _read_time(clients, timeout)
         with _explaining_interrupt("run the same command again to continue"), ExitStack() as stack:
             bars: list[Callable[[int], None]] = []  # created after the prompt, which a bar would hide
+            checking = stack.enter_context(ExitStack())
+            on_checked = checking.enter_context(render.progress_bar("verifying keys", self._total))
+
+            def confirm(plan: RestoreCounts) -> None:
+                checking.close()
+                self._confirm(plan)
 
             async def begin() -> None:
                 await self._begin(clients, configuration, now)
@@ -549,7 +555,16 @@ class _Restore:
             steps = (lambda count: bars[0](count), begin, call_interruptibly, self._problems.report)
             age = self._age(clients, now)
             done = await restore(
-                clerk, configuration, self.archive, self.mode, timeout, *steps, self._selection, self._confirm, age
+                clerk,
+                configuration,
+                self.archive,
+                self.mode,
+                timeout,
+                *steps,
+                self._selection,
+                confirm,
+                age,
+                on_checked,
             )
             replaces = self.mode in ("overwrite", "replace")
             users = None

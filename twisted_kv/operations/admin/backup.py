@@ -13,7 +13,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby
 from operator import attrgetter
 from random import Random
 from typing import Any, Final
@@ -58,7 +57,7 @@ from twisted_kv.operations.cluster_status.number_ranges import format_ranges
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry, is_other_cluster
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
-from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey
+from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey, batches_of
 from twisted_kv.state_machine.users import Users
 from twisted_kv.transport.protocol import (
     ADM_ROWS,
@@ -69,9 +68,9 @@ from twisted_kv.transport.protocol import (
 )
 
 _KEY, _COPY, _CONFIGURATION, _USERS = "key", "copy", "configuration", "users"
+CHUNK_BYTES: Final = 2 * ROWS_CHUNK_BYTES
 OPEN_SECONDS: Final = 2.0
 """How long the first attempt waits for the journals. If a group is down, the snapshots will say so."""
-_PLACE: Final = attrgetter("shard", "num", "space")
 
 
 @dataclass
@@ -177,7 +176,7 @@ class Backup:
             plain["unfinished_restore"] = True
         manifest = make_manifest(begun, now(), self._cluster, plain, list(self._finished.values()))
         try:
-            await self._run_in_steps(Archive(self._archive.directory, manifest).verify())
+            await self._run_in_steps(Archive(self._archive.directory, manifest).verify_files())
         except DamagedBackup as damaged:
             raise CommandRefused(
                 f"{damaged.path} cannot be read back ({damaged.reason}): the backup failed and was deleted; "
@@ -327,7 +326,7 @@ class Backup:
         try:
             while not (answer := await reading).last:
                 # The server reads the next rows while these are written.
-                reading = ensureDeferred(read_rows(answer.rows[-1].key))
+                reading = ensureDeferred(read_rows(answer.batches[-1].last_key))
                 await deferLater(self._clock, 0)
                 part = self._write_rows(snapshot, part, answer, wanted)
         finally:
@@ -342,8 +341,8 @@ class Backup:
 
         ``part`` is the file that the previous batch left open, if any. Return the file that this batch leaves open.
         """
-        for (shard, _, space), rows in groupby(answer.rows, _PLACE):
-            values: dict[str, Any] = {row.name: row.value for row in rows}
+        for shard, _, space, rows in answer.batches:
+            values: dict[str, Any] = rows
             if snapshot.tail and space in (_KEY, EXPIRY_SPACE):
                 for key in values.keys() & snapshot.tail.keys():
                     del values[key]
@@ -394,17 +393,17 @@ class Backup:
 async def _read_rows(
     network: INetwork, seconds: float, endpoint: str, gid: int, cut: Cut, after: RowKey | None
 ) -> CutRows:
-    body = ROWS_REQUEST.encode(RowsRequest(gid, cut.snapshot, after, ROWS_CHUNK_BYTES))
+    body = ROWS_REQUEST.encode(RowsRequest(gid, cut.snapshot, after, CHUNK_BYTES, reads_batches=True))
     answer = await ask_server(network, endpoint, ADM_ROWS, body, seconds, CutRows)
     # A restarted server numbers its snapshots from 1 again. Snapshots with the same index and term are equal.
     if not answer.snapshot or (answer.index, answer.term) != (cut.index, cut.term):
         raise GroupUnreadable(f"{endpoint}: the snapshot has expired")
-    return answer
+    return msgspec.structs.replace(answer, batches=tuple(batches_of(answer.rows))) if answer.rows else answer
 
 
 def _tables_of_users(answer: CutRows) -> list[Users]:
-    rows = [row for row in answer.rows if (row.shard, row.space) == (MACHINE_SHARD, _USERS)]
-    return [msgspec.json.decode(row.value or "", type=Users) for row in rows]
+    batches = [batch for batch in answer.batches if (batch.shard, batch.space) == (MACHINE_SHARD, _USERS)]
+    return [msgspec.json.decode(value or "", type=Users) for batch in batches for value in batch.values.values()]
 
 
 async def read_users(network: INetwork, clock: Any, member: GroupEntry, version: int, seconds: float) -> Users:

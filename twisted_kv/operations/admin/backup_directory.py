@@ -14,6 +14,7 @@ import os
 import re
 import shutil
 from collections.abc import Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -21,15 +22,14 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 import msgspec
-from isal import isal_zlib
-from zlib_ng import gzip_ng, zlib_ng
+from isal import igzip, isal_zlib
 
 from twisted_kv._version import __version__
 from twisted_kv.common.constants import KIB
 from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.atomic_file import replacing, sync_directory, sync_file
 from twisted_kv.operations.admin.import_formats import StoredKey, parse_line
-from twisted_kv.operations.admin.key_pages import JobOrder, KeyPage, StoredEnds, decode_page, encode_page
+from twisted_kv.operations.admin.key_pages import JobOrder, KeyPage, StoredEnds, decode_page, encode_compactly
 from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_items
 from twisted_kv.state_machine.operations import total_size
 from twisted_kv.state_machine.quotas import Quota
@@ -46,6 +46,8 @@ TEMPORARY_SUFFIX: Final = ".new"
 _BUFFER_BYTES: Final = 256 * KIB
 _COMPRESSION_LEVEL: Final = 1
 """Compression level. Higher levels take much more time and save little space."""
+_THREAD_BYTES_MIN: Final = 64 * KIB
+"""Pages of this size are compressed in another thread, while the next page is being received and hashed."""
 _WRONG_DIGEST: Final = "its digest is not that of the manifest"
 _FILE_NAME: Final = re.compile(r"shard-[0-9]{4}\.jsonl\.gz")
 
@@ -277,6 +279,8 @@ class ShardFile:
         self._file: BinaryIO | None = None
         self._sha256 = hashlib.sha256()
         self._gzip = isal_zlib.compressobj(_COMPRESSION_LEVEL, isal_zlib.DEFLATED, 16 + isal_zlib.MAX_WBITS)
+        self._thread = ThreadPoolExecutor(1)  # starts with its first task
+        self._compressing: Future[bytes] | None = None
 
     @property
     def sha256(self) -> str:
@@ -294,6 +298,8 @@ class ShardFile:
         for page in self._jobs.release():
             self.add_page(page)
         if self._file is not None:
+            self._write_compressed()
+            self._thread.shutdown()
             self._write(self._gzip.flush())
             sync_file(self._file)
             self._file.close()
@@ -310,6 +316,7 @@ class ShardFile:
 
     def discard(self) -> None:
         """Close and delete the file."""
+        self._thread.shutdown()
         if self._file is not None:
             self._file.close()
         self._jobs.close()
@@ -326,7 +333,18 @@ class ShardFile:
         self.content = (self.content + hash_items(page.values)) & MASK
         if self._file is None:
             self._file = open(_create_file(self.path), "wb")  # noqa: SIM115 – closed by finish or discard
-        self._write(self._gzip.compress(encode_page(page)))
+        lines = encode_compactly(page)
+        self._write_compressed()
+        if len(lines) < _THREAD_BYTES_MIN:
+            self._write(self._gzip.compress(lines))
+        else:
+            self._compressing = self._thread.submit(self._gzip.compress, lines)
+
+    def _write_compressed(self) -> None:
+        """Wait for the page that the other thread is compressing, if any, and write it."""
+        compressing, self._compressing = self._compressing, None
+        if compressing is not None:
+            self._write(compressing.result())
 
     def _write(self, content: bytes) -> None:
         assert self._file is not None
@@ -337,7 +355,7 @@ class ShardFile:
 
 def _read_lines(file: Any) -> Iterator[bytes]:
     """Yield the content of a compressed file in parts that consist of whole lines."""
-    with gzip_ng.GzipNGFile(fileobj=file, mode="rb") as unpacked:
+    with igzip.IGzipFile(fileobj=file, mode="rb") as unpacked:
         while lines := unpacked.read(_BUFFER_BYTES):
             yield lines + unpacked.readline()
 
@@ -366,15 +384,31 @@ class Archive:
     manifest: Manifest
 
     def verify(self) -> Iterator[int]:
-        """Read every file and compare it with the manifest; yield the number of keys of each page.
+        """Decode every file and compare its keys with the manifest; yield the number of keys of each page.
 
         Raises:
             DamagedBackup: a file is not as it was written.
         """
         self.read_users()
         for facts in self.manifest.shards:
+            content = 0
             for page in self.read_pages(facts):
+                content += hash_items(page.values) + hash_items(page.leased)
                 yield len(page.values) + len(page.leased)
+            if facts.file and format_hash(content & MASK) != facts.content:
+                raise DamagedBackup(self.directory / facts.file, _WRONG_DIGEST)
+
+    def verify_files(self) -> Iterator[None]:
+        """Compare the SHA-256 of every file with the manifest, yielding after each. Raises DamagedBackup."""
+        self.read_users()
+        for entry in [each for each in self.manifest.shards if each.file]:
+            try:
+                with open(path := self.directory / entry.file, "rb") as file:
+                    if hashlib.file_digest(file, "sha256").hexdigest() != entry.sha256:
+                        raise DamagedBackup(path, _WRONG_DIGEST)
+            except OSError as error:
+                raise DamagedBackup(path, str(error)) from None
+            yield
 
     def read_users(self) -> list[User]:
         """Return the users. Raises DamagedBackup."""
@@ -409,32 +443,27 @@ class Archive:
         for page in self.read_pages(entry):
             yield from [StoredKey(key, value, page.ttls.get(key)) for key, value in page.values.items()]
 
-    def read_pages(self, entry: ShardEntry, is_verified: bool = False) -> Iterator[KeyPage]:
-        """Yield the keys of one shard. The digests are checked after the last one.
+    def read_pages(self, entry: ShardEntry) -> Iterator[KeyPage]:
+        """Yield the keys of one shard. The file's SHA-256 and the number of keys are checked after the last one.
 
-        Args:
-            is_verified: whether the file's contents were verified earlier. Its SHA-256 is then still checked, but its
-                keys and values are not hashed again.
         Raises:
             DamagedBackup: the file does not match the manifest.
         """
         if not entry.file:
             return
         path = self.directory / entry.file
-        keys, content = 0, 0
+        keys = 0
         try:
             with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW), "rb") as file:
                 hashed = _HashingReader(file)
                 for lines in _read_lines(hashed):
                     page = decode_page(lines) if self.manifest.format > 1 else _decode_format_1(lines)
                     keys += len(page.values) + len(page.leased)
-                    content += 0 if is_verified else hash_items(page.values) + hash_items(page.leased)
                     yield page
                 hashed.read()
-        except (OSError, EOFError, zlib_ng.error, ValueError) as error:  # type: ignore[misc]
+        except (OSError, EOFError, isal_zlib.error, ValueError) as error:  # type: ignore[misc]
             raise DamagedBackup(path, str(error)) from None
-        has_content = is_verified or format_hash(content & MASK) == entry.content
-        if (hashed.sha256.hexdigest(), keys) != (entry.sha256, entry.keys) or not has_content:
+        if (hashed.sha256.hexdigest(), keys) != (entry.sha256, entry.keys):
             raise DamagedBackup(path, _WRONG_DIGEST)
 
 

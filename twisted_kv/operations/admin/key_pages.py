@@ -106,6 +106,12 @@ class _Line(msgspec.Struct, gc=False, forbid_unknown_fields=True):
     ttl: Annotated[float, msgspec.Meta(gt=0, le=TTL_MS_MAX / 1000)] | None = None
 
 
+class _TextLine(msgspec.Struct, gc=False):
+    key: str
+    value: str
+
+
+_encode_lines: Final = msgspec.json.Encoder().encode_lines
 _decode_lines: Final = msgspec.json.Decoder(_Line).decode_lines
 
 
@@ -127,6 +133,18 @@ def encode_page(page: KeyPage, ttl_from: float | UnsetType | None = UNSET) -> by
             for key, value in page.values.items()
         ]
     )
+
+
+def encode_compactly(page: KeyPage) -> bytes:
+    r"""Like ``encode_page`` for a backup, but faster and without spaces if the page has only text that never expires.
+
+    >>> encode_compactly(KeyPage({"a": "é"})).decode()
+    '{"key":"a","value":"é"}\n'
+    """
+    values: dict[str, Any] = page.values
+    if bytes in map(type, values.values()) or (page.ttls and not page.ttls.keys().isdisjoint(values)):
+        return encode_page(page)
+    return _encode_lines(map(_TextLine, values, values.values(), strict=True))
 
 
 def decode_page(lines: bytes) -> KeyPage:

@@ -112,6 +112,7 @@ async def restore(
     selection: KeySelection | None = None,
     confirm: Callable[[RestoreCounts], None] = lambda _: None,
     age: Age = lambda: 0.0,
+    on_checked: Callable[[int], None] = lambda _: None,
 ) -> RestoreCounts:
     """Write the keys of a backup. Nothing else should write to them meanwhile.
 
@@ -129,6 +130,7 @@ async def restore(
         selection: the keys to restore. Other keys count as absent, both in the backup and in the cluster.
         confirm: called with the counts, except ``written``, after all checks. It can raise to cancel the restore.
         age: returns the backup's age. It is called only if a selected key has a TTL.
+        on_checked: called with the number of the backup's keys that were verified and compared.
     Raises:
         CommandRefused: the text says why; nothing was written.
         KVError: the first write that failed; the text says how many keys are written.
@@ -147,7 +149,7 @@ async def restore(
     collections = _Collections(there.hashes, keeps_values=mode == "merge")
     jobs = ChangedJobs(() if mode == "replace" else there.hashes)
     done: RestoreCounts = run_read(
-        lambda: _count_keys(pages(), there, ages, collections, jobs, configuration.value_bytes_max)
+        lambda: _count_keys(pages(), there, ages, collections, jobs, configuration.value_bytes_max, on_checked)
     )
     if mode == "empty" and (done.others or done.kept):
         raise CommandRefused(
@@ -177,7 +179,7 @@ async def restore(
         return overwrites and not (there.is_same(key, page, ages) or collections.is_skipped(key))
 
     needs = is_needed if there.hashes or collections.expired else None
-    writer = _KeyWriter(clerk, partial(pages, is_verified=True), needs, done, timeout, on_progress, age)
+    writer = _KeyWriter(clerk, pages, needs, done, timeout, on_progress, age)
     await writer.run(run_read)
     unused_pages = await check_collections(clerk, collections.former_pages(), timeout, report)
     for name in jobs.partitioned_queues:  # the backup and the cluster may have had different partition counts
@@ -260,6 +262,7 @@ def _count_keys(
     collections: _Collections,
     jobs: ChangedJobs,
     value_bytes_max: int,
+    on_progress: Callable[[int], None],
 ) -> RestoreCounts:
     """Read all files to the end, and return the numbers of keys that are equal or differ."""
     found = RestoreCounts()
@@ -285,6 +288,7 @@ def _count_keys(
                 found.same += 1
             else:
                 found.kept += 1
+        on_progress(found.keys)
     found.others, found.of_queues = len(there.others), sum(key.startswith("queue/{") for key in there.others)
     return found
 

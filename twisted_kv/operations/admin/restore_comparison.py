@@ -63,10 +63,10 @@ class KeySelection:
         """Whether all keys are selected."""
         return self.prefixes == ("",)
 
-    def read_pages(self, archive: Archive, age: Age, is_verified: bool = False) -> Iterator[tuple[str, KeyPage]]:
+    def read_pages(self, archive: Archive, age: Age) -> Iterator[tuple[str, KeyPage]]:
         """Yield a backup's selected keys, each page with its file name. Expired keys are set aside."""
         for facts in archive.manifest.shards:
-            for page in archive.read_pages(facts, is_verified):
+            for page in archive.read_pages(facts):
                 page = self._select(page, self.in_backup).without_expired(age)
                 self.has_jobs |= bool(keys_that_offer_jobs(page.values))
                 yield facts.file, page

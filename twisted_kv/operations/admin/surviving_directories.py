@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -161,7 +161,9 @@ class _Combiner:
                 sources[group.log.survivor.path] = shards
         for shard in (from_backup := sorted(self._saved.keys() - self._chosen.keys())):
             self._write_shard(self._saved[shard], self._base.read_pages(self._saved[shard]), self._base_time)
-        plain = {name: old.configuration[name] for name in ("num", "shards", "groups") if name in old.configuration}
+        plain: dict[str, Any] = {
+            name: each for name, each in old.configuration.items() if name in {"num", "shards", "groups"}
+        }
         plain["ttl_from"] = None if old.ttl_from is None else self._time
         flags = {"unfinished_restore": self._has_marks, "unordered_jobs": from_backup and not old.has_order_of_jobs}
         plain |= {name: True for name, is_set in flags.items() if is_set}

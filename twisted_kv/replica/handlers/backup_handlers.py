@@ -5,7 +5,7 @@ and a checkpoint is written if the newest one is older.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from twisted.internet.defer import Deferred, ensureDeferred, succeed
 
@@ -21,7 +21,7 @@ from twisted_kv.state_machine.keys.creation_order import keys_that_offer_jobs
 from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.keys.records import numbers_of, value_in
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS
-from twisted_kv.state_machine.rows import Row
+from twisted_kv.state_machine.rows import Batch
 from twisted_kv.transport.protocol import (
     ADM_CUT,
     ADM_REVISIONS,
@@ -115,14 +115,24 @@ class BackupHandlers(Handlers):
             page = await self._snapshots.page(request, request.after)
         except StartRefused as error:  # the file is damaged, but another member may have an intact one
             return ErrorAnswer(self._node, "Unavailable", str(error))
-        records = {row.name: row.value for row in page.chunk if row.space == KEY_SPACE}
-        created = {key: numbers_of(records[key])[1] for key in keys_that_offer_jobs(records)}
-        rows = tuple(map(_without_revision, page.chunk))
+        offers = [
+            (batch.values, key)
+            for batch in page.chunk
+            if batch.space == KEY_SPACE
+            for key in keys_that_offer_jobs(batch.values)
+        ]
+        created = {key: numbers_of(records[key])[1] for records, key in offers}
+        batches = tuple(map(_without_revisions, page.chunk))
+        if request.reads_batches:
+            return CutRows(page.snapshot, *page.position, (), not batches, created=created, batches=batches)
+        rows = tuple([row for batch in batches for row in batch.rows()])
         return CutRows(page.snapshot, *page.position, rows, not rows, created=created)
 
 
-def _without_revision(row: Row) -> Row:
-    """Return a row in its backup form, in which a key has only its value and no metadata."""
-    if row.space != KEY_SPACE or row.value is None:
-        return row
-    return Row(row.shard, row.num, row.space, row.name, value_in(row.value))
+def _without_revisions(batch: Batch) -> Batch:
+    """Return rows in their backup form, in which a key has only its value and no metadata."""
+    if batch.space != KEY_SPACE:
+        return batch
+    records: dict[str, Any] = batch.values
+    values = {key: each.partition("\n")[2] if type(each) is str else value_in(each) for key, each in records.items()}
+    return batch._replace(values=cast("dict[str, Any]", values))

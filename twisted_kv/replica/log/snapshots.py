@@ -1,7 +1,7 @@
 """Sends the newest checkpoint in chunks, to a peer that is too far behind for the log, or to a backup.
 
 A peer receives encoded batches of rows (state_machine/runs) as they are stored on disk, and a backup receives
-individual rows.
+the newest value of each row, in key order.
 
 A snapshot is a read-only SQLite transaction, which prevents the write-ahead log from being truncated. It is therefore
 closed when it is idle, or when the disk is full.
@@ -27,7 +27,7 @@ from twisted_kv.errors import Overloaded
 from twisted_kv.interfaces import IDataStore, IDisk, ISnapshot
 from twisted_kv.replica.log.retention import SentChunk
 from twisted_kv.replica.stats import Stats
-from twisted_kv.state_machine.rows import Row, RowKey
+from twisted_kv.state_machine.rows import Batch, RowKey
 from twisted_kv.state_machine.runs import Run
 from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
 
@@ -40,11 +40,11 @@ PAUSE_SECONDS_MAX: Final = 0.5
 
 At = RowKey | int | None
 """Where a chunk begins: after the row with this key, at the run with this number, or at the first row (None)."""
-Chunk = Sequence[Row] | Sequence[Run]
+Chunk = Sequence[Batch] | Sequence[Run]
 
 
 class Page(NamedTuple):
-    """A chunk of a snapshot's rows or runs, which is empty at the end. See RowsAnswer for the other fields."""
+    """A chunk of a snapshot's batches or runs, which is empty at the end. See RowsAnswer for the other fields."""
 
     snapshot: int
     position: tuple[int, int] = (0, 0)
@@ -154,7 +154,7 @@ class Snapshots:
             self._close(number)
         elif number in self._open:
             # Read the next chunk while this one is being sent.
-            following = at + len(chunk) if isinstance(at, int) else chunk[-1].key
+            following = at + len(chunk) if isinstance(at, int) else chunk[-1].last_key
             opened.next_read.start(0, self._read_ahead, opened, following, size)
         return Page(number, (snapshot.index, snapshot.term), opened.sender_term, tuple(chunk))
 
@@ -166,7 +166,7 @@ class Snapshots:
                 await opened.pause
 
     def _read(self, opened: _OpenSnapshot, at: At, size: int) -> Deferred[Chunk]:
-        read: Callable[[Any, int], Chunk] = opened.snapshot.runs if isinstance(at, int) else opened.snapshot.rows
+        read: Callable[[Any, int], Chunk] = opened.snapshot.runs if isinstance(at, int) else opened.snapshot.batches
         began = self._clock.seconds()
 
         def on_read(chunk: Chunk) -> Chunk:

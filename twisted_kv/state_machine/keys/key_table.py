@@ -31,6 +31,7 @@ from twisted_kv.state_machine.keys.recorded_ranges import ALL_KEYS, RecordedRang
 from twisted_kv.state_machine.keys.records import (
     FIRST_REVISION,
     entry_of,
+    first_records,
     line_length,
     next_record,
     revision_in,
@@ -226,6 +227,26 @@ class KeyTable:
         self._replace(records, key, old, record)
         if (ttl_ms or self.expiries.entries) and not keeps_ttl:
             self.expiries.set(key, ttl_ms)
+
+    def add_new(self, values: dict[str, Any]) -> bool:
+        """Store new keys that never expire, with the same result as a ``change`` for each, but faster.
+
+        Return False, and change nothing, if a key exists, a value is None, or something records single changes.
+        """
+        if self.history.is_kept or self.journal.is_kept or self.creation_orders.starts or self.meter is not None:
+            return False
+        if self.records.has_any(values) or None in values.values():
+            return False
+        records, line_bytes = first_records(values, self.revision + 1)
+        self.revision += len(records)
+        self.records.update(records)
+        self._changed_records.update(records)
+        for order in (self._order, self.group_order):
+            if order is not None:
+                order.record_all(records)
+        self._split_if_large()
+        self._count_rows(records, 1, line_bytes)
+        return True
 
     def store(self, key: str, record: Value | None) -> None:
         """Store a record, or delete a key (None). The caller must already have set ``revision``."""
@@ -451,10 +472,13 @@ class KeyTable:
             rows = {expiries[key].name if key in expiries else key: record for key, record in rows.items()}
         return rows
 
-    def _count_rows(self, records: Mapping[str, Value], sign: int) -> None:
-        """Add these records to the table's size and key counters if ``sign`` is 1, or subtract them if it is -1."""
+    def _count_rows(self, records: Mapping[str, Value], sign: int, line_bytes: int = 0) -> None:
+        """Add these records to the table's size and key counters if ``sign`` is 1, or subtract them if it is -1.
+
+        ``line_bytes`` is the total ``line_length`` of the records, if the caller knows it.
+        """
         names, values = "".join(records), records.values()
-        self.bytes += sign * (size_of(names) + sum(map(len, values)) - sum(map(line_length, values)))
+        self.bytes += sign * (size_of(names) + sum(map(len, values)) - (line_bytes or sum(map(line_length, values))))
         if not names.isascii():
             self.wide_bytes += sign * (sum(map(memory_size, records)) - size_of(names))
         if self.meter is not None:

@@ -8,6 +8,7 @@ Members of different versions compare these hashes and stop if they differ, so t
 the same message name.
 """
 
+import struct
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Final
@@ -15,6 +16,7 @@ from typing import Final
 from twisted_kv.state_machine.rows import Value
 
 MASK: Final = (1 << 64) - 1
+_EMPTY: Final = blake2b(digest_size=8)
 
 
 def hash_item(key: str, value: Value) -> int:
@@ -23,11 +25,15 @@ def hash_item(key: str, value: Value) -> int:
     >>> hash_item("k", "v") != hash_item("k", b"v") != hash_item("kv", b"")
     True
     """
+    _update(hashed := _EMPTY.copy(), key, value)
+    return int.from_bytes(hashed.digest(), "big")
+
+
+def _update(hashed: blake2b, key: str, value: Value) -> None:
     named = key.encode()
     kind, body = (b"s", value.encode()) if isinstance(value, str) else (b"b", value)
-    hashed = blake2b(b"%b%d:%b" % (kind, len(named), named), digest_size=8)
+    hashed.update(b"%b%d:%b" % (kind, len(named), named))
     hashed.update(body)
-    return int.from_bytes(hashed.digest(), "big")
 
 
 def hash_items(values: Mapping[str, Value]) -> int:
@@ -36,7 +42,16 @@ def hash_items(values: Mapping[str, Value]) -> int:
     >>> hash_items({"k": "é", "é": b"v"}) == (hash_item("k", "é") + hash_item("é", b"v")) & MASK
     True
     """
-    return sum(map(hash_item, values, values.values(), strict=False)) & MASK
+    digests = []
+    for key, value in values.items():
+        hashed = _EMPTY.copy()  # faster than a new object
+        if isinstance(value, str) and key.isascii():
+            hashed.update(f"s{len(key)}:{key}{value}".encode())
+        else:
+            _update(hashed, key, value)
+        digests.append(hashed.digest())
+    total: int = sum(struct.unpack(f">{len(digests)}Q", b"".join(digests)))
+    return total & MASK
 
 
 def format_hash(content: int) -> str:

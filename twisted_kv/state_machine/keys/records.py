@@ -43,6 +43,22 @@ def next_record(old: Value | None, value: Value, revision: int) -> Value:
     return make_record(value, revision, created, version + 1)
 
 
+def first_records(values: dict[str, Any], revision: int) -> tuple[dict[str, Value], int]:
+    """Return the records of new keys with consecutive revisions, and the total length of their lines of numbers.
+
+    >>> first_records({"a": "x", "b": b"y"}, 9)
+    ({'a': '9 9 1\\nx', 'b': b'10 10 1\\ny'}, 14)
+    """
+    numbers = [*map(str, range(revision, revision + len(values)))]
+    records: dict[str, Value] = {
+        key: f"{number} {number} 1\n{value}"
+        if type(value) is str and value.isascii()
+        else make_record(value, int(number), int(number), 1)
+        for (key, value), number in zip(values.items(), numbers, strict=True)
+    }
+    return records, 2 * sum(map(len, numbers)) + len("  1\n") * len(numbers)
+
+
 def make_record(value: Value, revision: int, created: int, version: int) -> Value:
     """Return a record with this value, last revision, creation revision and version."""
     line = f"{revision} {created} {version}\n"

@@ -290,6 +290,9 @@ class Shard:
         if limits is not None and (refusal := limits.refuse_bulk(bulk.values)):
             return refusal
         is_observed = self._change_log is not None or self._hash_job is not None
+        if not (is_observed or bulk.ttls_ms) and keys.add_new(bulk.values):
+            yield len(bulk.values) * KEY_WORK
+            return Done(0)
         for (key, value), ttl_ms in zip(bulk.values.items(), bulk.ttls_ms or repeat(0), strict=False):
             if value is None:
                 if key not in keys:
