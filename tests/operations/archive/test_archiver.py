@@ -13,8 +13,10 @@ from tests.support.archived_cluster import archived_cluster
 from tests.support.settings import knobs_with
 from twisted_kv import Increment, Is
 from twisted_kv.common.constants import VALUE_BYTES_CEILING
-from twisted_kv.errors import KVError
+from twisted_kv.errors import CommandRefused, KVError
 from twisted_kv.operations.admin.backup_directory import DamagedBackup, open_archive
+from twisted_kv.operations.admin.backup_tail import TailReader
+from twisted_kv.operations.admin.restore_marks import put_marks
 from twisted_kv.operations.archive.ranges import changes_until, find_ranges
 from twisted_kv.operations.archive.segments import find_lines
 from twisted_kv.replica.assembly import assemble_controller
@@ -305,3 +307,16 @@ def test_a_cluster_that_was_rolled_back_does_not_continue_its_line(tmp_path):
         second = archived.start_archiver()
         archived.wait_until(lambda: second.state.line not in ("", first.state.line), 10)
         assert second.state.gaps == 1
+
+
+def test_a_scheduled_backup_notices_a_restore_that_begins_just_after_its_snapshots(archived, monkeypatch):
+    clerk, read_tail = archived.cluster.clerk(), TailReader.end
+
+    async def restore_first(*arguments):
+        monkeypatch.setattr(TailReader, "end", read_tail)
+        await put_marks(clerk, await clerk.configuration(), [""], 5)
+        return await read_tail(*arguments)
+
+    monkeypatch.setattr(TailReader, "end", restore_first)
+    with pytest.raises(CommandRefused, match="restore"):
+        archived.cluster.run(archived.back_up())

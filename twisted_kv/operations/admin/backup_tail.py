@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 from twisted.internet.task import deferLater
 
 from twisted_kv.operations.admin.change_feed import ChangeFeed, KeyChange
+from twisted_kv.operations.admin.restore_marks import is_mark
 
 READER_PREFIX: Final = "backup-"
 ROUND_SECONDS: Final = 1.0
@@ -57,6 +58,8 @@ class TailReader:
     async def end(self, stamp: int, seconds: float) -> Tail | None:
         """Return the tail, or None if some shard has not recorded or reported its changes.
 
+        It is also None if a restore has begun meanwhile, since a backup looks for the marks only in its snapshots.
+
         Args:
             stamp: the highest stamp that any group had after its snapshot.
         """
@@ -68,6 +71,8 @@ class TailReader:
             return None
         changes: dict[int, dict[str, KeyChange]] = {}
         for change in feed.take(stamp).changes:
+            if change.new is not None and is_mark(change.key):
+                return None
             changes.setdefault(change.shard, {})[change.key] = change
         return Tail(stamp, sorted([name for name in feed.readers or () if not name.startswith(READER_PREFIX)]), changes)
 
