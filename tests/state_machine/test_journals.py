@@ -4,13 +4,16 @@ import pytest
 from msgspec.structs import replace
 
 from tests.state_machine.batching_groups import ANN, BOB, EVE, KEYS, Store, appends, steps
+from tests.state_machine.scripted_groups import CLUSTER
 from twisted_kv.state_machine.batch_commands import BatchedTransaction, CommitBatch
-from twisted_kv.state_machine.commands import GROUP_COMMANDS, Operation, SetMembers, Write
+from twisted_kv.state_machine.commands import GROUP_COMMANDS, AdoptUsers, Operation, SetMembers, Write
 from twisted_kv.state_machine.journal_commands import CLIENT_STEP_MAX, AdvanceJournals, CloseJournals, JournalRequest
 from twisted_kv.state_machine.keys.records import value_in
 from twisted_kv.state_machine.members import GroupMember, Members
+from twisted_kv.state_machine.quotas import Quota
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.transactions import TRANSACT, TRANSACTIONS, Step
+from twisted_kv.state_machine.users import Users
 
 
 @pytest.fixture
@@ -132,3 +135,10 @@ def test_a_reader_is_removed_if_it_has_stored_changes_that_were_rolled_back(stor
     advance(store, ANN, 5)
     store.owner(ANN).apply(AdvanceJournals("r", 6, {0: 0}, stored))
     assert (journal(store, ANN).reader is not None) == stays
+
+
+def test_the_changes_of_a_cache_are_not_recorded(store):
+    cache = Quota("cache", (f"{ANN}cache/",), 1 << 20, evict=True)
+    store.owner(ANN).apply(AdoptUsers(CLUSTER, Users(version=1, quotas=(cache,))))
+    store.write(Step("p", f"{ANN}cache/1", "cached"), Step("p", ANN, "kept"))
+    assert changes(store, ANN) == [(1, "kept")]

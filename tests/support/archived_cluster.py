@@ -31,7 +31,7 @@ class ArchivedCluster:
     def now(self):
         return self.offset + self.cluster.clock.seconds()
 
-    def _feed(self):
+    def make_feed(self):
         return ChangeFeed(self.network, self.cluster.clock, self._random, self.cluster.endpoints_of(0), self.now)
 
     def _run_blocking(self, work):
@@ -44,7 +44,7 @@ class ArchivedCluster:
 
     def start_archiver(self):
         """Start an archiver, and wait until it has a line."""
-        archiver = Archiver(self._feed, self.folder, self.cluster.clock, self._random, self.now, self._run_blocking)
+        archiver = Archiver(self.make_feed, self.folder, self.cluster.clock, self._random, self.now, self._run_blocking)
         self._running[archiver] = ensureDeferred(archiver.run())
         self.wait_until(lambda: archiver.state.line)
         return archiver
@@ -60,7 +60,7 @@ class ArchivedCluster:
 
     def end_line(self, archiver):
         """Make the groups stop keeping changes for an archiver that has stopped."""
-        self.cluster.run(end_lines(self._feed(), [archiver.state.line], self.cluster.clock, 10))
+        self.cluster.run(end_lines(self.make_feed(), [archiver.state.line], self.cluster.clock, 10))
 
     def wait_until(self, is_done, seconds=60):
         assert self.cluster.pass_until(lambda: bool(is_done()), seconds)

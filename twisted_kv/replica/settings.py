@@ -5,6 +5,7 @@ from typing import Final
 
 from twisted_kv.common.constants import CONFIGURATION_POLL_SECONDS, KIB, MIB, WATCH_POLL_SECONDS, WIRE_BODY_BYTES_MAX
 from twisted_kv.replica.contention_settings import CONTENTION, ContentionSettings
+from twisted_kv.state_machine.journal_commands import BRIEF_READER
 from twisted_kv.state_machine.rows import BATCH_ROWS
 from twisted_kv.state_machine.settings import MACHINE_SETTINGS, MachineSettings
 
@@ -15,8 +16,9 @@ class JournalSettings:
 
     Attributes:
         bytes_max, capacity_share: their memory is limited to this size, and to this share of the group's capacity.
+            A full group allows a quarter of that share.
         exceeded_seconds: how long they may need up to twice as much, so that a burst of writes leaves no gap.
-        silent_seconds: a reader that has not asked for this long is removed.
+        silent_seconds, brief_seconds: an archiver or a full backup that has not asked for this long is removed.
         page_bytes: the size limit of one answer.
     """
 
@@ -24,11 +26,21 @@ class JournalSettings:
     capacity_share: float = 1 / 8
     exceeded_seconds: float = 20.0
     silent_seconds: float = 3600.0
+    brief_seconds: float = 300.0
     page_bytes: int = 1 * MIB
 
-    def bytes_for(self, capacity: int) -> float:
-        """Return the memory limit in a group with this capacity, which is 0 if it is unlimited."""
-        return min(self.bytes_max, self.capacity_share * capacity) if capacity else self.bytes_max
+    def bytes_for(self, capacity: int, data_bytes: int) -> float:
+        """Return the memory limit in a group with this capacity, which is 0 if it is unlimited.
+
+        >>> [JournalSettings().bytes_for(3200, data_bytes) for data_bytes in (0, 2800, 3200)]
+        [400.0, 200.0, 100.0]
+        """
+        share = self.capacity_share * capacity
+        return min(self.bytes_max, share, max(share / 4, (capacity - data_bytes) / 2)) if capacity else self.bytes_max
+
+    def silent_seconds_of(self, reader: str) -> float:
+        """Return how long a reader may be silent."""
+        return self.brief_seconds if reader.startswith(BRIEF_READER) else self.silent_seconds
 
 
 @dataclass(frozen=True, slots=True)

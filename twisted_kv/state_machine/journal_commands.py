@@ -17,6 +17,8 @@ from twisted_kv.state_machine.rows import Value
 CLIENT_STEP_MAX: Final = 1 << 20
 """One request of a client raises a group's stamp by at most this, so that a wrong one cannot exhaust the numbers."""
 READERS_MAX: Final = 16
+BRIEF_READER: Final = "backup-"
+"""The prefix of the readers of full backups, which are removed sooner if they fall silent."""
 
 ReaderName = Annotated[str, msgspec.Meta(max_length=100)]
 Positions = Annotated[dict[int, Annotated[int, msgspec.Meta(ge=0)]], msgspec.Meta(max_length=SHARDS_MAX)]
@@ -132,7 +134,7 @@ class ShardJournal(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         reader: the state of the reader that has asked, or None if the shard does not have it.
         readers: the names of all readers.
-        entries: each with its number. Changes of caches are omitted.
+        entries: each with its number.
         floor: no later entry will have a lower stamp. It is 0 if later entries exist already.
     """
 

@@ -236,6 +236,16 @@ def test_a_long_outage_ends_the_line_instead_of_filling_the_groups(tmp_path):
         assert {name for journal in journals(archived) for name in journal.readers} == {new.line.name}
 
 
+def test_the_reader_of_a_killed_backup_is_removed(tmp_path):
+    with archived_cluster(tmp_path / "backups", knobs=knobs_with(brief_seconds=5.0)) as archived:
+        cluster, (_, archiver) = archived.cluster, begin(archived)
+        cluster.run(TailReader(archived.make_feed(), cluster.clock, Random(2)).begin(5))
+        cluster.pass_time(0.5)
+        assert {len(journal.readers) for journal in journals(archived)} == {2}
+        cluster.pass_time(8)
+        assert {name for journal in journals(archived) for name in journal.readers} == {archiver.state.line}
+
+
 def test_an_emptied_folder_gets_a_new_line(archived):
     _, archiver = begin(archived)
     archived.flush(archiver)

@@ -12,8 +12,8 @@ from twisted.internet.task import deferLater
 
 from twisted_kv.operations.admin.change_feed import ChangeFeed, KeyChange
 from twisted_kv.operations.admin.restore_marks import is_mark
+from twisted_kv.state_machine.journal_commands import BRIEF_READER
 
-READER_PREFIX: Final = "backup-"
 ROUND_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 0.02
 
@@ -38,7 +38,7 @@ class TailReader:
     def __init__(self, feed: ChangeFeed, clock: Any, random: Random) -> None:
         self._feed = feed
         self._clock = clock
-        self._name = f"{READER_PREFIX}{random.getrandbits(64):016x}"
+        self._name = f"{BRIEF_READER}{random.getrandbits(64):016x}"
         self._opened_at: int | None = None
 
     @property
@@ -74,7 +74,7 @@ class TailReader:
             if change.new is not None and is_mark(change.key):
                 return None
             changes.setdefault(change.shard, {})[change.key] = change
-        return Tail(stamp, sorted([name for name in feed.readers or () if not name.startswith(READER_PREFIX)]), changes)
+        return Tail(stamp, sorted([name for name in feed.readers or () if not name.startswith(BRIEF_READER)]), changes)
 
     async def close(self) -> None:
         """Make the shards stop recording."""

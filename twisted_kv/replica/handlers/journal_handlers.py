@@ -76,9 +76,12 @@ class JournalHandlers(Handlers):
             for name, reader in journal.readers.items():
                 behind[name] = behind.get(name, 0) + journal.last - reader.position
         self._heard_at = {name: self._heard_at.get(name, now) for name in behind}
-        size, limit = sum([each.bytes for each in journals.values()]), self._limits.bytes_for(self._capacity())
+        size = sum([each.bytes for each in journals.values() if each.readers])
+        limit = self._limits.bytes_for(self._capacity(), self._machine.memory_need()) if size else inf
         self._exceeded_at = min(self._exceeded_at, now) if size > limit else inf
-        closed = {name: "gone" for name, at in self._heard_at.items() if now - at > self._limits.silent_seconds}
+        closed = {
+            name: "gone" for name, at in self._heard_at.items() if now - at > self._limits.silent_seconds_of(name)
+        }
         if size > 2 * limit or now - self._exceeded_at > self._limits.exceeded_seconds:
             closed, self._exceeded_at = closed or {max(behind, key=behind.__getitem__): "fallen too far behind"}, inf
         for name, reason in closed.items():

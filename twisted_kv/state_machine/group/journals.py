@@ -51,7 +51,8 @@ class Journals:
             state.raise_stamp(
                 max([step.stamp if isinstance(step, Decide | FinishPart) else 0 for step in command.steps])
             )
-        self._shard_table.cause.origin = Origin(state.stamp, user, (), self.now())
+        cause = self._shard_table.cause
+        cause.origin, cause.quotas = Origin(state.stamp, user, (), self.now()), state.quotas
 
     def advance(self, command: AdvanceJournals) -> Work[Done]:
         """Raise the group's stamp, and acknowledge entries."""
@@ -80,7 +81,7 @@ class Journals:
     def read(self, request: JournalRequest) -> Work[JournalPage]:
         """Return the entries that a reader lacks. Each shard gets an equal part of what is left of the page."""
         tables, quotas, shards = self.tables(), self._group_state.quotas, dict[int, ShardJournal]()
-        bytes_left, has_more, skips_caches = request.bytes_max, False, bool(quotas.caches)
+        bytes_left, has_more = request.bytes_max, False
         for index, (shard, keys) in enumerate(sorted(tables.items(), key=lambda item: item[1].journal.bytes)):
             journal, entries = keys.journal, []
             if (reader := journal.readers.get(request.reader)) is None:
@@ -92,13 +93,14 @@ class Journals:
                 last += 1
                 if (entry := journal.entries.get(last)) is not None:
                     size += 64 + len(entry.key) + len(entry.new or "") + len(entry.old or "")
-                    if not (skips_caches and quotas.may_evict(entry.key)):
-                        entries.append((last, entry))
+                    entries.append((last, entry))
             bytes_left, has_more = bytes_left - size, has_more or last < journal.last
             floor = journal.floor(keys.locks.rows) if last == journal.last else 0
             shards[shard] = ShardJournal(reader, (*journal.readers,), after, last, entries, floor)
         yield request.bytes_max - bytes_left
-        return JournalPage(self._group_state.stamp, self.now(), shards, quotas.quotas if skips_caches else (), has_more)
+        return JournalPage(
+            self._group_state.stamp, self.now(), shards, quotas.quotas if quotas.caches else (), has_more
+        )
 
     def _own_copy(self, shard: int) -> LocalShard | None:
         copy = self._shard_table.current(shard)

@@ -23,6 +23,7 @@ from twisted_kv.state_machine.journal_commands import (
     Origin,
     Reader,
 )
+from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.rows import Rows, Value
 from twisted_kv.state_machine.slices import KEY_WORK, Work
 
@@ -38,10 +39,15 @@ _STATES: Final[Codec[JournalState]] = Codec(JournalState)
 
 
 class Cause:
-    """The origin of the changes that a group is making, which all its journals share."""
+    """The origin of the changes that a group is making, which all its journals share.
+
+    Attributes:
+        quotas: the group's quotas. Changes of caches are not recorded.
+    """
 
     def __init__(self) -> None:
         self.origin = Origin()
+        self.quotas = QuotaIndex()
 
     def attributing[T](
         self, work: Work[T], user: str | None, transaction: tuple[int, ...], stamp: int | None = None

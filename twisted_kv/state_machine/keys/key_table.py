@@ -378,6 +378,8 @@ class KeyTable:
 
     def _add_to_journal(self, revision: int, key: str, new: Value | None, old: Value | None, end: End | None) -> None:
         """Record a change. Call this before the key's expiry changes; an ``end`` of None keeps it."""
+        if (quotas := self.journal.cause.quotas).caches and quotas.may_evict(key):
+            return
         old_ttl_ms = old_lease = 0
         if key in self.expiries.entries:
             old_lease, left_ms = self.expiries.lease_of(key), self.expiries.remaining_ms(key)
