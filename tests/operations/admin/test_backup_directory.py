@@ -7,6 +7,7 @@ import json
 import os
 import stat
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import msgspec
@@ -140,6 +141,16 @@ def test_large_and_small_pages_stay_in_order(tmp_path: Path) -> None:
     data = {f"k{number}": str(number) * (100_000 if number % 3 else 1) for number in range(12)}
     archive = written(tmp_path / "b", data)
     assert [*read(archive).items()] == [*data.items()] and sum(archive.verify()) == len(data)
+
+
+def test_a_large_file_that_cannot_be_synced_fails_the_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(file: Any) -> None:
+        raise OSError("the disk has failed")
+
+    monkeypatch.setattr("twisted_kv.operations.admin.backup_directory.sync_file", fail)
+    with pytest.raises(OSError, match="the disk has failed"):
+        written(tmp_path / "b", {"k": Random(1).randbytes(200_000)})
+    assert not [*(tmp_path / "b").glob("*.gz")]
 
 
 def test_verifying_compares_the_keys_with_their_hash(tmp_path: Path) -> None:

@@ -235,6 +235,8 @@ def test_kept_directories_are_used_only_if_they_are_named(tmp_path):
         (tmp_path / name / "log.sqlite3").touch()
     member, kept = str(tmp_path / "group-1-1"), str(tmp_path / "group-2-1.kept")
     assert find_members([str(tmp_path), member]) == [member] and find_members([kept]) == [kept]
+    os.makedirs(tmp_path / "node" / "group")
+    assert find_members([str(tmp_path / "node")]) == [str(tmp_path / "node" / "group")]
     os.mkdir(tmp_path / "empty")
     with pytest.raises(CommandRefused, match="has no group member's data"):
         find_members([str(tmp_path / "empty")])

@@ -47,7 +47,7 @@ _BUFFER_BYTES: Final = 256 * KIB
 _COMPRESSION_LEVEL: Final = 1
 """Compression level. Higher levels take much more time and save little space."""
 _THREAD_BYTES_MIN: Final = 64 * KIB
-"""Pages of this size are compressed in another thread, while the next page is being received and hashed."""
+"""Pages of this size are compressed, and files synced, in another thread while the next page is being hashed."""
 _WRONG_DIGEST: Final = "its digest is not that of the manifest"
 _FILE_NAME: Final = re.compile(r"shard-[0-9]{4}\.jsonl\.gz")
 
@@ -202,6 +202,7 @@ class ArchiveWriter:
         """Rename a finished shard file, or delete it if it has no keys. Return ``entry`` with the file's metadata."""
         name = f"shard-{entry.shard:04}.jsonl.gz" if part.keys else ""
         if name:
+            part.wait_until_synced()
             self._created.append(self.directory / name)
             os.rename(part.path, self.directory / name)
         else:
@@ -281,6 +282,7 @@ class ShardFile:
         self._gzip = isal_zlib.compressobj(_COMPRESSION_LEVEL, isal_zlib.DEFLATED, 16 + isal_zlib.MAX_WBITS)
         self._thread = ThreadPoolExecutor(1)  # starts with its first task
         self._compressing: Future[bytes] | None = None
+        self._syncing: Future[None] | None = None
 
     @property
     def sha256(self) -> str:
@@ -294,15 +296,24 @@ class ShardFile:
         self.add_page(page)
 
     def finish(self) -> None:
-        """Write and sync what is left, and close the file."""
+        """Write what is left. Then sync and close the file; for a large one, ``wait_until_synced`` awaits that."""
         for page in self._jobs.release():
             self.add_page(page)
         if self._file is not None:
             self._write_compressed()
-            self._thread.shutdown()
             self._write(self._gzip.flush())
-            sync_file(self._file)
-            self._file.close()
+            self._file.flush()
+            if self.file_bytes < _THREAD_BYTES_MIN:
+                _sync_and_close(self._file)
+            else:
+                self._syncing = self._thread.submit(_sync_and_close, self._file)
+            self._thread.shutdown(wait=False)
+
+    def wait_until_synced(self) -> None:
+        """Wait until the finished file is on disk. Raises OSError."""
+        self._thread.shutdown()
+        if self._syncing is not None:
+            self._syncing.result()
 
     def copy_to(self, other: ShardFile) -> Iterator[None]:
         """Copy this finished file's keys to another one, omitting leased keys. Yields after each page."""
@@ -351,6 +362,11 @@ class ShardFile:
         self._sha256.update(content)
         self.file_bytes += len(content)
         self._file.write(content)
+
+
+def _sync_and_close(file: BinaryIO) -> None:
+    with file:
+        sync_file(file)
 
 
 def _read_lines(file: Any) -> Iterator[bytes]:

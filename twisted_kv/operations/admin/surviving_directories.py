@@ -89,16 +89,16 @@ class _Group:
 
 
 def find_members(paths: Iterable[str]) -> list[str]:
-    """Return the members' directories among these paths, and directly below those that belong to hosts.
+    """Return the members' directories among these paths, and directly below those that belong to hosts or nodes.
 
     A host's ``.kept`` directories have diverged from their groups, so they are used only if they are named.
     """
     found: dict[Path, str] = {}
     for path in map(Path, paths):
         is_member = exists(path / LOG.file) or exists(path / DATA.file)
-        members = [path] if is_member else [each for each in sorted(path.glob("group-*/")) if not each.suffix]
+        members = [path] if is_member else [each for each in sorted(path.glob("group*/")) if not each.suffix]
         if not members:
-            raise CommandRefused(f"{path} has no group member's data: name the --data directory of a host or a member")
+            raise CommandRefused(f"{path} has no group member's data: name the --data directory of a server")
         found |= {each.resolve(): str(each) for each in members}
     return [*found.values()]
 
