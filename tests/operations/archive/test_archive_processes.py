@@ -126,7 +126,8 @@ def test_the_command_archives_until_it_is_stopped_and_continues_afterward(real_s
         node.kv("put", "key", value)
         command = real_servers.spawn_command("archive", [*COMMAND, *connection, "--timeout=60", "archive", "backups"])
         node.wait_until_restorable()
-        assert "can be restored" in node.kv("status")
+        real_hosts.wait_until(lambda: "can be restored" in node.kv("status"), "status shows the range")
+        wait_until(lambda: "can be restored" in real_servers.log("archive"), "the command shows the range")
         command.send_signal(signal.SIGTERM)
         assert command.wait(LIMIT_SECONDS) == 0
         wait_until(lambda: not archivers(folder), "the archiver has ended with the command")

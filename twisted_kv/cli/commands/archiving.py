@@ -3,8 +3,10 @@
 import os
 import signal
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -34,7 +36,7 @@ from twisted_kv.operations.admin.change_feed import ChangeFeed
 from twisted_kv.operations.archive.archive_runner import run_in_thread
 from twisted_kv.operations.archive.archiver import end_lines
 from twisted_kv.operations.archive.segments import find_lines
-from twisted_kv.operations.cluster_status.query import QUERY_SECONDS
+from twisted_kv.operations.cluster_status.query import QUERY_SECONDS, query_controllers
 from twisted_kv.operations.cluster_status.report import BackupStatus
 from twisted_kv.operations.cluster_status.reported_backups import REPORT_BACKUPS
 from twisted_kv.operations.cluster_status.scheduled_backups import backup_problems, range_lines
@@ -46,7 +48,7 @@ from twisted_kv.storage.home_paths import expand_home
 
 REPORT_SECONDS: Final = 1.0
 REPEAT_SECONDS: Final = 60.0
-"""A lasting problem is printed again after this long."""
+"""A lasting problem is printed again after this long, and the controllers behind a host's port are looked up again."""
 
 
 @DATA.command("archive")
@@ -88,7 +90,7 @@ def archive_command(options: ConnectionOptions, location: str, every: int, keep:
         lines = await run_in_thread(clients.reactor, folder.location, partial(find_lines, folder))
         feed = ChangeFeed(clients.network, clients.reactor, Random(), clients.endpoints, time.time)
         ended = await end_lines(feed, [line.name for line in lines], clients.reactor, options.timeout_seconds)
-        await _report(clients, None)
+        await _report(clients, await query_controllers(clients.network, clients.endpoints), None)
         if options.as_json:
             render.write_json({"ended": ended})
         else:
@@ -117,17 +119,20 @@ async def _archive(
         processes = BackupProcesses(reactor, Path(staging), _connection_words(options))
         backups = LocalBackups(settings, processes, lambda: clerk.cluster, reactor, time.time)
         try:
-            shown, shown_at = None, 0.0
+            shown, shown_at, found_at, controllers = None, 0.0, -inf, list[str]()
             while True:
                 await deferLater(reactor, REPORT_SECONDS)
                 status = backups.status()
                 assert status is not None
                 problems = [each.text for each in backup_problems(status)]
-                news = status.last, status.archive and status.archive.since, len(problems)
+                news = status.last, bool(range_lines(status.archive)), len(problems)
                 if news != shown or (problems and reactor.seconds() - shown_at >= REPEAT_SECONDS):
                     _write_status(status, problems, options.as_json)
                     shown, shown_at = news, reactor.seconds()
-                await _report(clients, status)
+                if reactor.seconds() - found_at >= REPEAT_SECONDS:
+                    found_at = reactor.seconds()
+                    controllers = [*await query_controllers(clients.network, clients.endpoints)]
+                await _report(clients, controllers, status)
         finally:
             await backups.close()
 
@@ -141,10 +146,10 @@ def _write_status(status: BackupStatus, problems: list[str], as_json: bool) -> N
         write_error(problem)
 
 
-async def _report(clients: CommandClients, status: BackupStatus | None) -> None:
+async def _report(clients: CommandClients, controllers: Iterable[str], status: BackupStatus | None) -> None:
     """Send the state to each controller that answers, for ``status`` and the metrics."""
     text = msgspec.json.encode(status).decode()
-    asked = [clients.network.ask(at, REPORT_BACKUPS, text, timeout=QUERY_SECONDS) for at in clients.endpoints]
+    asked = [clients.network.ask(at, REPORT_BACKUPS, text, timeout=QUERY_SECONDS) for at in controllers]
     for succeeded, answer in await DeferredList(asked, consumeErrors=True):
         if not succeeded and answer.check(CancelledError):
             answer.raiseException()
