@@ -105,3 +105,4 @@ def test_a_node_shows_its_restorable_times_and_a_problem_with_its_backups(consol
     folder.mkdir()
     wait_until(lambda: "can be restored." in page.locator("#backups").inner_text(), "the range is shown")
     wait_until(page.locator("#attention").is_hidden, "the problem has gone")
+    page.close()  # before the node is killed, which the page would log

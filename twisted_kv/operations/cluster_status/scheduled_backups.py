@@ -58,7 +58,7 @@ def backup_problems(backups: BackupStatus | None, host: str = "") -> Iterator[Pl
     if archive.awaits_upgrade:
         yield PlacementProblem("notice", f"only full backups are taken, because {archive.error}")
     elif archive.error or archive.lag_seconds > LAG_SECONDS_MAX:
-        text = f"no changes have been archived{where} for {format_age(archive.lag_seconds)}"
+        text = f"no changes have been archived{host and f' on {host}'} for {format_age(archive.lag_seconds)}"
         yield PlacementProblem("degraded", f"{text}: {archive.error}" if archive.error else text)
     if archive.needs_backup and backups.last:
         text = "the archive has a gap: new changes can be restored only after the next full backup"
