@@ -521,7 +521,7 @@ class _Restore:
     is_confirmed: bool
     age: float | None
     options: ConnectionOptions
-    has_directories: bool
+    has_directories: bool = False
     _problems: _Problems = field(default_factory=_Problems)
 
     def __post_init__(self) -> None:

@@ -54,7 +54,7 @@ class CombinedState(NamedTuple):
 
 
 @dataclass
-class _Group:
+class _SurvivingGroup:
     """What the directories of one group contain.
 
     Attributes:
@@ -116,13 +116,13 @@ def combine(base: Archive, paths: Sequence[str], directory: Path, on_progress: P
     return _Combiner(base, groups, ArchiveWriter(directory), on_progress).write(listed)
 
 
-def _read_group(log: SurvivingLog, cluster: str) -> _Group:
+def _read_group(log: SurvivingLog, cluster: str) -> _SurvivingGroup:
     machine, path = load_machine(log.survivor, log.entries), log.survivor.path
     if is_other_cluster(cluster, machine.cluster):
         raise CommandRefused(
             f"{path} belongs to cluster {machine.cluster}, but the backup to {cluster}; nothing was written"
         )
-    group, gid = _Group(log, last_written(path), machine.users), int(log.survivor.facts["gid"])
+    group, gid = _SurvivingGroup(log, last_written(path), machine.users), int(log.survivor.facts["gid"])
     last = log.entries[-1] if log.entries else log.survivor.position
     for shard, copy in complete_copies(machine).items():
         keys = copy.contents.keys
@@ -135,7 +135,9 @@ def _read_group(log: SurvivingLog, cluster: str) -> _Group:
 class _Combiner:
     """Chooses the source of each shard, and writes the result. All TTLs count from the time of the latest source."""
 
-    def __init__(self, base: Archive, groups: Sequence[_Group], writer: ArchiveWriter, on_progress: Progress) -> None:
+    def __init__(
+        self, base: Archive, groups: Sequence[_SurvivingGroup], writer: ArchiveWriter, on_progress: Progress
+    ) -> None:
         self._base, self._groups, self._writer, self._on_progress = base, groups, writer, on_progress
         self._saved = {entry.shard: entry for entry in base.manifest.shards}
         self._decisions = {id_: row for group in groups for id_, row in group.decisions.items()}
@@ -176,7 +178,7 @@ class _Combiner:
         archive = Archive(self._writer.directory, manifest)
         return CombinedState(archive, sources, from_backup, users_from, sorted({*self._undecided}))
 
-    def _write_group(self, group: _Group, shards: Sequence[int]) -> None:
+    def _write_group(self, group: _SurvivingGroup, shards: Sequence[int]) -> None:
         machine = load_machine(group.log.survivor, group.log.entries)
         copies = complete_copies(machine)
         for shard in shards:
