@@ -93,6 +93,27 @@ def test_the_command_revives_no_deleted_key_or_finished_job(tmp_path, monkeypatc
         assert [kv.cluster.run(finish_one(queue)) for _ in range(11)] == [f"pay {number}" for number in range(1, 12)]
 
 
+def test_each_shard_comes_from_the_archive_or_a_newer_directory(lost, tmp_path, monkeypatch, capfd):
+    kv = Commands(lost.archived, monkeypatch, capfd)
+    kv.back_up()
+    outdated = lost.stop("g101-1")
+    lost.cluster.restart("g101-1")
+    before = kv.mark()
+    lost.do("put_many", dict.fromkeys(KEYS, "archived"))
+    kv.flush()
+    lost.archived.stop_archivers()
+    lost.do("put_many", dict.fromkeys(KEYS, "new"))
+    arguments = ("--directory", outdated, "--directory", lost.stop("g100-1"), kv.folder)
+    expected = dict.fromkeys(KEYS, "archived") | dict.fromkeys(lost.keys_of(100), "new")
+    with archived_cluster(tmp_path / "new", members=1, groups=1, seed=2) as archived:
+        archived.offset += 1000
+        kv = Commands(archived, monkeypatch, capfd)
+        rejected = kv("restore", "--at", before, *arguments)
+        assert rejected.status == 2 and "only its latest state" in rejected.err and not kv.items()
+        assert kv("restore", "--at", "latest", *arguments).status == 0
+        assert kv.items("k") == expected
+
+
 def test_shards_without_a_newer_directory_come_from_the_backup(lost):
     outdated = lost.stop("g101-1")
     lost.cluster.restart("g101-1")

@@ -7,6 +7,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate
+from math import inf
 from pathlib import Path
 from random import Random
 from typing import IO, Any, BinaryIO, Final
@@ -485,6 +486,8 @@ def restore_command(
         raise click.UsageError(f"{' and '.join(f'--{name}' for name in chosen)} exclude each other")
     if modes["replace"] and "" in prefixes:
         raise click.UsageError("--prefix is empty: leave it out to replace all keys")
+    if directories and at is not None and at.time != inf:
+        raise click.UsageError("a directory has only its latest state: leave out --directory, or use --at latest")
     names = {prefix: f"the app {quote(app)}" for prefix, app in apps.items()}
     names |= {queue_prefix("queue", name): f"the queue {quote(name)}" for name in queues}
     names |= {prefix: f"the prefix {quote(prefix)}" for prefix in prefixes}
