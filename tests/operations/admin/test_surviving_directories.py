@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,8 @@ from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.backup_directory import open_archive
 from twisted_kv.operations.admin.recover import set_last_written
 from twisted_kv.operations.admin.surviving_directories import combine, find_members
+from twisted_kv.operations.archive.past_state import build_state
+from twisted_kv.operations.archive.ranges import find_ranges
 from twisted_kv.state_machine.commit_commands import Decided, DecidedBatch
 from twisted_kv.state_machine.key_shards import shard_of
 
@@ -34,6 +37,10 @@ class Lost:
     def back_up(self):
         self.cluster.run(self.archived.back_up())
         self.backup = max(Path(self.archived.folder.location).glob("backup-*"))
+
+    def use_archive(self):
+        latest = find_ranges(self.archived.folder)[-1]
+        self.backup = build_state(latest, inf, self.path / "latest", lambda *_: None).archive.directory
 
     def keys_of(self, gid):
         owners = self.cluster.newest_configuration().shards
@@ -155,6 +162,40 @@ def test_the_uncommitted_entries_of_a_deposed_leader_do_not_win(lost):
     cluster.pass_time(5)
     lost.back_up()
     assert lost.combine(stale)[key] == "acknowledged"
+
+
+@pytest.mark.parametrize("lost", [{"members": 3}, {"members": 3, "consensus": "paxos"}], indirect=True)
+def test_the_uncommitted_entries_of_a_deposed_leader_do_not_replace_archived_changes(lost):
+    cluster, key, archiver = lost.cluster, lost.keys_of(100)[0], lost.archived.start_archiver()
+    lost.back_up()
+    deposed = cluster.leader(100)
+    others = [name for name in cluster.groups[100] if name != deposed]
+    cluster.kill(*others)
+    writes = [lost.clerk.put(key, "uncommitted", timeout=1).addErrback(lambda _: None) for _ in range(5)]
+    cluster.pass_until(lambda: all(each.called for each in writes), 5)
+    stale = lost.stop(deposed)
+    assert lost.combine(stale)[key] == "uncommitted"
+    cluster.restart(*others)
+    lost.do("put", key, "acknowledged")
+    lost.archived.flush(archiver)
+    lost.use_archive()
+    assert lost.combine(stale)[key] == "acknowledged"
+
+
+@pytest.mark.parametrize("value", ["text", "é", b"\xff", None])
+def test_a_directory_is_used_if_it_has_not_learned_that_its_changes_are_archived(lost, value):
+    key, other, *_ = lost.keys_of(100)
+    archiver = lost.archived.start_archiver()
+    lost.back_up()
+    lost.do(*(("delete", key) if value is None else ("put", key, value)))
+    earlier = lost.stop("g100-1")
+    lost.cluster.restart("g100-1")
+    lost.archived.flush(archiver)
+    lost.use_archive()
+    lost.combine(earlier)
+    assert len(lost.state.sources[earlier]) == 4
+    lost.do("put", other, "new")
+    assert lost.combine(lost.stop("g100-1"))[other] == "new"
 
 
 def test_a_moved_shard_comes_from_its_later_owner(lost):

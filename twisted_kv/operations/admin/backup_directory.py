@@ -94,6 +94,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             could not report the order of waiting jobs. ``unfinished_restore`` is set if a restore was in progress.
             ``quotas`` lists the quotas. ``ttl_from`` is the cluster's time at the snapshots. ``stamp`` and
             ``lines`` are those of its Tail (backup_tail), and ``stamp_time`` is the cluster's time after that was read.
+            ``last_changes`` lists each shard's LastChange (surviving_directories) in a state built from an archive.
         content: hash of all shards together.
         digest: SHA-256 of all other fields.
         leased: the total of ``ShardEntry.leased`` over all shards.

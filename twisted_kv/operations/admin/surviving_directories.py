@@ -2,7 +2,8 @@
 
 Each shard comes whole from its newest complete copy, so that deletions stay in effect. A shard's revision grows through
 moves and recoveries, and therefore orders its copies. Among the members of one group the logs decide instead, as in a
-recovery, because a deposed leader can have entries that were never committed.
+recovery, because a deposed leader can have entries that were never committed. For the same reason, a group is not
+used if its journal contradicts the archive.
 
 A lock whose transaction has committed is executed, if some directory has the decision. Other locks are dropped.
 
@@ -10,6 +11,7 @@ Only one group's data is in memory at a time. Each group is loaded once to find 
 write the chosen copies.
 """
 
+import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -19,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from twisted_kv.errors import CommandRefused
-from twisted_kv.operations.admin.backup_directory import Archive, ArchiveWriter, ShardEntry, make_manifest
+from twisted_kv.operations.admin.backup_directory import Archive, ArchiveWriter, Manifest, ShardEntry, make_manifest
 from twisted_kv.operations.admin.directory_keys import complete_copies, load_machine, pages_of, read_member
 from twisted_kv.operations.admin.key_pages import KeyPage, Progress
 from twisted_kv.operations.admin.recover import last_written
@@ -27,6 +29,9 @@ from twisted_kv.operations.admin.restore_marks import find_unfinished_restore
 from twisted_kv.replica.membership.recovery import SurvivingLog, Survivor, surviving_log
 from twisted_kv.state_machine.commit_commands import Branch, Decided, DecidedBatch, TransactionId
 from twisted_kv.state_machine.configuration import is_other_cluster
+from twisted_kv.state_machine.keys.journal import Journal
+from twisted_kv.state_machine.keys.records import value_in
+from twisted_kv.state_machine.rows import Value
 from twisted_kv.state_machine.shards.shard_table import LocalShard
 from twisted_kv.state_machine.slices import finish
 from twisted_kv.state_machine.users import Users
@@ -34,6 +39,31 @@ from twisted_kv.storage.path_checks import exists
 from twisted_kv.storage.schema import DATA, LOG
 
 _TTL_MIN: Final = 0.001
+
+
+class LastChange(NamedTuple):
+    """The last change of a shard that a line of the archive has. ``checksum`` is from ``checksum_of``."""
+
+    shard: int
+    line: str
+    stamp: int
+    revision: int
+    checksum: int
+
+    def is_missing_from(self, journal: Journal) -> bool:
+        """Return whether a journal lacks this change, although the archiver has not yet acknowledged it there."""
+        if (reader := journal.readers.get(self.line)) is None or reader.stored >= self.stamp:
+            return False
+        return not any(
+            checksum_of(entry.key, None if entry.new is None else value_in(entry.new)) == self.checksum
+            for entry in journal.entries.values()
+            if entry.revision == self.revision
+        )
+
+
+def checksum_of(key: str, value: Value | None) -> int:
+    """Return a checksum of a key and its new value."""
+    return zlib.crc32(repr((key, value)).encode())
 
 
 class CombinedState(NamedTuple):
@@ -59,6 +89,7 @@ class _SurvivingGroup:
 
     Attributes:
         copies: the manifest's record of each complete shard copy, without a file.
+        has_diverged: whether it has uncommitted changes in place of some that were archived.
     """
 
     log: SurvivingLog
@@ -66,12 +97,15 @@ class _SurvivingGroup:
     users: Users
     copies: dict[int, ShardEntry] = field(default_factory=dict)
     decisions: dict[TransactionId, Decided | DecidedBatch] = field(default_factory=dict)
+    has_diverged: bool = False
 
     def is_current(self, shard: int, saved: ShardEntry | None) -> bool:
         """Return whether this group's copy of a shard has every change that the backup's copy has."""
         own, survivor = self.copies[shard], self.log.survivor
         if saved is None:
             return True
+        if self.has_diverged:
+            return False
         if not saved.revision:  # backups of format 1 have no revisions
             return (own.num, own.index) >= (saved.num, saved.index)
         has_same_terms = survivor.facts["consensus"] == "raft" and not survivor.members.former_identities
@@ -112,20 +146,23 @@ def combine(base: Archive, paths: Sequence[str], directory: Path, on_progress: P
     members: dict[tuple[str, str], list[Survivor]] = {}
     for member in map(read_member, listed := find_members(paths)):
         members.setdefault((member.facts["gid"], member.members.identity), []).append(member)
-    groups = [_read_group(surviving_log(each), base.manifest.cluster) for each in members.values()]
+    groups = [_read_group(surviving_log(each), base.manifest) for each in members.values()]
     return _Combiner(base, groups, ArchiveWriter(directory), on_progress).write(listed)
 
 
-def _read_group(log: SurvivingLog, cluster: str) -> _SurvivingGroup:
-    machine, path = load_machine(log.survivor, log.entries), log.survivor.path
+def _read_group(log: SurvivingLog, manifest: Manifest) -> _SurvivingGroup:
+    machine, path, cluster = load_machine(log.survivor, log.entries), log.survivor.path, manifest.cluster
     if is_other_cluster(cluster, machine.cluster):
         raise CommandRefused(
             f"{path} belongs to cluster {machine.cluster}, but the backup to {cluster}; nothing was written"
         )
     group, gid = _SurvivingGroup(log, last_written(path), machine.users), int(log.survivor.facts["gid"])
     last = log.entries[-1] if log.entries else log.survivor.position
+    archived = {each.shard: each for each in map(LastChange._make, manifest.configuration.get("last_changes", ()))}
     for shard, copy in complete_copies(machine).items():
         keys = copy.contents.keys
+        if (change := archived.get(shard)) and keys.revision >= change.revision:
+            group.has_diverged |= change.is_missing_from(keys.journal)
         group.copies[shard] = ShardEntry(shard, gid, copy.num, last.index, last.term, revision=keys.revision)
         rows = keys.coordinated.rows.items()
         group.decisions |= {id_: row for id_, row in rows if isinstance(row, Decided | DecidedBatch)}

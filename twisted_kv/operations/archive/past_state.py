@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from itertools import batched
 from math import inf
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -25,6 +26,7 @@ from twisted_kv.operations.admin.change_feed import KeyChange
 from twisted_kv.operations.admin.cluster_time import time_text
 from twisted_kv.operations.admin.key_pages import TemporaryTable
 from twisted_kv.operations.admin.restore_marks import MARK_PREFIX
+from twisted_kv.operations.admin.surviving_directories import LastChange, checksum_of
 from twisted_kv.operations.archive.ranges import Replay, RestorableRange
 from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.quotas import Quota
@@ -120,7 +122,7 @@ def build_state(found: RestorableRange, time: float, directory: Path, on_progres
     base = found.base_for(time)
     replay = Replay(found.line, base, time)
     with base.backup.target.reading() as source, closing(_LastChanges()) as changed:
-        merger = _Merger(open_archive(source), changed, ArchiveWriter(directory), base.time)
+        merger = _Merger(open_archive(source), changed, ArchiveWriter(directory), base.time, found.line.name)
         for number, segment in enumerate(replay, 1):
             merger.add(segment.changes, segment.caches)
             on_progress(merger.changes, number / len(replay) / 2)
@@ -145,12 +147,15 @@ def _later_revision(found: RestorableRange, time: float) -> int:
 class _Merger:
     """Applies changes to a base, and writes the result."""
 
-    def __init__(self, base: Archive, changed: _LastChanges, writer: ArchiveWriter, base_time: float) -> None:
+    def __init__(
+        self, base: Archive, changed: _LastChanges, writer: ArchiveWriter, base_time: float, line: str
+    ) -> None:
         self._base = base
+        self._line = line
         self._changed = changed
         self._writer = writer
         self._ttl_from = base.manifest.ttl_from or base_time
-        self._revisions: dict[int, int] = {}
+        self._last: dict[int, LastChange] = {}
         self._caches: dict[tuple[Quota, ...], QuotaIndex] = {}
         self._cached = 0
         self._has_marks = False
@@ -160,8 +165,10 @@ class _Merger:
         """Add the content of the next segment."""
         self.changes += len(changes)
         self._changed.add(changes)
-        for change in changes:
-            self._revisions[change.shard] = max(change.revision, self._revisions.get(change.shard, 0))
+        for shard, change in {each.shard: each for each in sorted(changes, key=attrgetter("revision"))}.items():
+            if shard not in self._last or change.revision > self._last[shard].revision:
+                checksum = checksum_of(change.key, change.new)
+                self._last[shard] = LastChange(shard, self._line, change.stamp, change.revision, checksum)
         self._caches |= {quotas: QuotaIndex(quotas) for quotas in caches if quotas not in self._caches}
 
     def write(self, time: float, revision: int, on_progress: OnProgress) -> PastState:
@@ -174,6 +181,7 @@ class _Merger:
         of_base = ("stamp", "stamp_time", "lines", "unfinished_restore")
         configuration = {name: each for name, each in old.configuration.items() if name not in of_base}
         configuration |= {"ttl_from": time} | ({"unfinished_restore": True} if self._has_marks else {})
+        configuration["last_changes"] = [[*each] for each in self._last.values()]
         configuration |= self._writer.copy_users(self._base)
         manifest = make_manifest(time_text(time), time_text(time), old.cluster, configuration, shards)
         self._writer.finish(manifest := replace(manifest, revision=max(manifest.revision, revision)).with_digest())
@@ -195,14 +203,14 @@ class _Merger:
         except BaseException:
             file.discard()
             raise
-        revision = max(entry.revision, self._revisions.get(entry.shard, 0))
+        revision = max(entry.revision, last.revision if (last := self._last.get(entry.shard)) else 0)
         return self._writer.commit_file(file, replace(entry, revision=revision))
 
     def _read_shard(self, entry: ShardEntry) -> Iterator[list[_Key]]:
         """Yield the keys of the base with their changes, and then the new keys."""
         position = _BEFORE_REVISIONS
         for page in self._base.read_pages(entry):
-            changed = self._changed.take(entry.shard, [*page.values]) if entry.shard in self._revisions else {}
+            changed = self._changed.take(entry.shard, [*page.values]) if entry.shard in self._last else {}
             merged = []
             for key, value in page.values.items():
                 expires, position = self._ttl_from + page.ttls.get(key, inf), position + 1
