@@ -10,6 +10,7 @@ from twisted_kv.client.calls.follower_pages import REFUSED_PAUSE_SECONDS, SILENT
 from twisted_kv.interfaces import LostAnswer, NotSent
 from twisted_kv.state_machine.commands import SCANS, RangePage, ReadRange
 from twisted_kv.transport.protocol import ANSWERS, KV_SCAN, NotLeading
+from twisted_kv.transport.stamps import SeenStamp
 
 QUERY = ReadRange((1, 2), "a", None, False, 10, 100, "keys")
 PAGE = RangePage(("a",), (), 1, None)
@@ -18,6 +19,7 @@ PAGE = RangePage(("a",), (), 1, None)
 class FakeLeader:
     endpoints = ("one", "two", "three")
     server = "two"
+    seen = SeenStamp()
 
 
 class Env:

@@ -104,6 +104,7 @@ def test_handlers_of_each_kind(tmp_path: Path) -> None:
             protocol.SHARD_ASK,
             protocol.SHARD_USAGE,
             protocol.KV_WAIT,
+            protocol.ADM_JOURNAL,
             protocol.ADM_PAUSE,
             protocol.ADM_CUT,
             protocol.ADM_ROWS,

@@ -62,7 +62,7 @@ def test_the_parts_of_a_controller_server(tmp_path: Path, monkeypatch: pytest.Mo
     assert made == []
     assert server.start().called
     assert parts.endpoint == settings.listen
-    assert parts.plain.keys() == {"join", "leave", "move", "readdress", "query", "status"}
+    assert parts.plain.keys() == {"join", "leave", "move", "readdress", "query", "status", "report_backups"}
     assert made == [(settings, clock, parts, failures.append), (tuple(PEERS.values()), clock, parts, "")]
     [directory] = opened
     assert directory.path == str(settings.data)
@@ -80,8 +80,8 @@ def test_a_controller_that_is_added_to_others_gets_their_calls(tmp_path: Path, m
     monkeypatch.setattr("twisted_kv.server.server_clients.ControllerClerk", lambda *args: parts)
     settings = Settings("controller", tmp_path / "d", "tcp:0:interface=127.0.0.1", node=4, joins=True)
     controller.controller_server(settings, Clock(), lambda failure: None).start()
-    assert parts.plain.keys() == {"status"}
+    assert parts.plain.keys() == {"status", "report_backups"}
     parts.peers = PEERS
-    assert parts.plain.keys() == {"join", "leave", "move", "readdress", "query", "status"}
+    assert parts.plain.keys() == {"join", "leave", "move", "readdress", "query", "status", "report_backups"}
     assert parts.plain.get("query") is not None
     opened[0].close()

@@ -299,8 +299,11 @@ def test_rows_after_a_key(data):
             data, [key_row(f"{each:02}", f"{number}", shard) for shard in (1, 2) for each in range(number, 50, 2)]
         )
     with closing(data.snapshot()) as snapshot:
-        assert [row.name for row in snapshot.rows(RowKey(1, 1, "key", "47"), 200)] == ["48", "49"]
-        assert snapshot.rows(RowKey(2, 1, "key", "49"), 200) == []
+        assert [name for batch in snapshot.batches(RowKey(1, 1, "key", "47"), 200) for name in batch.values] == [
+            "48",
+            "49",
+        ]
+        assert snapshot.batches(RowKey(2, 1, "key", "49"), 200) == []
 
 
 def test_runs_are_read_as_they_are_stored(data, tmp_path):

@@ -18,16 +18,16 @@ class JournalSettings:
         bytes_max, capacity_share: their memory is limited to this size, and to this share of the group's capacity.
             A full group allows a quarter of that share.
         exceeded_seconds: how long they may need up to twice as much, so that a burst of writes leaves no gap.
-        silent_seconds, brief_seconds: an archiver or a full backup that has not asked for this long is removed.
-        page_bytes: the size limit of one answer.
+        reader_seconds, brief_seconds: an archiver or a full backup that has not asked for this long is removed.
+        answer_bytes: the size limit of one answer.
     """
 
     bytes_max: int = 256 * MIB
     capacity_share: float = 1 / 8
     exceeded_seconds: float = 20.0
-    silent_seconds: float = 3600.0
+    reader_seconds: float = 3600.0
     brief_seconds: float = 300.0
-    page_bytes: int = 1 * MIB
+    answer_bytes: int = 1 * MIB
 
     def bytes_for(self, capacity: int, data_bytes: int) -> float:
         """Return the memory limit in a group with this capacity, which is 0 if it is unlimited.
@@ -40,7 +40,7 @@ class JournalSettings:
 
     def silent_seconds_of(self, reader: str) -> float:
         """Return how long a reader may be silent."""
-        return self.brief_seconds if reader.startswith(BRIEF_READER) else self.silent_seconds
+        return self.brief_seconds if reader.startswith(BRIEF_READER) else self.reader_seconds
 
 
 @dataclass(frozen=True, slots=True)

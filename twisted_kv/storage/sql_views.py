@@ -47,6 +47,8 @@ COMMAND_NAMES: Final = {
     "n": "exchange",
     "j": "commitbatch",
     "R": "resolvebatch",
+    "J": "advancejournals",
+    "K": "closejournals",
     "F": "found",
     "z": "setfull",
     "q": "setquotausage",

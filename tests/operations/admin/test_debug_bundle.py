@@ -47,6 +47,7 @@ REPORT: dict[str, Any] = {
     "other_controllers": ["tcp:o:1"],
     "moved": [{"group": 100, "node": 3, "endpoint": "tcp:m:1"}],
     "alone": [100],
+    "backups": {"target": "/backups", "keep": 7, "archive": {"lag_seconds": 2.0}},
     "cut_off": [100],
     "certificates": {"tcp:g:2": "its certificate has expired"},
     "unreached": [{"group": 100, "node": 2}],

@@ -183,6 +183,7 @@ class ArchiveWriter:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._created: list[Path] = []
+        self._files: list[ShardFile] = []
         self._is_new = not exists(directory)
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         names = os.listdir(directory)
@@ -197,11 +198,13 @@ class ArchiveWriter:
         """Create a file for a copy of a shard; ``label`` distinguishes it from other copies of the same shard."""
         path = self.directory / f"shard-{shard:04}.{label}{TEMPORARY_SUFFIX}"
         self._created.append(path)
-        return ShardFile(path)
+        self._files.append(ShardFile(path))
+        return self._files[-1]
 
     def commit_file(self, part: ShardFile, entry: ShardEntry) -> ShardEntry:
         """Rename a finished shard file, or delete it if it has no keys. Return ``entry`` with the file's metadata."""
         name = f"shard-{entry.shard:04}.jsonl.gz" if part.keys else ""
+        self._files.remove(part)
         if name:
             part.wait_until_synced()
             self._created.append(self.directory / name)
@@ -254,6 +257,9 @@ class ArchiveWriter:
 
     def discard(self) -> None:
         """Delete what was written, and the directory if it is new and then empty."""
+        for file in self._files:
+            with suppress(OSError):  # closing writes, which may be what has failed
+                file.discard()
         for path in reversed(self._created):  # the manifest first
             path.unlink(missing_ok=True)
         if self._is_new:
@@ -329,10 +335,10 @@ class ShardFile:
     def discard(self) -> None:
         """Close and delete the file."""
         self._thread.shutdown()
-        if self._file is not None:
-            self._file.close()
         self._jobs.close()
         self.ends.close()
+        if self._file is not None:
+            self._file.close()
         self.path.unlink(missing_ok=True)
 
     def add_page(self, page: KeyPage) -> None:

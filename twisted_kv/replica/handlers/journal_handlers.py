@@ -62,7 +62,7 @@ class JournalHandlers(Handlers):
             if not isinstance(answer := await self._submit_command(replace(advance, positions=positions)), Done):
                 return answer
         # A deposed leader's state is only older, so this needs no quorum.
-        page = replace(request, bytes_max=min(request.bytes_max, self._limits.page_bytes))
+        page = replace(request, bytes_max=min(request.bytes_max, self._limits.answer_bytes))
         return await self._run(self._journals.read(page), never)
 
     def _check(self) -> None:

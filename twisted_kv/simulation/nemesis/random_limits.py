@@ -126,7 +126,7 @@ def draw_knobs(
         "batch_transactions": one_of(random, (2, batches.batch_transactions)),
         "batch_bytes": one_of(random, (150, batches.batch_bytes, batches.batch_bytes)),
         "patience_seconds": one_of(random, (0.01, batches.patience_seconds)),
-        "journals": one_of(random, (JournalSettings(), JournalSettings(page_bytes=500), JournalSettings(30_000))),
+        "journals": one_of(random, (JournalSettings(), JournalSettings(answer_bytes=500), JournalSettings(30_000))),
     }
     if extreme:
         return DEFAULT_KNOBS.changed(settings=core, **sessions, **drawn)
