@@ -45,6 +45,9 @@ class InspectedCluster(SimulatedCluster):
         running = self._open_cluster.running(name)
         return MemberView(running.member, running.machine, *running.disks)
 
+    def directory_of(self, name):
+        return self._open_cluster._by_name[name].path
+
     def leading_member(self, gid):
         return self.member(self.leader(gid))
 

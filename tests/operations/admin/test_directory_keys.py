@@ -19,7 +19,7 @@ VALUES = {f"k{number}": f"v{number}" for number in range(40)} | {"raw": b"\xff"}
 def stopped(cluster, name):
     cluster.pass_time(5)
     cluster.kill(name)
-    return cluster._cluster._by_name[name].path
+    return cluster.directory_of(name)
 
 
 @pytest.mark.slow

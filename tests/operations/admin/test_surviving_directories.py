@@ -51,7 +51,7 @@ class Lost:
         self.cluster.kill(name)
         self._count += 1
         target = self.path / (copy or f"copy-{self._count}")
-        shutil.copytree(self.cluster._cluster._by_name[name].path, target)
+        shutil.copytree(self.cluster.directory_of(name), target)
         set_last_written(str(target), self.archived.now())
         return str(target)
 

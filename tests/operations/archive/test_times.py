@@ -75,7 +75,7 @@ PIECES = [*"0129 tTzZ:+-.,\0é٣", "2027-01-02", "0001-01-01", "9999-12-31", "09
 
 
 @pytest.mark.slow
-@settings(max_examples=2000, derandomize=True, deadline=None)
+@settings(max_examples=2000, deadline=None)
 @given(st.lists(st.sampled_from(PIECES), max_size=7).map("".join))
 def test_any_text_is_rejected_or_means_what_is_echoed(text):
     parsed = None

@@ -164,15 +164,18 @@ class Archiver:
         self.state = ArchiveState(gaps=self.state.gaps + is_gap)
         feed.reader = line.name
         await self._poll_until(lambda: feed.is_open, opens=True)
+        # The line lacks the earlier changes of its first stamp, so it covers only the time after that stamp.
+        stamp = feed.stored
+        await self._poll_until(lambda: feed.sealed >= stamp or feed.is_lost, stamp + 1)
         now = round(self._wall(), 3)
-        first = SegmentName(feed.stored, feed.stored, now, now)
+        first = SegmentName(stamp, stamp, now, now)
         await self._use_folder(lambda: line.add(first, encode_segment(line.name, first, (), [])))
         return line, first
 
-    async def _poll_until(self, is_done: Callable[[], bool], opens: bool = False) -> None:
+    async def _poll_until(self, is_done: Callable[[], bool], stamp: int | None = None, opens: bool = False) -> None:
         feed = self._feed
         while True:
-            await feed.poll(self._settings.stamp_seconds, feed.stamp if opens else None, opens, reads=False)
+            await feed.poll(self._settings.stamp_seconds, feed.stamp if opens else stamp, opens, stamp is not None)
             if is_done():
                 return
             if feed.is_refused and feed.readers is None:

@@ -95,7 +95,7 @@ class ArchiveClient(ClerkOwner):
         self._controllers = controllers
         self._model = model
         self._take_backup = take_backup
-        self._reach = reach
+        self.reach = reach
         self._folder = Target(str(Path(path, "archive")))
         self._archivers = RunningTasks()
         self._offset = float(EPOCH)
@@ -171,7 +171,7 @@ class ArchiveClient(ClerkOwner):
             while bases and bases[0].stamp < stamp:
                 saved = _values_of(open_archive(Path(bases.pop(0).backup.target.location)))
                 if is_whole:
-                    self._reach("archive compared with a later backup")
+                    self.reach("archive compared with a later backup")
                 keys = values.keys() | saved.keys() if is_whole else values.keys()
                 if different := sorted([key for key in keys if values.get(key) != saved.get(key)]):
                     yield f"before stamp {stamp}, the archive differs from a backup in {different}"
