@@ -69,7 +69,7 @@ from twisted_kv.state_machine.controller_commands import (
 from twisted_kv.state_machine.group.client_requests import ClientRequests
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.keys import expiry
-from twisted_kv.state_machine.keys.journal import Journal
+from twisted_kv.state_machine.keys.journal import Cause
 from twisted_kv.state_machine.keys.quota_meters import ShardMeter
 from twisted_kv.state_machine.quota_index import QuotaIndex
 from twisted_kv.state_machine.sessions import Sessions
@@ -458,9 +458,10 @@ def read_keys_one_by_one(monkeypatch):
     return first_violations("transactions")
 
 
-def seal_stamps_despite_locks(monkeypatch):
-    """A state of the archive has the coordinator's part of a transaction, but not the locked ones."""
-    monkeypatch.setattr(Journal, "floor", lambda self, locks: self.stamp)
+def label_parts_with_the_local_stamp(monkeypatch):
+    """A state of the archive has the coordinator's part of a transaction, but not the parts that were locked."""
+    attributing = Cause.attributing
+    monkeypatch.setattr(Cause, "attributing", lambda self, work, user, name, *_: attributing(self, work, user, name))
     return first_violations("transactions")
 
 
@@ -684,7 +685,7 @@ FAULTS = {
     checkers.CHANGED_ONCE: call_a_change_refused,
     checkers.LINEARIZABLE: forget_sessions,
     checkers.SERIALIZABLE: read_keys_one_by_one,
-    checkers.ARCHIVED: seal_stamps_despite_locks,
+    checkers.ARCHIVED: label_parts_with_the_local_stamp,
     checkers.FAILURE_STAYS: lock_keys_for_a_group_that_is_down,
     checkers.LIGHT_CALLS: do_work_in_one_slice,
     checkers.UNFROZEN_AVAILABLE: never_ask_a_source,
