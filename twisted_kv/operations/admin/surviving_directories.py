@@ -15,6 +15,7 @@ import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from itertools import starmap
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -158,7 +159,7 @@ def _read_group(log: SurvivingLog, manifest: Manifest) -> _SurvivingGroup:
         )
     group, gid = _SurvivingGroup(log, last_written(path), machine.users), int(log.survivor.facts["gid"])
     last = log.entries[-1] if log.entries else log.survivor.position
-    archived = {each.shard: each for each in map(LastChange._make, manifest.configuration.get("last_changes", ()))}
+    archived = {each.shard: each for each in starmap(LastChange, manifest.configuration.get("last_changes", ()))}
     for shard, copy in complete_copies(machine).items():
         keys = copy.contents.keys
         if (change := archived.get(shard)) and keys.revision >= change.revision:
