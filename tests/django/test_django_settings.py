@@ -1,16 +1,20 @@
 """The shared Clerk, and the checks of the settings that work with every Django version."""
 
+import asyncio
+import gc
 import os
+import weakref
 
 import django
 import pytest
+from asgiref.sync import async_to_sync
 from django.core.cache import cache
 from django.core.checks import run_checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 
 from twisted_kv.common.constants import CONTROLLERS_VARIABLE
-from twisted_kv.django import get_clerk
+from twisted_kv.django import get_async_clerk, get_clerk
 from twisted_kv.settings.client_environment import CredentialsFile
 
 OURS = {"BACKEND": "twisted_kv.django.Cache"}
@@ -67,6 +71,30 @@ def test_the_settings_name_the_store(outside_tests, change_settings, store, tmp_
     cache.set("k", 1)
     change_settings(TWISTED_KV={"CREDENTIALS": file, "TIMEOUT": 120})
     assert get_clerk() is get_clerk() and get_clerk().get("django/cache/default/:1:k") == "1"
+
+
+def test_each_event_loop_has_one_clerk_which_ends_with_it(app: str) -> None:
+    async def visit():
+        assert get_async_clerk() is get_async_clerk()
+        await get_async_clerk().increment(f"{app}/visits")
+        return weakref.ref(get_async_clerk())
+
+    clerks = [asyncio.run(visit()), async_to_sync(visit)(), asyncio.run(visit())]
+    gc.collect()
+    assert get_clerk().get(f"{app}/visits") == "3" and [each() for each in clerks[:2]] == [None, None]
+    with pytest.raises(RuntimeError, match="use get_clerk"):
+        get_async_clerk()
+
+
+def test_the_async_clerk_follows_the_settings(outside_tests, change_settings, store) -> None:
+    async def main() -> None:
+        change_settings(TWISTED_KV={"CONTROLLERS": [store.endpoint], "TIMEOUT": 120})
+        await get_async_clerk().put("followed", "yes")
+        change_settings(TWISTED_KV={"CONTROLLERS": "localhost"})
+        with pytest.raises(ImproperlyConfigured):
+            get_async_clerk()
+
+    asyncio.run(main())
 
 
 def test_a_test_store_replaces_the_one_in_the_settings(store, change_settings) -> None:

@@ -15,12 +15,12 @@ except ImportError as error:
     raise ImportError("this app needs Django: python -m pip install 'twisted-kv[django]'") from error
 
 from twisted_kv.django.cache import Cache
-from twisted_kv.django.connection import get_clerk
+from twisted_kv.django.connection import get_async_clerk, get_clerk
 
 if TYPE_CHECKING:
     from twisted_kv.django.task_backend import TaskBackend as TaskBackend
 
-__all__ = ["Cache", "get_clerk"]
+__all__ = ["Cache", "get_async_clerk", "get_clerk"]
 
 
 def __getattr__(name: str) -> Any:

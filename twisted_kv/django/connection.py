@@ -1,10 +1,11 @@
-"""Reads the TWISTED_KV setting, and provides the Clerk that all backends in a process share.
+"""Reads the TWISTED_KV setting, and provides the Clerks that all backends in a process share.
 
-The Clerk connects on its first call, and reconnects after a fork, so ``gunicorn --preload`` needs no hook.
+The blocking Clerk connects on its first call, and reconnects after a fork, so ``gunicorn --preload`` needs no hook.
 """
 
 import logging
 import os
+from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any, Final
@@ -14,6 +15,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 
+from twisted_kv.asyncio import Clerk as AsyncClerk
 from twisted_kv.blocking import BadRequest, Clerk, Credentials
 from twisted_kv.common.constants import CALL_TIMEOUT_SECONDS
 from twisted_kv.operations.admin.app_permissions import app_prefixes
@@ -74,16 +76,39 @@ def get_clerk() -> Clerk:
     While tests run, the Clerk uses a temporary store instead of the one in the settings.
     """
     if not _clerks:  # a lock could be held during a fork. If two threads race, the second Clerk never connects.
-        _clerks.append(_make_clerk())
+        _clerks.append(_make_clerk(Clerk))
     elif store_settings().test_store:
         find_test_stores()  # Django's test runner may have begun or ended since
     return _clerks[0]
 
 
-def _make_clerk() -> Clerk:
+_async_clerks: Final[dict[AbstractEventLoop, AsyncClerk]] = {}
+
+
+def get_async_clerk() -> AsyncClerk:
+    """Return the asyncio Clerk of the running event loop, with the same settings as ``get_clerk``. Do not close it.
+
+    The Clerk is closed with its loop. An ASGI server has one loop, but ``async_to_sync`` and async views under WSGI
+    can start a loop for each call, which then has to connect again.
+    """
+    try:
+        loop = get_running_loop()
+    except RuntimeError:
+        raise RuntimeError("get_async_clerk() needs a running event loop; use get_clerk() in other code") from None
+    if (clerk := _async_clerks.get(loop)) is None:
+        for other in [*_async_clerks]:
+            if other.is_closed():
+                _async_clerks.pop(other, None)
+        clerk = _async_clerks[loop] = _make_clerk(AsyncClerk)
+    elif store_settings().test_store:
+        find_test_stores()
+    return clerk
+
+
+def _make_clerk[C: (Clerk, AsyncClerk)](kind: type[C]) -> C:
     given = store_settings()
     try:
-        return Clerk(
+        return kind(
             given.controllers, credentials=given.credentials, timeout=given.timeout, test_store=given.test_store
         )
     except BadRequest as error:
@@ -93,6 +118,7 @@ def _make_clerk() -> Clerk:
 def _on_setting_changed(*, setting: str, **_: object) -> None:
     if setting == "TWISTED_KV":
         store_settings.cache_clear()
+        _async_clerks.clear()  # each one closes itself in its own loop
         while _clerks:
             _clerks.pop().close()
 
