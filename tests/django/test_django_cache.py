@@ -2,6 +2,7 @@
 
 import asyncio
 import pickle
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 
@@ -12,6 +13,7 @@ from tests.support.real_processes import wait_until
 from twisted_kv import GroupFull, Unavailable
 from twisted_kv.blocking import ControllerClerk
 from twisted_kv.django import get_clerk
+from twisted_kv.django.cache_outages import outage
 from twisted_kv.django.sessions import SessionStore
 
 pytestmark = [pytest.mark.usefixtures("app"), pytest.mark.filterwarnings("ignore:Cache key")]
@@ -130,3 +132,86 @@ def test_only_signed_pickles_are_loaded(app: str, change_settings) -> None:
     assert cache.get("k") is None
     change_settings(SECRET_KEY_FALLBACKS=["for tests only"])
     assert cache.get("k") == "value"
+
+
+def test_an_entry_signed_with_a_dropped_key_is_missing_for_every_method(change_settings) -> None:
+    cache.set_many(dict.fromkeys(["has", "touch", "add", "zero", "menu", "incr"], 1.5), None)
+    change_settings(SECRET_KEY="another one")
+    assert not cache.has_key("has") and not cache.touch("touch") and cache.add("zero", 1, 0)
+    with ThreadPoolExecutor(8) as pool:
+        assert sum(pool.map(lambda _: cache.add("add", "new"), range(8))) == 1
+    assert [cache.get_or_set("menu", value) for value in ("tea", "cake")] == ["tea", "tea"]
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr("incr")
+
+
+def test_a_lock_holds_in_both_directions_while_a_new_key_is_deployed(change_settings) -> None:
+    assert cache.add("old lock", "old")
+    change_settings(SECRET_KEY="another one", SECRET_KEY_FALLBACKS=["for tests only", "oldest"])
+    assert cache.add("new lock", "new") and not cache.add("old lock", "new")
+    change_settings(SECRET_KEY="for tests only", SECRET_KEY_FALLBACKS=[])
+    assert not cache.add("new lock", "old") and cache.get("new lock") == "new"
+    change_settings(SECRET_KEY="unrelated")
+    assert cache.get("new lock") is None
+
+
+def key_without_prefix(key, prefix, version) -> str:
+    return f"{version}:{key}"
+
+
+def test_clear_keeps_caches_with_any_other_prefix(change_settings) -> None:
+    plain = ["", "shop", "shop:", "shop:eu", "shop:1", "1", "x" * 600 + "a", "x" * 600 + "b"]
+    settings = [{"KEY_PREFIX": prefix} for prefix in plain]
+    settings += [{"KEY_PREFIX": prefix, "KEY_FUNCTION": key_without_prefix} for prefix in ("pages", "locks")]
+    change_settings(CACHES={"default": OURS, **{str(n): OURS | each for n, each in enumerate(settings)}})
+    everyone = [caches[str(n)] for n in range(len(settings))]
+    for cleared in everyone:
+        for each in everyone:
+            each.set("k", 1)
+        cleared.clear()
+        assert [each for each in everyone if not each.has_key("k")] == [cleared]
+
+
+@pytest.fixture
+def failed_calls(change_settings, monkeypatch):
+    """Set READ_TIMEOUT, and return a list of the calls that requests make, which all fail until the list has None."""
+    change_settings(CACHES={"default": {**OURS, "OPTIONS": {"READ_TIMEOUT": 100}}})
+    cache.set_many({"kept": "old", "set": "old", "many": "old"})
+    calls, call = [], get_clerk()._call
+
+    def fail(function):
+        if None in calls:
+            return call(function)
+        if not threading.current_thread().daemon:
+            calls.append(function)
+        raise Unavailable("no leader")
+
+    monkeypatch.setattr(get_clerk(), "_call", fail)
+    yield calls
+    calls.append(None)
+    wait_until(lambda: not outage.is_current, "the outage ends")
+
+
+@pytest.mark.parametrize("first", [lambda: cache.get("kept"), lambda: cache.set("set", "new")])
+def test_with_a_read_timeout_only_the_first_call_of_an_outage_waits(failed_calls, first) -> None:
+    first()
+    assert (cache.get("kept", "miss"), cache.get_many(["kept"]), cache.has_key("kept")) == ("miss", {}, False)
+    assert cache.get_or_set("kept", "new") == asyncio.run(cache.aget_or_set("kept", lambda: "new")) == "new"
+    cache.set("set", "new")
+    assert cache.set_many({"many": "new"}) == ["many"] and len(failed_calls) == 1
+    for method in (cache.delete, cache.incr, cache.touch, lambda key: cache.add(key, 1)):
+        with pytest.raises(Unavailable):
+            method("kept")
+    failed_calls.append(None)
+    wait_until(lambda: not outage.is_current, "the outage ends without a request")
+    assert cache.get_many(["kept", "set", "many"]) == {"kept": "old"}
+
+
+def test_a_read_of_an_unreachable_store_ends_after_the_read_timeout(change_settings, tmp_path) -> None:
+    change_settings(
+        TWISTED_KV={"CONTROLLERS": f"unix:{tmp_path}/none", "TEST_STORE": False, "TIMEOUT": 3600},
+        CACHES={"default": {**OURS, "OPTIONS": {"READ_TIMEOUT": 0.05}}},
+    )
+    assert cache.get("k", "miss") == "miss" and outage.is_current
+    change_settings(TWISTED_KV={})
+    wait_until(lambda: not outage.is_current, "the outage ends with its Clerk")

@@ -39,6 +39,7 @@ def outside_tests(monkeypatch, store) -> None:
         ({"TWISTED_KV": {"CREDENTIALS": {"user": "a"}}}, "E001", "CREDENTIALS must be"),
         ({"CACHES": {"default": {**OURS, "LOCATION": "redis://a"}}}, "E002", "LOCATION must be a name"),
         ({"CACHES": {"default": {**OURS, "OPTIONS": {"MAX_ENTRIES": 1}}}}, "E002", "evicting quota"),
+        ({"CACHES": {"default": {**OURS, "OPTIONS": {"READ_TIMEOUT": 0}}}}, "E002", "READ_TIMEOUT"),
         ({"SESSION_ENGINE": "django.contrib.sessions.backends.cache"}, "W001", "logged out"),
         ({"SESSION_ENGINE": "django.contrib.sessions.backends.cached_db"}, "W002", "session IDs"),
         ({"SESSION_ENGINE": "twisted_kv.django.sessions.SessionStore"}, "E007", "not a session engine"),
