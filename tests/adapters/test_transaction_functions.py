@@ -135,6 +135,30 @@ def test_a_coroutine_function_scans(node: str) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+def test_after_continues_a_scan_page_by_page(node: str, reverse: bool) -> None:
+    keys = ["{sp}/", "{sp}/\0", "{sp}/a", "{sp}/a\0", "{sp}/" + "b" * 4091, "{sp}/c", "{sp}/\U0010ffff"]
+
+    def read_pages(read) -> list[str]:
+        found = [""]
+        while len(found) < 20 and (page := read(after=found[-1], reverse=reverse, limit=1)):
+            found += page
+        return found[1:]
+
+    with blocking.Clerk([node]) as clerk:
+        clerk.put_many(dict.fromkeys([*keys, "{sp}", "{sp}0"], "v"))
+        for read in (
+            lambda **page: [*clerk.keys("{sp}/", **page)],
+            lambda **page: [*dict(clerk.items("{sp}/", **page))],
+            lambda **page: clerk.transaction(lambda tx: [*tx.keys("{sp}/", **page)]),
+            lambda **page: clerk.transaction(lambda tx: [*dict(tx.items("{sp}/", **page))]),
+        ):
+            assert read_pages(read) == sorted(keys, reverse=reverse)
+        within = {"start": "{sp}/a", "end": "{sp}/b", "reverse": reverse}
+        outside = [len([*clerk.keys(after=key, **within)]) for key in ("a", "~")]
+        assert outside == ([0, 2] if reverse else [2, 0])
+
+
 def test_a_function_of_a_thread_scans(node: str) -> None:
     def scan(tx):
         tx.put("{sb}/b", "2")

@@ -74,6 +74,7 @@ def test_keys_are_written_and_read(run_with_clerk):
         await done(users.put_many({"u/1": ANN, "u/2": BOB}, atomic=True))
         assert await done(users.get_many(["u/1", "u/ann"])) == {"u/1": ANN}
         assert await listed(users.items("u/", reverse=True)) == [("u/2", BOB), ("u/1", ANN)]
+        assert await listed(users.items("u/", after="u/1")) == [("u/2", BOB)]
         await done(clerk.transact(then=[Put("u/3", users.encode(BOB))]))
         assert users.decode(await done(clerk.get("u/3"))) == BOB
 

@@ -97,9 +97,9 @@ def test_incr(command_line: CommandLine) -> None:
 def test_scan_prints_each_key_on_one_line(command_line: CommandLine) -> None:
     command_line.answer = [("a", "1"), ("b\n", "é\t\x1b"), ("c", b"\xff")]
     lines = "a\t1\nb\\n\té\\t\\x1b\nc\tb'\\xff'\n"
-    assert command_line.run("scan", "x", "--limit", "9", "--reverse") == (0, lines.encode(), "")
+    assert command_line.run("scan", "x", "--limit", "9", "--reverse", "--after", "y") == (0, lines.encode(), "")
     bounds = {"start": None, "end": None, "timeout": 10.0}
-    assert command_line.calls == [("items", "x", {"reverse": True, "limit": 9, **bounds})]
+    assert command_line.calls == [("items", "x", {"after": "y", "reverse": True, "limit": 9, **bounds})]
     out = command_line.run("scan", "--json")[1].decode().splitlines()
     assert [json.loads(line) for line in out][1:] == [
         {"key": "b\n", "value": "é\t\x1b"},

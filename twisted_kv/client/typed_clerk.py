@@ -64,6 +64,7 @@ class ItemsOptions(TypedDict, total=False):
 
     start: str | None
     end: str | None
+    after: str | None
     reverse: bool
     limit: int | None
     timeout: float | None

@@ -188,6 +188,7 @@ async def increment(options: ConnectionOptions, clients: CommandClients, key: st
 @click.argument("prefix", default="")
 @click.option("--start", metavar="KEY", help="Start at this key.")
 @click.option("--end", metavar="KEY", help="Stop before this key.")
+@click.option("--after", metavar="KEY", help="Continue after this key, which ended the previous page.")
 @click.option("--keys", is_flag=True, help="Print only the keys.")
 @click.option("--count", is_flag=True, help="Print only the number of keys.")
 @click.option("--limit", type=IntegerRange(0), help="Maximum number of keys.")
@@ -198,6 +199,7 @@ def scan(
     prefix: str,
     start: str | None,
     end: str | None,
+    after: str | None,
     keys: bool,
     count: bool,
     limit: int | None,
@@ -224,7 +226,7 @@ def scan(
 
     async def work(clients: CommandClients) -> int:
         scanned: Any = clients.clerk.keys if keys else clients.clerk.items
-        async for found in scanned(prefix, reverse=reverse, limit=limit, **bounds):
+        async for found in scanned(prefix, after=after, reverse=reverse, limit=limit, **bounds):
             key, *value = [found] if keys else found
             if options.as_json:
                 render.write_json({"key": key} | (render.json_value(*value) if value else {}))
@@ -234,8 +236,8 @@ def scan(
 
     if not count:
         return run_with_clients(options, work)
-    if keys or reverse or limit is not None:
-        raise click.UsageError("--count cannot be used with --keys, --limit or --reverse")
+    if keys or reverse or limit is not None or after is not None:
+        raise click.UsageError("--count cannot be used with --after, --keys, --limit or --reverse")
     return run_with_clients(options, print_count)
 
 

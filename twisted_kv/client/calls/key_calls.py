@@ -239,6 +239,7 @@ class KeyCalls(ABC):
         *,
         start: str | None = None,
         end: str | None = None,
+        after: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
         timeout: float | None = None,
@@ -248,6 +249,8 @@ class KeyCalls(ABC):
         Args:
             prefix: the prefix that the keys must start with.
             start, end: the range of keys, from ``start`` (inclusive) to ``end`` (exclusive).
+            after: the last key of the previous page. The scan continues after it, in the direction of ``reverse``.
+                The key need not exist. None or an empty string gives the first page.
             reverse: whether to iterate in descending order.
             limit: the maximum number of keys to return.
             timeout: the timeout for each page of 1,000 to 4,000 keys.
@@ -256,7 +259,7 @@ class KeyCalls(ABC):
         at a single point in time. A key that exists throughout the scan is returned exactly once, even while shards
         move.
         """
-        scan = KeyScan("items", prefix, start, end, reverse, limit, self._router.settings)
+        scan = KeyScan("items", prefix, start, end, reverse, limit, self._router.settings, after)
         return KeyIterator(self._router.read_page, scan, timeout)
 
     def keys(
@@ -265,15 +268,16 @@ class KeyCalls(ABC):
         *,
         start: str | None = None,
         end: str | None = None,
+        after: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
         timeout: float | None = None,
     ) -> KeyIterator[str]:
         """Iterate over keys in order, without their values.
 
-        ``prefix``, ``start``, ``end``, ``reverse`` and ``limit`` work as for ``items``.
+        The arguments work as for ``items``.
         """
-        scan = KeyScan("keys", prefix, start, end, reverse, limit, self._router.settings)
+        scan = KeyScan("keys", prefix, start, end, reverse, limit, self._router.settings, after)
         return KeyIterator(self._router.read_page, scan, timeout)
 
     def count(

@@ -64,6 +64,7 @@ class KeyScan:
         start, end: the range of keys, from ``start`` (inclusive) to ``end`` (exclusive).
         reverse: whether to read in descending order.
         limit: the maximum number of keys to read.
+        after: the last key of an earlier scan in the same direction, which this one continues.
 
     Attributes:
         request: the request for the next page, or None at the end of the scan.
@@ -85,15 +86,16 @@ class KeyScan:
         reverse: bool,
         limit: int | None,
         settings: ClientSettings = CLIENT_SETTINGS,
+        after: str | None = None,
     ) -> None:
         self._first_keys = settings.page_keys
         prefix = _bound(prefix)
-        start, end = (None if text is None else _bound(text) for text in (start, end))
+        start, end, after = (None if text is None else _bound(text) for text in (start, end, after))
         if limit is not None and (not isinstance(limit, int) or isinstance(limit, bool) or limit < 0):
             raise BadRequest("a limit must be a whole number of 0 or more")
-        last = end_of_prefix(prefix)
-        first = max(prefix, start or "")
-        last = end if last is None else last if end is None else min(last, end)
+        rest_start, rest_end = rest_after(after, ("", None), reverse) if after else ("", None)
+        first = max(prefix, start or "", rest_start)
+        last = min([each for each in (end_of_prefix(prefix), end, rest_end) if each is not None], default=None)
         self._left = limit
         self.request = PageRequest((first, last), bool(reverse), self._page_keys(self._first_keys), what, prefix)
         if limit == 0 or (last is not None and first >= last):

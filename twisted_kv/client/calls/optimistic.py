@@ -269,16 +269,16 @@ class Tx(TransactionWrites):
         *,
         start: str | None = None,
         end: str | None = None,
+        after: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
     ) -> KeyIterator[tuple[str, Any]]:
         """Iterate over keys and values in key order: ``async for key, value in tx.items("booking/{ann}/")``.
 
-        The prefix must contain a complete tag. ``start``, ``end``, ``reverse`` and ``limit`` work as for
-        ``Clerk.items``. The transaction is retried if another client adds, changes or deletes a key in the part of the
-        range that was read.
+        The prefix must contain a complete tag. The other arguments work as for ``Clerk.items``. The transaction is
+        retried if another client adds, changes or deletes a key in the part of the range that was read.
         """
-        scan = KeyScan("items", prefix, start, end, reverse, limit, self._attempts.settings)
+        scan = KeyScan("items", prefix, start, end, reverse, limit, self._attempts.settings, after)
         return KeyIterator(self._read_page, scan, None)
 
     def keys(
@@ -287,11 +287,12 @@ class Tx(TransactionWrites):
         *,
         start: str | None = None,
         end: str | None = None,
+        after: str | None = None,
         reverse: bool = False,
         limit: int | None = None,
     ) -> KeyIterator[str]:
         """Iterate over keys in order, like ``items``. A change to their values does not cause a conflict."""
-        scan = KeyScan("keys", prefix, start, end, reverse, limit, self._attempts.settings)
+        scan = KeyScan("keys", prefix, start, end, reverse, limit, self._attempts.settings, after)
         return KeyIterator(self._read_page, scan, None)
 
     def count(self, prefix: str, *, start: str | None = None, end: str | None = None) -> Deferred[int]:
