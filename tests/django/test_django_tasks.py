@@ -104,6 +104,17 @@ def test_a_result_goes_through_its_states_and_expires(app: str, enqueue, set_opt
     assert 900 < get_clerk().entry(f"{app}/task/{result.id}").ttl <= 1000 and queue.count() == 0
 
 
+def test_a_task_has_one_id_and_is_stored_once(enqueue, tasks, queue) -> None:
+    with default_task_backend.new_message(tasks.echo, [], {}) as record:
+        for _ in range(2):
+            default_task_backend.store(record)
+    failing = enqueue(fail)
+    assert [job.id for job in queue.jobs()] == [record.id, failing.id]
+    assert work(failing) == ["FAILED"] and queue.retry(failing.id) and queue.cancel(failing.id)
+    default_task_backend.store(record)
+    assert queue.count() == 0 and tasks.echo.get_result(record.id).status == "SUCCESSFUL"
+
+
 def test_arguments_and_return_values_are_json(tasks, queue) -> None:
     with pytest.raises(TypeError):
         tasks.echo.enqueue(object())

@@ -95,7 +95,7 @@ class Scheduler:
             with backend.new_message(task, schedule.args, schedule.kwargs) as record:
                 message = record.encode()
                 result = Put(backend.result_key(record.id), message, backend.result_ttl(record))
-                job = Enqueue(backend.stored_name(task.queue_name), message)
+                job = Enqueue(backend.stored_name(task.queue_name), message, id=record.id)
                 is_enqueued = clerk.transact([Is(key, revision=entry.revision)], [advance, result, job])
             if is_enqueued:
                 backend.announce(record, task)

@@ -57,25 +57,34 @@ class TaskBackend(BaseTaskBackend):
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         with self.new_message(task, args, kwargs) as record:
-            message, key = record.encode(), self.result_key(record.id)
-            delay = 0.0 if task.run_after is None else as_ttl(task.run_after.timestamp() - time.time())
-            queue = self.job_queue(task.queue_name)
-            result_stored = get_clerk().futures.put(key, message, ttl=self.result_ttl(record, delay), if_revision=0)
-            try:
-                queue.put(message, delay=delay)
-            except KVError as error:
-                if error.definite:  # otherwise, results without a job could use up a quota
-                    with suppress(KVError):
-                        result_stored.result()
-                        get_clerk().delete(key)
-                raise
-            try:
-                result_stored.result()
-            except Conflict:
-                pass  # a worker has already started the task
-            except KVError as error:
-                log.warning("Task %s was enqueued, but may have no result until it starts: %s", record.id, error.text)
+            self.store(record, is_new=True)
         return self.announce(record, task)
+
+    def store(self, record: TaskRecord, *, is_new: bool = False) -> None:
+        """Add a task's job and its result. Storing the same record again within a day of its due time has no effect.
+
+        Args:
+            is_new: whether the caller alone knows the task's ID. Both are then written concurrently, because no reader
+                can find the result before its job and conclude that the task was canceled.
+        """
+        clerk, message, key = get_clerk(), record.encode(), self.result_key(record.id)
+        delay = 0.0 if record.run_after is None else as_ttl(record.run_after.timestamp() - time.time())
+        put_result = partial(clerk.futures.put, key, message, ttl=self.result_ttl(record, delay), if_revision=0)
+        result_stored = put_result() if is_new else None
+        try:
+            self.job_queue(record.queue).put(message, delay=delay, id=record.id)
+        except KVError as error:
+            if result_stored and error.definite:  # otherwise, results without a job could use up a quota
+                with suppress(KVError):
+                    result_stored.result()
+                    clerk.delete(key)
+            raise
+        try:
+            (result_stored or put_result()).result()
+        except Conflict:
+            pass  # a worker has already started the task
+        except KVError as error:
+            log.warning("Task %s was enqueued, but may have no result until it starts: %s", record.id, error.text)
 
     def get_result(self, result_id: str) -> Any:
         is_valid = _RESULT_ID.fullmatch(str(result_id))
