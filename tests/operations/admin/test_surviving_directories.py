@@ -143,10 +143,9 @@ def test_the_most_advanced_member_is_used(lost):
     assert lost.combine(behind, leader) == lost.combine(leader, behind) == dict.fromkeys(lost.keys_of(101), "old")
 
 
-@pytest.mark.parametrize("lost", [{"members": 3}], indirect=True)
-def test_the_uncommitted_entries_of_a_deposed_leader_do_not_win(lost):
-    cluster, key = lost.cluster, lost.keys_of(100)[0]
-    lost.back_up()
+def depose_leader(lost, key):
+    """Return the directory of a leader with uncommitted writes of a key, which the next leader then writes too."""
+    cluster = lost.cluster
     deposed = cluster.leader(100)
     others = [name for name in cluster.groups[100] if name != deposed]
     cluster.kill(*others)
@@ -156,6 +155,14 @@ def test_the_uncommitted_entries_of_a_deposed_leader_do_not_win(lost):
     assert lost.combine(stale)[key] == "uncommitted"
     cluster.restart(*others)
     lost.do("put", key, "acknowledged")
+    return stale
+
+
+@pytest.mark.parametrize("lost", [{"members": 3}], indirect=True)
+def test_the_uncommitted_entries_of_a_deposed_leader_do_not_win(lost):
+    cluster, key = lost.cluster, lost.keys_of(100)[0]
+    lost.back_up()
+    stale = depose_leader(lost, key)
     current = lost.stop(leader := cluster.leader(100))
     assert lost.combine(stale, current)[key] == "acknowledged"
     cluster.restart(leader)
@@ -166,17 +173,9 @@ def test_the_uncommitted_entries_of_a_deposed_leader_do_not_win(lost):
 
 @pytest.mark.parametrize("lost", [{"members": 3}, {"members": 3, "consensus": "paxos"}], indirect=True)
 def test_the_uncommitted_entries_of_a_deposed_leader_do_not_replace_archived_changes(lost):
-    cluster, key, archiver = lost.cluster, lost.keys_of(100)[0], lost.archived.start_archiver()
+    key, archiver = lost.keys_of(100)[0], lost.archived.start_archiver()
     lost.back_up()
-    deposed = cluster.leader(100)
-    others = [name for name in cluster.groups[100] if name != deposed]
-    cluster.kill(*others)
-    writes = [lost.clerk.put(key, "uncommitted", timeout=1).addErrback(lambda _: None) for _ in range(5)]
-    cluster.pass_until(lambda: all(each.called for each in writes), 5)
-    stale = lost.stop(deposed)
-    assert lost.combine(stale)[key] == "uncommitted"
-    cluster.restart(*others)
-    lost.do("put", key, "acknowledged")
+    stale = depose_leader(lost, key)
     lost.archived.flush(archiver)
     lost.use_archive()
     assert lost.combine(stale)[key] == "acknowledged"
