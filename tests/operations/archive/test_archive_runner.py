@@ -4,8 +4,9 @@ import errno
 import shutil
 from datetime import UTC, datetime
 from pathlib import Path
+from queue import SimpleQueue
 from random import Random
-from threading import Event
+from threading import Event, active_count
 from types import SimpleNamespace
 
 import pytest
@@ -17,7 +18,7 @@ from tests.support.archived_cluster import archived_cluster
 from twisted_kv.errors import CommandRefused
 from twisted_kv.operations.admin.backup_folders import ScheduledBackup, list_backups
 from twisted_kv.operations.admin.change_feed import ChangeFeed
-from twisted_kv.operations.archive.archive_runner import STORAGE_SECONDS, ArchiveRunner, run_in_thread
+from twisted_kv.operations.archive.archive_runner import STORAGE_SECONDS, THREADS_MAX, ArchiveRunner, run_in_thread
 from twisted_kv.operations.archive.ranges import find_ranges
 from twisted_kv.operations.archive.retention import delete_old_changes
 from twisted_kv.operations.archive.segments import Line, SegmentName, find_lines, line_name
@@ -170,13 +171,17 @@ def test_no_change_is_deleted_while_an_older_backup_cannot_be_read(running, doub
 
 def test_backups_after_gaps_do_not_displace_the_earlier_range_before_its_time(running):
     running.back_up()
-    time, counts = running.write("1"), []
-    for _ in range(5):
+    times, counts = [], []
+    for number in range(5):
+        if number in (0, 2):  # the lines that last longer
+            running.archived.cluster.pass_time(30)
+            times.append(running.write("1"))
         running.cause_gap()
         running.back_up(keep=2, interval=1000)
         counts.append(len(list_backups(running.archived.folder)))
-    oldest = find_ranges(running.archived.folder)[0]
-    assert oldest.since < time <= oldest.until and counts == [2, 3, 3, 3, 3]
+    oldest, second, *_ = find_ranges(running.archived.folder)
+    assert oldest.since < times[0] <= oldest.until < second.since < times[1] <= second.until
+    assert counts == [2, 3, 4, 4, 4]
     assert any(change.new == "1" for name in oldest.line.names() for change in oldest.line.read(name).changes)
     running.archived.offset += 2000
     running.back_up(keep=2, interval=1000)
@@ -193,10 +198,18 @@ def test_only_stale_temporary_files_are_deleted(running):
     assert sorted([path.name for path in hour.glob("*.unfinished")]) == names[1:]
 
 
-def test_a_storage_call_that_hangs_fails_after_its_time_limit():
-    reactor, released, failures = Clock(), Event(), []
-    reactor.callFromThread = lambda *_: None
-    run_in_thread(reactor, "s3://slow", released.wait).addErrback(failures.append)
-    reactor.advance(STORAGE_SECONDS)
+def test_storage_calls_that_hang_fail_after_their_time_limit_and_use_few_threads():
+    reactor, released, returned, failures = Clock(), Event(), SimpleQueue(), []
+    reactor.callFromThread = lambda *call: returned.put(call)
+    before = active_count()
+    for _ in range(3 * THREADS_MAX):
+        run_in_thread(reactor, "s3://slow", released.wait).addErrback(failures.append)
+        reactor.advance(STORAGE_SECONDS)
+    added = active_count() - before
     released.set()
-    assert failures[0].check(CommandRefused) and "s3://slow has not responded" in str(failures[0].value)
+    assert added <= THREADS_MAX and len(failures) == 3 * THREADS_MAX
+    assert all(each.check(CommandRefused) and "s3://slow has not responded" in str(each.value) for each in failures)
+    for _ in range(THREADS_MAX):
+        returned.get(timeout=120)
+    run_in_thread(reactor, "s3://slow", lambda: "answer")
+    assert returned.get(timeout=120)[1] == "answer"

@@ -5,7 +5,7 @@ be wrong. Backups are ordered by the revisions of their shards, which never decr
 
 A missing file is never a reason to delete anything. A complete backup is deleted once enough later backups are
 confirmed to have all their files. A gap in the archive causes an additional backup. So that these do not displace the
-older ones early, one backup per interval from before a gap is also kept until it has reached its usual age.
+older ones early, as many again from before a gap are also kept until they have reached their usual age.
 
 A backup without a manifest may still be in progress on another host. It is therefore first marked by writing the file
 GIVEN_UP, and is deleted only if a later listing shows that file and still no manifest. A marked backup never counts
@@ -20,6 +20,7 @@ import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from heapq import nlargest
 from typing import Final, NamedTuple
 
 from twisted_kv.errors import CommandRefused
@@ -254,18 +255,17 @@ class ScheduledBackup:
 
 
 def _displaced_early(found: list[StoredBackup], kept: list[StoredBackup], interval_seconds: int) -> list[StoredBackup]:
-    """Return the first good backup of each recent interval that precedes a gap. Both lists have the newest first."""
-    now, first = _begun_at(kept[0]), dict[float, StoredBackup]()
+    """Return the recent good backups from before a gap, up to as many as ``kept``. Both lists have the newest first.
+
+    If there are more, the ones that were soonest followed by another are left out, since they restore the fewest times.
+    """
+    now, spans = _begun_at(kept[0]), list[tuple[float, int]]()
     for index, old in enumerate(found):
         is_recent = abs(now - _begun_at(old)) < len(kept) * interval_seconds
-        if (
-            is_recent
-            and old.is_whole
-            and not old.is_given_up
-            and any(each.lines != old.lines for each in found[:index])
-        ):
-            first[_begun_at(old) // interval_seconds] = old
-    return [*first.values()]
+        is_displaced = old.is_whole and not old.is_given_up and old not in kept
+        if is_recent and is_displaced and any(each.lines != old.lines for each in found[:index]):
+            spans.append((_begun_at(found[index - 1]) - _begun_at(old), index))
+    return [found[index] for _, index in nlargest(len(kept), spans)]
 
 
 def _begun_at(backup: StoredBackup) -> float:

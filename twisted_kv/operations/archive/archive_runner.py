@@ -5,10 +5,10 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from random import Random
-from threading import Thread
+from threading import BoundedSemaphore, Thread
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import deferLater
 
 from twisted_kv.common.scheduling.tasks import RunningTasks, Timer
@@ -24,12 +24,15 @@ CLOCK_SECONDS: Final = 60.0
 """How often the cluster's time is read. In between, a steady clock measures it."""
 STORAGE_SECONDS: Final = 120.0
 """The time limit of one use of the storage."""
+THREADS_MAX: Final = 8
+"""A process has at most this many threads that use the storage, including abandoned ones."""
 CHECK_SECONDS: Final = 30.0
 SURVEY_SECONDS: Final = 3600.0
 """How often the folder is checked cheaply, and how often completely, if nothing else suggests a change."""
 RETRY_SECONDS: Final = 3.0
 PROBLEM_SECONDS: Final = 3.0
 """A shorter problem, such as an election, is not reported."""
+_free_threads: Final = BoundedSemaphore(THREADS_MAX)
 
 
 class ArchiveRunner:
@@ -132,8 +135,11 @@ class ArchiveRunner:
 def run_in_thread(reactor: Any, location: str, work: Callable[[], Any]) -> Deferred[Any]:
     """Run a function that uses the storage. Fails with CommandRefused if it takes too long.
 
-    Each call gets its own daemon thread, because a hanging one must delay neither later calls nor the exit.
+    Each call gets its own daemon thread, because a hanging one must delay neither later calls nor the exit. While
+    THREADS_MAX are hanging, calls fail immediately, until one returns or the process is restarted.
     """
+    if not _free_threads.acquire(blocking=False):
+        return fail(CommandRefused(f"{location} has not responded to {THREADS_MAX} requests"))
     timer = Timer(reactor)
     done: Deferred[Any] = Deferred(lambda _: timer.stop())
 
@@ -147,6 +153,7 @@ def run_in_thread(reactor: Any, location: str, work: Callable[[], Any]) -> Defer
             result = work()
         except Exception as error:
             result = error
+        _free_threads.release()
         reactor.callFromThread(finish, result)
 
     too_long = CommandRefused(f"{location} has not responded for {STORAGE_SECONDS:g} s")
