@@ -92,7 +92,9 @@ class AdvanceJournals(msgspec.Struct, frozen=True, array_like=True, tag="J"):
 
     Attributes:
         positions, stored: as in Reader. Only the shards in ``positions`` learn the new stamp.
-        opens: whether the reader is added to the shards that lack it, at their current position.
+        opens: whether the reader is added to the shards that lack it, at their current position. If a shard has
+            READERS_MAX, it replaces the oldest reader of a full backup, which has probably been killed.
+        sealed: a stamp that the reader has seen sealed. A shard that has not passed it was rolled back.
     """
 
     reader: ReaderName
@@ -100,6 +102,7 @@ class AdvanceJournals(msgspec.Struct, frozen=True, array_like=True, tag="J"):
     positions: Positions
     stored: Stamp = 0
     opens: bool = False
+    sealed: Stamp = 0
 
 
 class CloseJournals(msgspec.Struct, frozen=True, array_like=True, tag="K"):
@@ -153,6 +156,8 @@ class JournalPage(msgspec.Struct, frozen=True, array_like=True, tag="jp"):
         now: the clock that ``Origin.at`` refers to.
         quotas: the quotas, if one of them is a cache.
         has_more: whether entries were left for another request.
+        exact_since: when this leader had applied the entries of all earlier ones, or None if it has not. A change with
+            an earlier ``Origin.at`` may be older than that, since the member was replaying or following the log.
     """
 
     stamp: int
@@ -160,6 +165,7 @@ class JournalPage(msgspec.Struct, frozen=True, array_like=True, tag="jp"):
     shards: dict[int, ShardJournal]
     quotas: tuple[Quota, ...] = ()
     has_more: bool = False
+    exact_since: float | None = None
 
 
 JOURNAL_REQUESTS: Codec[JournalRequest] = Codec(JournalRequest, 1 << 20)

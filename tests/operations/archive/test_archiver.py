@@ -23,6 +23,7 @@ from twisted_kv.replica.assembly import assemble_controller
 from twisted_kv.replica.settings import JournalSettings
 from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.state_machine.configuration import shard_of
+from twisted_kv.state_machine.journal_commands import READERS_MAX
 
 pytestmark = pytest.mark.slow
 ACCOUNTS = [f"account/{number}" for number in range(12)]
@@ -236,6 +237,20 @@ def test_a_long_outage_ends_the_line_instead_of_filling_the_groups(tmp_path):
         assert {name for journal in journals(archived) for name in journal.readers} == {new.line.name}
 
 
+def test_entries_that_are_being_deleted_do_not_count_toward_the_limit(tmp_path):
+    with archived_cluster(
+        tmp_path / "backups", members=1, knobs=knobs_with(journals=JournalSettings(20_000))
+    ) as archived:
+        cluster, (clerk, archiver) = archived.cluster, begin(archived)
+        archived.stop_archiver(archiver)
+        cluster.pass_time(1)
+        for journal in journals(archived):
+            for number in range(1000):
+                journal.add(number, "key", "new", None, 0, 0)
+            next(journal.close([archiver.state.line]))  # only its first slice
+        cluster.run(clerk.put_many(dict.fromkeys(ACCOUNTS, "1")))
+
+
 def test_the_reader_of_a_killed_backup_is_removed(tmp_path):
     with archived_cluster(tmp_path / "backups", knobs=knobs_with(brief_seconds=5.0)) as archived:
         cluster, (_, archiver) = archived.cluster, begin(archived)
@@ -244,6 +259,13 @@ def test_the_reader_of_a_killed_backup_is_removed(tmp_path):
         assert {len(journal.readers) for journal in journals(archived)} == {2}
         cluster.pass_time(8)
         assert {name for journal in journals(archived) for name in journal.readers} == {archiver.state.line}
+
+
+def test_killed_backups_do_not_keep_the_next_one_from_becoming_a_base(archived):
+    cluster, (_, archiver) = archived.cluster, begin(archived)
+    for seed in range(READERS_MAX):
+        cluster.run(TailReader(archived.make_feed(), cluster.clock, Random(100 + seed)).begin(5))
+    assert cluster.run(archived.back_up()).configuration["lines"] == [archiver.state.line]
 
 
 def test_an_emptied_folder_gets_a_new_line(archived):
@@ -317,6 +339,22 @@ def test_a_cluster_that_was_rolled_back_does_not_continue_its_line(tmp_path):
         second = archived.start_archiver()
         archived.wait_until(lambda: second.state.line not in ("", first.state.line), 10)
         assert second.state.gaps == 1
+
+
+def test_a_running_feed_notices_a_rollback_of_changes_that_are_not_stored_yet(archived):
+    cluster, feed = archived.cluster, archived.make_feed()
+    cluster.run(feed.poll(5))
+    feed.reader = "line"
+    cluster.run(feed.poll(5, 1, opens=True))
+    cluster.pass_time(1)
+    copies = [(journal, {name: journal.row_value(name) for name in journal.names()}) for journal in journals(archived)]
+    cluster.run(feed.poll(5, 2))
+    cluster.pass_time(1)
+    assert not feed.is_lost
+    for journal, rows in copies:
+        journal.load(rows)
+    cluster.run(feed.poll(5, 3))
+    assert feed.is_lost
 
 
 def test_a_scheduled_backup_notices_a_restore_that_begins_just_after_its_snapshots(archived, monkeypatch):

@@ -1,6 +1,7 @@
 """``twisted-kv undo`` reverts the selected changes, and never a later one."""
 
 import json
+import re
 from contextlib import closing
 from math import inf
 from pathlib import Path
@@ -17,7 +18,9 @@ from twisted_kv.listeners.redis.settings import RedisSettings
 from twisted_kv.operations.admin.change_feed import KeyChange
 from twisted_kv.operations.archive import undo as undo_module
 from twisted_kv.operations.archive.intervals import ChangeFilter
+from twisted_kv.operations.archive.times import exact_text
 from twisted_kv.operations.archive.undo_plan import UndoOutcome, UndoPlan
+from twisted_kv.state_machine.configuration import shard_of
 
 pytestmark = pytest.mark.slow
 
@@ -249,3 +252,44 @@ def test_a_part_that_needs_several_transactions_is_left():
         plan, _ = planned(["ab", "bc", "d"], {1, 2, 3}, is_partial=is_partial, part_keys_max=2)
         with closing(plan):
             assert dict(plan.keys_with(*UndoOutcome)) == dict.fromkeys("abc", outcome) | {"d": UndoOutcome.PENDING}
+
+
+@pytest.mark.parametrize("event", ["restart", "failover", "move"])
+def test_a_change_whose_time_is_lost_is_never_missed_or_reverted_silently(kv, event):
+    cluster, shard = kv.cluster, shard_of("key", 8)
+    gid = kv.do("configuration").shards[shard]
+    kv.do("put", "key", "good")
+    for _ in range(2):
+        kv.flush()
+    kv.archived.stop_archiver(kv.archiver)
+    since = kv.mark()
+    kv.do("put", "key", "bad")
+    until = kv.mark()
+    if event == "move":
+        cluster.run(cluster.controller_clerk().move(shard, 201 - gid))
+    else:
+        for name in (killed := cluster.groups[gid] if event == "restart" else [cluster.leader(gid)]):
+            cluster.kill(name)
+        cluster.pass_time(5)
+        for name in killed:
+            cluster.restart(name)
+    cluster.pass_time(5)
+    kv.do("put", next(key for key in map(str, range(99)) if shard_of(key, 8) == shard), "exact")
+    later = kv.mark()
+    kv.archiver = kv.archived.start_archiver()
+    kv.flush()
+
+    def run(command, *options):
+        return kv(command, kv.folder, "--prefix", "key", "--json", "--since", *options)
+
+    # A follower has applied the change on time, but its time is only an upper bound.
+    for interval in [(since, "--until", until), *[(until,)] * (event != "failover")]:
+        for done in (run("changes", *interval), run("undo", *interval, "--yes")):
+            assert done.status == 1 and "are uncertain" in done.err
+    assert kv.do("get", "key") == "bad"
+    first, last = re.search(r"between (\S+) and (\S+)", done.err).groups()
+    assert first <= exact_text(since) and last <= exact_text(later + 1)
+    assert kv("changes", kv.folder, "--since", until, "--prefix", "other").status == 0
+    assert [*map(json.loads, run("changes", first, "--until", last).out.splitlines())][-2]["earliest"] >= first[:-1]
+    assert kv("changes", kv.folder, "--since", first).out.count("or as early as") == 1
+    assert run("undo", first, "--until", last, "--yes").status == 0 and kv.do("get", "key") == "good"

@@ -21,7 +21,7 @@ from twisted_kv.errors import CommandRefused, KVError
 from twisted_kv.operations.admin.backup_targets import parse_target
 from twisted_kv.operations.admin.change_feed import KeyChange
 from twisted_kv.operations.admin.cluster_time import read_cluster_time
-from twisted_kv.operations.archive.intervals import ChangeFilter, Interval, Summary, in_order_of_time
+from twisted_kv.operations.archive.intervals import ChangeFilter, Interval, Summary, Uncertainty, in_order_of_time
 from twisted_kv.operations.archive.ranges import choose_lines, require_lines
 from twisted_kv.operations.archive.segments import find_lines
 from twisted_kv.operations.archive.times import LATEST, ParsedTime, exact_text
@@ -90,29 +90,32 @@ def changes_command(
 
     LOCATION is the folder of a continuous backup; no cluster is needed. Each line has the time, the user, the key, and
     the old and new value. Long values are cut to the part where they begin to differ, except with --json. Exits with 1
-    if the archive has a gap in the interval.
+    if the archive has a gap in the interval, or cannot tell whether some changes are in it.
 
     \b
     twisted-kv changes s3://backups/kv --since "1h ago" --summary
     twisted-kv changes backups --since 09:14 --until 09:15 --prefix account/
     """
-    folder, summary = parse_target(location), Summary()
+    folder, summary, uncertainty = parse_target(location), Summary(), Uncertainty()
     interval = Interval(choose_lines(folder, find_lines(folder), cluster), selection.since, selection.until)
     # A progress bar would overwrite the lines.
     with render.progress_bar("reading segments", len(interval)) if only_summary else nullcontext() as on_progress:
         for number, changes in enumerate(interval, 1):
+            uncertainty.add(selection, changes)
             for change in in_order_of_time([*filter(selection.matches, changes)]):
                 summary.add(change)
                 if not only_summary:
                     _write_change(change, options.as_json)
             if on_progress is not None:
                 on_progress(number)
-    _write_summary(summary, interval, selection, options.as_json)
+    _write_summary(summary, interval, uncertainty, selection, options.as_json)
     if interval.end < selection.until:
         write_error(f"the archive ends at {exact_text(max(interval.end, 0))}; later changes are not shown")
     if interval.gaps:
         write_error(gaps_text(interval.gaps))
-    return ExitStatus.NO if interval.gaps else ExitStatus.DONE
+    if uncertainty:
+        write_error(uncertainty.text)
+    return ExitStatus.NO if interval.gaps or uncertainty else ExitStatus.DONE
 
 
 def _write_change(change: KeyChange, as_json: bool) -> None:
@@ -121,10 +124,14 @@ def _write_change(change: KeyChange, as_json: bool) -> None:
         old = {f"old_{name}": value for name, value in render.json_value(change.old).items()}
         ttls = {"old_ttl": change.old_ttl, "ttl": change.ttl}
         origin = {"time": when, "user": change.user, "transaction": "-".join(map(str, change.unit))}
+        if change.earliest is not None:
+            origin["earliest"] = exact_text(change.earliest, "milliseconds")
         render.write_json(origin | {"key": change.key} | old | render.json_value(change.new) | ttls)
         return
     ttl = "" if change.ttl is None or change.keeps_ttl else f" (expires in {change.ttl:g} s)"
-    render.write_line(f"{when}  {_user_text(change.user)}  {change.key!r}  {_values_text(change.old, change.new)}{ttl}")
+    earliest = "" if change.earliest is None else f" (or as early as {exact_text(change.earliest, 'milliseconds')})"
+    values = _values_text(change.old, change.new)
+    render.write_line(f"{when}  {_user_text(change.user)}  {change.key!r}  {values}{ttl}{earliest}")
 
 
 def _user_text(user: str | None) -> str:
@@ -154,13 +161,15 @@ def _values_text(old: Value | None, new: Value | None) -> str:
     return f"{text(old)} -> {text(new)}"
 
 
-def _write_summary(summary: Summary, interval: Interval, selection: ChangeFilter, as_json: bool) -> None:
+def _write_summary(
+    summary: Summary, interval: Interval, uncertainty: Uncertainty, selection: ChangeFilter, as_json: bool
+) -> None:
     sources, total = summary.sources, summary.kinds.total()
     if as_json:
         listed = [vars(each) | {"first": exact_text(each.first), "last": exact_text(each.last)} for each in sources]
         gaps = [{"since": exact_text(first), "until": exact_text(last)} for first, last in interval.gaps]
         until = exact_text(min(selection.until, max(interval.end, 0)))
-        times = {"since": exact_text(selection.since), "until": until, "gaps": gaps}
+        times = {"since": exact_text(selection.since), "until": until, "gaps": gaps, "uncertain": uncertainty.changes}
         render.write_json({"summary": {"changes": total, **summary.kinds, "sources": listed, **times}})
         return
     render.write_line(f"{counted(total, 'change')}: {', '.join(f'{n} {kind}' for kind, n in summary.kinds.items())}")

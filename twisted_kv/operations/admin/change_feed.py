@@ -6,6 +6,7 @@ whole transactions, and include their causes.
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from itertools import takewhile
 from operator import attrgetter
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -43,7 +44,7 @@ class KeyChange(msgspec.Struct, array_like=True, gc=False):
     """The change of one key. This is also a stored format, to which fields may only be appended.
 
     Attributes:
-        time: the Unix time at which it was applied.
+        time: the Unix time at which it was applied, or the latest possible one if ``earliest`` is set.
         user: "" in a cluster without users, and None for an expiry or an eviction.
         transaction: identifies a cross-shard transaction in all its shards. It is empty for other changes.
         revision: the shard's revision after the change, which is also the key's unless it was deleted.
@@ -51,6 +52,7 @@ class KeyChange(msgspec.Struct, array_like=True, gc=False):
         ttl, old_ttl: the seconds from ``time`` until each value expires, or None if it never does.
         keeps_ttl: whether the key has kept its expiry. Like ``old_ttl``, ``ttl`` may then be up to a minute too long.
         created: the revision that created the key if it offers a job, since that orders the jobs, and otherwise 0.
+        earliest: its earliest possible time, if its leader was replaced or its shard moved before it was read.
     """
 
     stamp: int
@@ -66,6 +68,7 @@ class KeyChange(msgspec.Struct, array_like=True, gc=False):
     old_ttl: float | None = None
     keeps_ttl: bool = False
     created: int = 0
+    earliest: float | None = None
 
     @property
     def unit(self) -> tuple[int, ...]:
@@ -96,6 +99,7 @@ class _Journal:
         first_halves: the old record of a change that has two entries, by the first number, until the second is read.
         readers: the readers that the shard has had in every answer, or None before the first.
         heard_in: the last round in which a group has reported it.
+        read_until: the Unix time before which all its changes have been read, or 0.
     """
 
     is_open: bool = False
@@ -106,6 +110,7 @@ class _Journal:
     first_halves: dict[int, Value | None] = field(default_factory=dict)
     readers: set[str] | None = None
     heard_in: int = -1
+    read_until: float = 0.0
 
 
 class ChangeFeed:
@@ -192,8 +197,7 @@ class ChangeFeed:
             self._start(None, self._refresh)
         if not self._journals:
             await self._wait(seconds)
-        done, configuration = self._acknowledged, self._configuration
-        advance = None if stamp is None else AdvanceJournals(self.reader, stamp, done.positions, done.stamp, opens)
+        configuration, advance = self._configuration, None if stamp is None else self._advance_to(stamp, opens)
         # A group that has left serves its shards until they have moved.
         former = [each for each in configuration.former if is_missing or each in self._serving]
         for member in (*configuration.members, *former):
@@ -232,6 +236,10 @@ class ChangeFeed:
     def stop(self) -> None:
         """Cancel all requests."""
         self._requests.cancel()
+
+    def _advance_to(self, stamp: int, opens: bool = False) -> AdvanceJournals:
+        done = self._acknowledged
+        return AdvanceJournals(self.reader, stamp, done.positions, done.stamp, opens, max(0, self.sealed))
 
     def _has_heard_all(self) -> bool:
         return bool(self._journals) and all(each.heard_in == self._round for each in self._journals)
@@ -276,6 +284,8 @@ class ChangeFeed:
 
     async def _follow(self, member: GroupEntry, advance: AdvanceJournals | None, reads: bool) -> None:
         """Read a group's journals to their ends. If that takes long, later rounds' stamps are sent on the way."""
+        # Only a logged command proves that the answers are not from a deposed leader.
+        asked_at = 0.0 if advance is None else self._wall()
         while True:
             after = {shard: each.last for shard, each in enumerate(self._journals) if each.last}
             was_open = advance is not None and not advance.opens
@@ -290,14 +300,15 @@ class ChangeFeed:
             self._caches[page.quotas] = None
             for shard, found in page.shards.items():
                 self.is_lost = self.is_lost or (was_open and found.reader is None)
-                self._add(shard, found, page.now, offset)
+                self._add(shard, found, page, offset)
+                if found.floor:
+                    self._journals[shard].read_until = max(self._journals[shard].read_until, asked_at)
             if not (reads and page.has_more):
                 return
-            done = self._acknowledged
-            is_behind = advance is not None and (page.stamp < self.stamp or advance.stored < done.stamp)
-            advance = AdvanceJournals(self.reader, self.stamp, done.positions, done.stamp) if is_behind else None
+            is_behind = advance is not None and (page.stamp < self.stamp or advance.stored < self._acknowledged.stamp)
+            advance = self._advance_to(self.stamp) if is_behind else None
 
-    def _add(self, shard: int, found: ShardJournal, now: float, offset: float) -> None:
+    def _add(self, shard: int, found: ShardJournal, page: JournalPage, offset: float) -> None:
         journal = self._journals[shard]
         journal.heard_in = self._round
         self.any_readers.update(found.readers)
@@ -317,7 +328,7 @@ class ChangeFeed:
                 first_number, old = number - 1, journal.first_halves.pop(number - 1)
             change = KeyChange(
                 origin.stamp,
-                round(offset + (origin.at or now), 3),
+                round(offset + (origin.at or page.now), 3),
                 origin.user,
                 origin.transaction,
                 shard,
@@ -331,9 +342,19 @@ class ChangeFeed:
                 change.old_ttl, change.keeps_ttl = entry.old_ttl_ms / 1000 or None, entry.ttl_ms < 0
             if jobs and new is not None and entry.key in jobs:
                 change.created = numbers_of(new)[1]
+            if page.exact_since is None or origin.at < page.exact_since:
+                change.earliest = round(journal.read_until, 3)
+            elif journal.changes and journal.changes[-1].earliest is not None:
+                _precede(journal.changes, change.time)
             journal.changes.append(change)
             journal.numbers.append(first_number)
         journal.last, journal.floor = max(journal.last, found.last), max(journal.floor, found.floor)
+
+
+def _precede(changes: list[KeyChange], time: float) -> None:
+    """Limit the uncertain times at the end of a shard's changes to the time of its next change."""
+    for change in takewhile(lambda each: each.earliest is not None, reversed(changes)):
+        change.time = min(change.time, time)
 
 
 def _is_too_old(error: KVError) -> bool:

@@ -118,6 +118,7 @@ class Archiver:
         self._uploads: deque[_WaitingSegment] = deque()
         self._uploading = RunningTasks()
         self._storage_problem = ""
+        self._resumed_from = 0.0  # no change that the line lacked when this archiver continued it is older
         self.state = ArchiveState()
 
     async def run(self) -> None:
@@ -215,6 +216,7 @@ class Archiver:
         # The time at which each open stamp has begun. All changes before then have lower stamps.
         began: dict[int, float] = {}
         sealed_until, sealed_at = newest.until, self._clock.seconds()
+        self._resumed_from = newest.since
         while not feed.is_lost and feed.stored <= newest.last and newest.until < self._wall() + CLOCK_STEP_SECONDS:
             stamp = max(feed.stamp, *began, newest.last) + 1
             began[stamp] = self._wall()
@@ -252,6 +254,10 @@ class Archiver:
         for changes in parts:
             is_last, times = changes is parts[-1], [previous.until, *map(attrgetter("time"), changes)]
             end = round(max(*times, until if is_last else 0.0), 3)
+            for change in changes:
+                if change.earliest is not None:
+                    change.earliest = min(change.time, max(change.earliest, self._resumed_from))
+                    times.append(change.earliest)
             previous = SegmentName(previous.last, sealed.stamp if is_last else changes[-1].stamp, min(times), end)
             content = encode_segment(line.name, previous, sealed.caches, changes)
             self._uploads.append(_WaitingSegment(previous, content, sealed._replace(changes=[]) if is_last else None))

@@ -7,12 +7,14 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from math import inf
+from math import ceil, floor, inf
 from typing import Final, NamedTuple
 
 from twisted_kv.operations.admin.change_feed import KeyChange
 from twisted_kv.operations.archive.ranges import OVERLAP_SECONDS, in_sequence, read_sequence
 from twisted_kv.operations.archive.segments import Line, SegmentName
+from twisted_kv.operations.archive.times import exact_text
+from twisted_kv.operations.cluster_status.number_ranges import counted
 
 SOURCES_MAX: Final = 10_000
 """A summary counts this many pairs of a user and a prefix. Further changes are counted under the prefix ""."""
@@ -33,10 +35,46 @@ class ChangeFilter(NamedTuple):
 
     def matches(self, change: KeyChange) -> bool:
         """Return whether a change is selected."""
-        if not (self.since <= change.time <= self.until and change.key.startswith(self.prefixes or "")):
+        return self.since <= change.time <= self.until and self._matches_source(change)
+
+    def is_uncertain(self, change: KeyChange) -> bool:
+        """Return whether a change's time decides if it is selected, and is not known well enough."""
+        first, last = change.earliest or change.time, change.time
+        return (first < self.since <= last or first <= self.until < last) and self._matches_source(change)
+
+    def _matches_source(self, change: KeyChange) -> bool:
+        if not change.key.startswith(self.prefixes or ""):
             return False
         user = change.user
         return not self.users or (user is not None and (user in self.users or user.partition(":")[2] in self.users))
+
+
+@dataclass
+class Uncertainty:
+    """The number of changes that may or may not belong to a selection, and the whole seconds that enclose them."""
+
+    changes: int = 0
+    since: float = inf
+    until: float = -inf
+
+    def __bool__(self) -> bool:
+        return self.changes > 0
+
+    def add(self, selection: ChangeFilter, changes: Iterable[KeyChange]) -> None:
+        """Count the uncertain changes of a segment."""
+        for change in changes:
+            if (earliest := change.earliest) is not None and selection.is_uncertain(change):
+                self.changes += 1
+                self.since, self.until = min(self.since, ceil(earliest) - 1), max(self.until, floor(change.time) + 1)
+
+    @property
+    def text(self) -> str:
+        """A sentence that names the period, and says what to do."""
+        return (
+            f"the times of {counted(self.changes, 'change')} between {exact_text(self.since)} and "
+            f"{exact_text(self.until)} are uncertain, because a leader was replaced or a shard moved before they were "
+            "archived: choose an interval with all of that period or none of it"
+        )
 
 
 class Interval:

@@ -173,7 +173,7 @@ class Replay:
             changes = segment.changes
             if (late := next((change for change in changes if change.time > self._time), None)) is not None:
                 count = bisect_left(changes, late.stamp, key=attrgetter("stamp"))
-                first_omitted = min([change.time for change in changes[count:]])
+                first_omitted = min([change.earliest or change.time for change in changes[count:]])
                 self.complete_until = max(self._base.time, min(self.complete_until, first_omitted))
                 del changes[count:]
             yield segment

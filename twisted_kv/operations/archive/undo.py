@@ -23,7 +23,7 @@ from twisted_kv.common.scheduling.waiting import wait_for_all
 from twisted_kv.errors import CommandRefused, ValueTooLarge
 from twisted_kv.operations.admin.backup_targets import Interruptibly
 from twisted_kv.operations.admin.redis_collections import COLLECTIONS_AT_ONCE, Report, check_collections, register
-from twisted_kv.operations.archive.intervals import ChangeFilter, Interval
+from twisted_kv.operations.archive.intervals import ChangeFilter, Interval, Uncertainty
 from twisted_kv.operations.archive.segments import Line
 from twisted_kv.operations.archive.times import exact_text
 from twisted_kv.operations.archive.undo_plan import BATCH_BYTES, BATCH_KEYS, Revert, UndoOutcome, UndoPlan
@@ -71,13 +71,14 @@ class Undo:
         self._run_read = run_read
         self._read_until = plan.selection.since
         self._stamps: dict[str, int] = {}
+        self._uncertainty, self._asked = Uncertainty(), plan.selection
         self.selection: ChangeFilter = plan.selection
 
     async def prepare(self, on_progress: OnProgress) -> None:
         """Make the plan. Afterward, ``selection`` has a fixed end.
 
         Raises:
-            CommandRefused: a part of the interval is not archived, or is damaged.
+            CommandRefused: a part of the interval is not archived or is damaged, or the selection is uncertain.
         """
         since, until = self.selection.since, self.selection.until
         end = await self._wait_for(wanted := self._now() if until == inf else until)
@@ -93,6 +94,8 @@ class Undo:
         if gaps := self._run_read(lambda: Interval(self._lines, since, self.selection.until).gaps):
             raise CommandRefused(f"{gaps_text(gaps)}: choose an interval without a gap; nothing was changed")
         self._run_read(partial(self._read, on_progress))
+        if self._uncertainty:
+            raise CommandRefused(f"{self._uncertainty.text}; nothing was changed")
         self._plan.selection = None
         await self._compare()
 
@@ -146,6 +149,7 @@ class Undo:
         interval, count = Interval(self._lines, self._read_until, inf, self._stamps), 0
         for number, changes in enumerate(interval, 1):
             self._plan.add(changes)
+            self._uncertainty.add(self._asked, changes)
             count += len(changes)
             on_progress(count, number / len(interval))
         self._read_until, self._stamps = interval.end, interval.stamps

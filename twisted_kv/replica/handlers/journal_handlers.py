@@ -40,7 +40,8 @@ class JournalHandlers(Handlers):
         self._limits = context.settings.journals
         self._heard_at: dict[str, float] = {}
         self._check_at, self._exceeded_at = 0.0, inf
-        machine.journals.now = self._clock.seconds
+        self._term = 0
+        machine.journals.now = self._time_of_command
         context.long_polls.observe(self._check)
 
     @property
@@ -64,6 +65,15 @@ class JournalHandlers(Handlers):
         # A deposed leader's state is only older, so this needs no quorum.
         page = replace(request, bytes_max=min(request.bytes_max, self._limits.answer_bytes))
         return await self._run(self._journals.read(page), never)
+
+    def _time_of_command(self) -> float:
+        """Return the time of a command that is being applied, and note from when such times are exact."""
+        now, replica, journals = self._clock.seconds(), self._replica(), self._journals
+        if replica is None or not replica.is_leader:
+            journals.exact_since = None
+        elif journals.exact_since is None or replica.soft_state.term != self._term:
+            self._term, journals.exact_since = replica.soft_state.term, now if replica.status().up_to_date else None
+        return now
 
     def _check(self) -> None:
         """Remove the readers that have gone, or the one that is furthest behind if the entries are too large."""

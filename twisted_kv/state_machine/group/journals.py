@@ -27,12 +27,14 @@ class Journals:
 
     Attributes:
         now: the clock of ``Origin.at``.
+        exact_since: as in JournalPage.
     """
 
     def __init__(self, shard_table: ShardTable, group_state: GroupState) -> None:
         self._shard_table = shard_table
         self._group_state = group_state
         self.now: Callable[[], float] = float
+        self.exact_since: float | None = None
 
     def begin(self, command: Any) -> None:
         """Raise the group's stamp to that of a command, and make it the origin of the next changes.
@@ -98,9 +100,8 @@ class Journals:
             floor = journal.floor(keys.locks.rows) if last == journal.last else 0
             shards[shard] = ShardJournal(reader, (*journal.readers,), after, last, entries, floor)
         yield request.bytes_max - bytes_left
-        return JournalPage(
-            self._group_state.stamp, self.now(), shards, quotas.quotas if quotas.caches else (), has_more
-        )
+        now, caches = self.now(), quotas.quotas if quotas.caches else ()
+        return JournalPage(self._group_state.stamp, now, shards, caches, has_more, self.exact_since)
 
     def _own_copy(self, shard: int) -> LocalShard | None:
         copy = self._shard_table.current(shard)

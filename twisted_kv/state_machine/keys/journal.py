@@ -16,6 +16,7 @@ from twisted_kv.common.codec import Codec
 from twisted_kv.common.constants import MIB
 from twisted_kv.state_machine.commit_commands import TransactionId
 from twisted_kv.state_machine.journal_commands import (
+    BRIEF_READER,
     READERS_MAX,
     AdvanceJournals,
     JournalEntry,
@@ -111,10 +112,13 @@ class Journal:
     ) -> Work[None]:
         """Apply a command. ``stamp`` is the group's stamp, and ``locks`` are the shard's current locks."""
         reader = self.readers.get(command.reader)
-        if reader is not None and command.stored >= self.stamp:
+        if reader is not None and max(command.stored, command.sealed) >= self.stamp:
             # This stamp was never sealed here, so the group was started from older copies of its directories.
             yield from self.close([command.reader])
             return
+        if reader is None and command.opens and len(self.readers) >= READERS_MAX:
+            brief = [(each.position, name) for name, each in self.readers.items() if name.startswith(BRIEF_READER)]
+            yield from self.close([name for _, name in sorted(brief)[:1]])
         if reader is not None:
             position = max(reader.position, min(position, self.last))
             self.readers[command.reader] = Reader(position, max(reader.stored, command.stored))
