@@ -30,7 +30,8 @@ from twisted_kv.operations.cluster_status.query import is_status, query_all
 from twisted_kv.replica.tasks.consistency_check import AGAIN_SECONDS
 from twisted_kv.state_machine.configuration import shard_of
 from twisted_kv.transport.network import PBNetwork
-from twisted_kv.transport.protocol import ANSWERS, DIGESTS_REQUEST, PEER_DIGESTS, DigestsRequest
+from twisted_kv.transport.peer_messages import DIGESTS_REQUEST, DigestsRequest
+from twisted_kv.transport.protocol import ANSWERS, PEER_DIGESTS
 
 AT_ONCE: Final = 256
 OTHER_KEYS: Final = 1_000

@@ -47,23 +47,17 @@ from twisted_kv.state_machine.keys.records import make_record
 from twisted_kv.state_machine.move_commands import Drop, Freeze, Install
 from twisted_kv.state_machine.rows import Batch, Cursor, Row
 from twisted_kv.state_machine.runs import encode_batch
+from twisted_kv.transport.peer_messages import HELLO, ROWS_ANSWER, ROWS_REQUEST, STEP, Hello, PeerStep, RowsAnswer
 from twisted_kv.transport.protocol import (
     CTL_CHANGE,
     CTL_CLAIM,
     CTL_ENROLL,
-    HELLO,
     KV_OPEN,
     KV_WRITE,
     PEER_HELLO,
     PEER_ROWS,
     PEER_STEP,
-    ROWS_ANSWER,
-    ROWS_REQUEST,
     SHARD_DROP,
-    STEP,
-    Hello,
-    PeerStep,
-    RowsAnswer,
 )
 
 _LOG_BYTES_MAX: Final = 3_000

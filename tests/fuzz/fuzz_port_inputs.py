@@ -23,7 +23,7 @@ from twisted_kv.settings.credentials import LOGIN, PROVE
 from twisted_kv.state_machine import batch_commands, commands, controller_commands, move_commands
 from twisted_kv.state_machine.members import Membership, formed_members
 from twisted_kv.state_machine.operations import OPERATION_NAMES
-from twisted_kv.transport import chunks, protocol
+from twisted_kv.transport import chunks, peer_messages, protocol
 from twisted_kv.transport.jelly import to_jelly
 
 GREETING = banana.encode(b"pb") + banana.encode([b"version", 6])
@@ -53,9 +53,9 @@ CLIENT_BODIES: dict[str, Any] = {
     protocol.ADM_EVENTS: protocol.EventsRequest,
 }
 PEER_BODIES: dict[str, Any] = {
-    protocol.PEER_HELLO: protocol.Hello,
-    protocol.PEER_STEP: protocol.PeerStep,
-    protocol.PEER_ROWS: protocol.RowsRequest,
+    protocol.PEER_HELLO: peer_messages.Hello,
+    protocol.PEER_STEP: peer_messages.PeerStep,
+    protocol.PEER_ROWS: peer_messages.RowsRequest,
     **{FORWARDED + verb: body for verb, body in CLIENT_BODIES.items() if verb.startswith("ctl_")},
 }
 PLAIN_DATA = ("get", *OPERATION_NAMES.values(), "status")
@@ -255,9 +255,9 @@ class InputGenerator:
         """Return a valid body for a verb, with random values."""
         shape = CLIENT_BODIES.get(verb) or PEER_BODIES[verb]
         value = self.values.of(shape)
-        if isinstance(value, protocol.PeerStep):
+        if isinstance(value, peer_messages.PeerStep):
             value = self._step(value)
-        elif isinstance(value, protocol.Hello):
+        elif isinstance(value, peer_messages.Hello):
             value = self._hello(value)
         elif isinstance(value, controller_commands.AdminCommand) and self.random.random() < 0.97:
             # Executed changes move the shards away, so they are rare.
@@ -266,7 +266,7 @@ class InputGenerator:
             value = commands.Open(value.shards, bytes(16))
         return ANY.encode(value)
 
-    def _step(self, step: protocol.PeerStep) -> protocol.PeerStep:
+    def _step(self, step: peer_messages.PeerStep) -> peer_messages.PeerStep:
         """Return messages most of which reach the consensus core."""
         random, values = self.random, self._consensus
         sender, to = one_of(random, (1, 2, 3, -1, -2, -3)), one_of(random, (1, 2, 3))
@@ -276,9 +276,9 @@ class InputGenerator:
             fields = [values.of_kind(field.type) for field in _fields(kind)[3:]]
             messages.append(kind(sender, to, values.number(), *fields))
         incarnation = values.text() if random.random() < 0.3 else f"{sender}"
-        return protocol.PeerStep(GID, sender, 0, incarnation, to, MESSAGES.encode(tuple(messages)))
+        return peer_messages.PeerStep(GID, sender, 0, incarnation, to, MESSAGES.encode(tuple(messages)))
 
-    def _hello(self, hello: protocol.Hello) -> protocol.Hello:
+    def _hello(self, hello: peer_messages.Hello) -> peer_messages.Hello:
         """Return a greeting of a member, with at most one wrong value."""
         random = self.random
         others = Membership(formed_members({1: "x", 2: "x", 3: "x"}, {}, "x").without(1))
@@ -288,7 +288,7 @@ class InputGenerator:
         if random.random() < 0.2:
             place = int(random.random() * len(own))
             given[place] = (hello.kind, hello.gid, hello.node, "", hello.consensus, "waiting", hello.membership)[place]
-        return protocol.Hello(*given)
+        return peer_messages.Hello(*given)
 
     def _call(self, name: bytes, arguments: Any, keywords: Any = NO_KEYWORDS) -> bytes:
         target = b"root" if self.random.random() < 0.97 else one_of(self.random, (b"7", b"", b"root\x00"))

@@ -43,7 +43,8 @@ from twisted_kv.state_machine.revisions import RaiseRevisions
 from twisted_kv.state_machine.rows import Cursor, RowKey
 from twisted_kv.state_machine.runs import Run
 from twisted_kv.transport import chunks, protocol
-from twisted_kv.transport.protocol import Hello, PeerStep, RowsRequest, Who
+from twisted_kv.transport.peer_messages import Hello, PeerStep, RowsRequest
+from twisted_kv.transport.protocol import Who
 
 pytestmark = pytest.mark.process
 

@@ -59,7 +59,8 @@ from twisted_kv.transport import protocol, scram
 from twisted_kv.transport.chunks import WHOLE
 from twisted_kv.transport.connection import TIMEOUTS
 from twisted_kv.transport.network import PBNetwork
-from twisted_kv.transport.protocol import ANSWERS, HELLO, STEP, Busy, Hello, NotLeading, PeerStep, Unsettled
+from twisted_kv.transport.peer_messages import HELLO, STEP, Hello, PeerStep
+from twisted_kv.transport.protocol import ANSWERS, Busy, NotLeading, Unsettled
 from twisted_kv.transport.tls import Identity
 
 pytestmark = pytest.mark.process

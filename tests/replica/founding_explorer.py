@@ -18,7 +18,7 @@ from twisted_kv.replica.membership.admission import Admission
 from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.members import read_membership
-from twisted_kv.transport.protocol import HELLO
+from twisted_kv.transport.peer_messages import HELLO
 
 NODES = (1, 2, 3)
 TWIN = 4

@@ -24,7 +24,8 @@ from twisted_kv.state_machine.configuration import empty_configuration, next_con
 from twisted_kv.state_machine.feature_level import FEATURE_LEVEL
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.storage.directory import open_directory
-from twisted_kv.transport.protocol import HELLO, PEER_HELLO
+from twisted_kv.transport.peer_messages import HELLO
+from twisted_kv.transport.protocol import PEER_HELLO
 
 GID = 7
 CONFIGURATION = next_configuration(empty_configuration(4), (Listed(GID, 1, ("e",)),), (GID,) * 4)

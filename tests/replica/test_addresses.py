@@ -9,7 +9,7 @@ from twisted.internet.task import Clock
 
 from twisted_kv.replica.membership.member_changes import ADDRESS_CHECK_SECONDS, Addresses
 from twisted_kv.state_machine.members import formed_members
-from twisted_kv.transport.protocol import Hello
+from twisted_kv.transport.peer_messages import Hello
 
 MEMBERS = formed_members({1: "i1", 2: "i2"}, {1: "old1", 2: "old2"})
 

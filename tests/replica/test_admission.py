@@ -16,7 +16,8 @@ from twisted_kv.replica.membership.fencing import OTHER_GROUP
 from twisted_kv.state_machine.configuration import empty_configuration
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.members import Membership, formed_members, read_membership
-from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
+from twisted_kv.transport.peer_messages import HELLO, Hello
+from twisted_kv.transport.protocol import PEER_HELLO
 
 
 @pytest.fixture

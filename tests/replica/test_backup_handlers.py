@@ -22,20 +22,19 @@ from twisted_kv.state_machine.revisions import RAISE_REVISIONS, RaiseRevisions
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.storage.directory import ReplicaDirectory, open_directory
 from twisted_kv.storage.errors import Damaged
+from twisted_kv.transport.peer_messages import ROWS_REQUEST, RowsRequest
 from twisted_kv.transport.protocol import (
     ADM_CUT,
     ADM_REVISIONS,
     ADM_ROWS,
     ANSWERS,
     CUT_REQUEST,
-    ROWS_REQUEST,
     Busy,
     Cut,
     CutRequest,
     CutRows,
     ErrorAnswer,
     NotLeading,
-    RowsRequest,
     WrongServer,
 )
 

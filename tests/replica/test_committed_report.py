@@ -17,16 +17,8 @@ from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.members import Members, formed_members
-from twisted_kv.transport.protocol import (
-    ANSWERS,
-    CTL_QUERY,
-    INDEX_REQUESTS,
-    PEER_INDEX,
-    ErrorAnswer,
-    Hello,
-    IndexRequest,
-    NotLeading,
-)
+from twisted_kv.transport.peer_messages import INDEX_REQUESTS, Hello, IndexRequest
+from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, PEER_INDEX, ErrorAnswer, NotLeading
 
 LOG = Restored(HardState(3, 1), Position(), (Entry(1, 2), Entry(2, 3)))
 QUERY = QueryConfiguration(-1, 7, cluster="cluster", identity="ours")

@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from twisted_kv.replica.tasks.consistency_check import compare, differing_shards, must_stop, next_index
-from twisted_kv.transport.protocol import CopyDigest, Digests, MajorityHashes
+from twisted_kv.transport.peer_messages import CopyDigest, Digests, MajorityHashes
 
 THREE = frozenset({1, 2, 3})
 FIVE = frozenset({1, 2, 3, 4, 5})

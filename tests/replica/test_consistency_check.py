@@ -23,14 +23,8 @@ from twisted_kv.state_machine.commands import GROUP_COMMANDS, Configure, Open, O
 from twisted_kv.state_machine.configuration import GroupEntry as Listed
 from twisted_kv.state_machine.configuration import empty_configuration, next_configuration, shard_of
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.transport.protocol import (
-    ANSWERS,
-    MAJORITY_HASHES,
-    PEER_DIGESTS,
-    PEER_VERDICT,
-    ErrorAnswer,
-    MajorityHashes,
-)
+from twisted_kv.transport.peer_messages import MAJORITY_HASHES, MajorityHashes
+from twisted_kv.transport.protocol import ANSWERS, PEER_DIGESTS, PEER_VERDICT, ErrorAnswer
 
 GID = 7
 SHARDS = 4

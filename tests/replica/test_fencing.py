@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from twisted_kv.replica.membership import fencing
 from twisted_kv.replica.membership.fencing import Evidence, Moment, StopReason, must_stop, refusal_of
 from twisted_kv.state_machine.members import GroupMember, Membership, formed_members
-from twisted_kv.transport.protocol import Hello
+from twisted_kv.transport.peer_messages import Hello
 
 FIRST = formed_members({1: "a", 2: "b", 3: "c"}, {}, "first")
 GROWN = FIRST.with_learner(GroupMember(4, "d", "e4")).with_voter(4)

@@ -10,7 +10,8 @@ from twisted_kv.consensus.types import NotLeader, Role, SoftState
 from twisted_kv.interfaces import LostAnswer
 from twisted_kv.replica.handlers.follower_reads import APPLY_SECONDS, FollowerReads
 from twisted_kv.state_machine.commands import Done
-from twisted_kv.transport.protocol import ANSWERS, INDEX_REQUESTS, PEER_INDEX, ErrorAnswer, IndexRequest, NotLeading
+from twisted_kv.transport.peer_messages import INDEX_REQUESTS, IndexRequest
+from twisted_kv.transport.protocol import ANSWERS, PEER_INDEX, ErrorAnswer, NotLeading
 
 
 class Follower(FakeReplica):

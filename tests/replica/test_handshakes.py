@@ -6,7 +6,8 @@ from twisted.internet.defer import ensureDeferred, succeed
 from tests.replica.member_group import GID
 from twisted_kv.common.codec import Codec
 from twisted_kv.state_machine.members import Membership, formed_members
-from twisted_kv.transport.protocol import HELLO, PEER_HELLO, PEER_STEP, Hello
+from twisted_kv.transport.peer_messages import HELLO, Hello
+from twisted_kv.transport.protocol import PEER_HELLO, PEER_STEP
 
 EARLIER_HELLO = Codec(tuple).encode(("group", GID, 3, "i3", "raft", ((1, "i1"),), True))
 EARLIER_STEP = Codec(tuple).encode((GID, 3, "i3", 1, b"", 4, 0))

@@ -19,17 +19,8 @@ from twisted_kv.replica.handlers.hash_handlers import (
 )
 from twisted_kv.replica.handlers.long_poll import LongPolls
 from twisted_kv.state_machine.shards.content_hash import ContentHash
-from twisted_kv.transport.protocol import (
-    ADM_DIGESTS,
-    ANSWERS,
-    DIGESTS_REQUEST,
-    PEER_DIGESTS,
-    Busy,
-    CopyDigest,
-    Digests,
-    DigestsRequest,
-    ErrorAnswer,
-)
+from twisted_kv.transport.peer_messages import DIGESTS_REQUEST, CopyDigest, Digests, DigestsRequest
+from twisted_kv.transport.protocol import ADM_DIGESTS, ANSWERS, PEER_DIGESTS, Busy, ErrorAnswer
 
 
 class Contents(WorksAtOnce):

@@ -9,7 +9,8 @@ from twisted_kv.errors import StartRefused
 from twisted_kv.replica.membership.fencing import OTHER_RECOVERY
 from twisted_kv.replica.membership.lost_servers import check_recovery, lost_endpoints
 from twisted_kv.state_machine.members import Membership
-from twisted_kv.transport.protocol import HELLO, PEER_HELLO
+from twisted_kv.transport.peer_messages import HELLO
+from twisted_kv.transport.protocol import PEER_HELLO
 
 
 def check(member):

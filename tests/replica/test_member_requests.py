@@ -12,18 +12,16 @@ from twisted_kv.interfaces import CallNotAuthorized, NotSent
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.members import ServerProgress
 from twisted_kv.state_machine.slices import SLICE_WORK
+from twisted_kv.transport.peer_messages import HELLO, STEP, Hello
 from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
     ANSWERS,
     CHANGE_MEMBERS,
-    HELLO,
     IAM,
     PEER_HELLO,
     PEER_STEP,
-    STEP,
     WHO,
     ChangeMember,
-    Hello,
     Iam,
     NotLeading,
     WrongServer,

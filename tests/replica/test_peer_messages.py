@@ -15,7 +15,7 @@ from twisted_kv.replica.log.entries_in_transit import ANSWER_SECONDS, WAITING_BY
 from twisted_kv.replica.log.peer_messages import PeerMessenger
 from twisted_kv.simulation.checkers.paxos_kind import PAXOS
 from twisted_kv.simulation.checkers.raft_kind import RAFT
-from twisted_kv.transport.protocol import STEP
+from twisted_kv.transport.peer_messages import STEP
 
 
 class Note(msgspec.Struct, frozen=True, tag="n", array_like=True):

@@ -7,7 +7,8 @@ from tests.replica.changing_group import ChangingGroup
 from tests.replica.member_group import GID
 from twisted_kv.errors import StartRefused
 from twisted_kv.interfaces import SaveRefused
-from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS, HELLO, PEER_HELLO, ChangeMember
+from twisted_kv.transport.peer_messages import HELLO
+from twisted_kv.transport.protocol import ADM_MEMBERS, CHANGE_MEMBERS, PEER_HELLO, ChangeMember
 
 
 @pytest.fixture(params=["raft", "paxos"])

@@ -10,7 +10,8 @@ from tests.replica.test_recovery import confirm, recover_from
 from twisted_kv.errors import StartRefused, Unavailable
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, QueryConfiguration
 from twisted_kv.testing import SimulatedCluster
-from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, HELLO, PEER_HELLO, Hello, WrongCluster
+from twisted_kv.transport.peer_messages import HELLO, Hello
+from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, PEER_HELLO, WrongCluster
 
 
 def test_the_consistency_check_follows_its_member(make_group):

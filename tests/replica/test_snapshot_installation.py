@@ -29,7 +29,7 @@ from twisted_kv.replica.log.snapshot_installation import CHUNK_SIZES
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.rows import Row
 from twisted_kv.storage.directory import open_directory
-from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer
+from twisted_kv.transport.peer_messages import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer
 
 
 class FakeReplica:

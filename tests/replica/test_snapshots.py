@@ -14,7 +14,7 @@ from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.rows import Row, RowKey
 from twisted_kv.state_machine.runs import decode_run
 from twisted_kv.storage.directory import open_directory
-from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsRequest
+from twisted_kv.transport.peer_messages import ROWS_ANSWER, ROWS_REQUEST, RowsRequest
 
 ROWS = [Row(0, 1, "key", f"k{number:03}", "v" * 100) for number in range(50)]
 

@@ -11,7 +11,7 @@ from twisted_kv.replica.membership.fencing import GROWN, refusal_of
 from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.server.node import stop_if_grown
 from twisted_kv.state_machine.members import GroupMember, Membership, formed_members
-from twisted_kv.transport.protocol import HELLO, Hello
+from twisted_kv.transport.peer_messages import HELLO, Hello
 
 
 def handshake(identity, is_later=True):

@@ -19,7 +19,7 @@ from twisted_kv.simulation.world.disk import NORMAL_SECONDS, SimulatedDisk
 from twisted_kv.simulation.world.links import RELIABLE
 from twisted_kv.simulation.world.network import Hub
 from twisted_kv.state_machine.members import formed_members
-from twisted_kv.transport.protocol import STEP, PeerStep
+from twisted_kv.transport.peer_messages import STEP, PeerStep
 
 
 class FakeCluster:

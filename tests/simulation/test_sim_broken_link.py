@@ -19,7 +19,7 @@ from twisted_kv.simulation.world.links import Conditions
 from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.commands import READS, Read
 from twisted_kv.state_machine.configuration import shard_of
-from twisted_kv.transport import protocol
+from twisted_kv.transport import peer_messages, protocol
 from twisted_kv.transport.protocol import (
     ANSWERS,
     KV_READ,
@@ -180,7 +180,7 @@ def test_a_backup_reads_through_a_follower(setup: Setup) -> None:
     setup.hub.partition(["backup"], [setup.leader])
     snapshots = GroupSnapshots(network, host.clock, setup.world.random_for("backup"), "", 10)
     endpoint, cut = setup.result(ensureDeferred(snapshots.take([member])))[member]
-    body = protocol.ROWS_REQUEST.encode(protocol.RowsRequest(100, cut.snapshot, None, 1000))
+    body = peer_messages.ROWS_REQUEST.encode(peer_messages.RowsRequest(100, cut.snapshot, None, 1000))
     assert setup.result(ensureDeferred(ask_server(network, endpoint, "adm_rows", body, 1, protocol.CutRows))).rows
 
 

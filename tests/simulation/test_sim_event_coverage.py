@@ -18,7 +18,8 @@ from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.move_commands import Drop, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.rows import BEGINNING, Cursor, Row
 from twisted_kv.state_machine.status import MachineStatus
-from twisted_kv.transport.protocol import PEER_HELLO, PEER_ROWS, ROWS_ANSWER, RowsAnswer
+from twisted_kv.transport.peer_messages import ROWS_ANSWER, RowsAnswer
+from twisted_kv.transport.protocol import PEER_HELLO, PEER_ROWS
 
 
 class Machine:

@@ -17,7 +17,8 @@ from twisted_kv.simulation.checkers.invariants import (
 )
 from twisted_kv.simulation.checkers.raft_kind import RaftInvariants
 from twisted_kv.simulation.nemesis.observed_member import ObservedNetwork
-from twisted_kv.transport.protocol import PEER_STEP, STEP, PeerStep
+from twisted_kv.transport.peer_messages import STEP, PeerStep
+from twisted_kv.transport.protocol import PEER_STEP
 
 CORE = SimpleNamespace(log=SimpleNamespace(boundary=Position(0, 0)))
 """A core whose log begins at index 0."""

@@ -13,7 +13,8 @@ from twisted_kv.simulation.world.world import World
 from twisted_kv.state_machine.move_commands import PULLS, PullRows
 from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.shards.shard import Shard
-from twisted_kv.transport.protocol import PEER_ROWS, ROWS_REQUEST, SHARD_PULL, RowsRequest
+from twisted_kv.transport.peer_messages import ROWS_REQUEST, RowsRequest
+from twisted_kv.transport.protocol import PEER_ROWS, SHARD_PULL
 
 
 def opened(shard, count):

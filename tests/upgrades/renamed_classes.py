@@ -62,9 +62,9 @@ RENAMED: dict[str, str] = {
     "twisted_kv.machines.register:Position": "twisted_kv.state_machine.group.group_state:AppliedConfiguration",
     "twisted_kv.transport.wire": "twisted_kv.transport.protocol",
     "twisted_kv.transport.wire:Rejected": "twisted_kv.transport.protocol:ErrorAnswer",
-    "twisted_kv.transport.wire:VERDICT": "twisted_kv.transport.protocol:MAJORITY_HASHES",
-    "twisted_kv.transport.wire:Step": "twisted_kv.transport.protocol:PeerStep",
-    "twisted_kv.transport.wire:Verdict": "twisted_kv.transport.protocol:MajorityHashes",
+    "twisted_kv.transport.wire:VERDICT": "twisted_kv.transport.peer_messages:MAJORITY_HASHES",
+    "twisted_kv.transport.wire:Step": "twisted_kv.transport.peer_messages:PeerStep",
+    "twisted_kv.transport.wire:Verdict": "twisted_kv.transport.peer_messages:MajorityHashes",
 }
 """Released name → today's: ``MODULE``, ``MODULE:NAME`` or ``MODULE:CLASS.FIELD``, both complete."""
 
@@ -80,6 +80,13 @@ RENAMED |= {
     f"twisted_kv.machines.commands:{name}": f"twisted_kv.state_machine.{module}:{name}"
     for module, names in _MOVED.items()
     for name in names.split()
+}
+_PEER_MESSAGES: Final = (
+    "CopyDigest DIGESTS_REQUEST Digests DigestsRequest HELLO Hello INDEX_REQUESTS IndexRequest ROWS_ANSWER "
+    "ROWS_REQUEST RowsAnswer RowsRequest STEP"
+)
+RENAMED |= {
+    f"twisted_kv.transport.wire:{name}": f"twisted_kv.transport.peer_messages:{name}" for name in _PEER_MESSAGES.split()
 }
 
 

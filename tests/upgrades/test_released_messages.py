@@ -17,7 +17,7 @@ import pytest
 from tests.upgrades.renamed_classes import RENAMED, name_today, today
 from twisted_kv.common.codec import Malformed
 from twisted_kv.state_machine.replay.old_commands import OLD_MARK, decode_old
-from twisted_kv.transport.protocol import ROWS_ANSWER
+from twisted_kv.transport.peer_messages import ROWS_ANSWER
 
 MESSAGES = json.loads(Path(__file__).with_name("messages.json").read_text())
 OF_OLD_SERVERS = ("Hello", "Step", "Install", "PullAnswer", "RowsAnswer")

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from twisted_kv.common.memory.process_memory import MemoryReading, can_hold
 from twisted_kv.consensus.types import NodeID
-from twisted_kv.transport.protocol import PeerStep
+from twisted_kv.transport.peer_messages import PeerStep
 
 UNLIMITED: Final = 1 << 62
 

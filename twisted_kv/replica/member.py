@@ -42,16 +42,15 @@ from twisted_kv.replica.tasks.reconciler import Tasks
 from twisted_kv.state_machine.commands import Outcome, Read
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.members import Members
+from twisted_kv.transport.peer_messages import HELLO, Hello
 from twisted_kv.transport.protocol import (
     FIND_LEADER,
-    HELLO,
     IAM,
     KV_READ,
     PEER_HELLO,
     PEER_ROWS,
     PEER_STEP,
     WHO,
-    Hello,
     Iam,
     Outcomes,
 )

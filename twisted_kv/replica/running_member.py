@@ -44,7 +44,7 @@ from twisted_kv.state_machine.feature_level import LEVEL_MIN
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.leader_tasks import Pull
 from twisted_kv.state_machine.members import PAIR, Members
-from twisted_kv.transport.protocol import Hello
+from twisted_kv.transport.peer_messages import Hello
 
 CLAIM_SECONDS: Final = 1.0
 """How long a group that has just started waits for the controllers to confirm that it still owns its gid."""

@@ -56,13 +56,13 @@ from twisted_kv.state_machine.commands import ErrorOutcome
 from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.hosts import BackupSettings
 from twisted_kv.transport.local_calls import LocalCalls
+from twisted_kv.transport.peer_messages import HELLO
 from twisted_kv.transport.protocol import (
     ADM_MEMBERS,
     ANSWERS,
     CHANGE_MEMBERS,
     CTL_QUERY,
     FIND_LEADER,
-    HELLO,
     PEER_HELLO,
     ChangeMember,
     WrongCluster,

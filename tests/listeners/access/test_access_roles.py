@@ -43,7 +43,7 @@ from twisted_kv.state_machine.move_commands import DROPS, PULLS, Drop, PullRows
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.state_machine.rows import BEGINNING
 from twisted_kv.state_machine.users import OutdatedUsers, User, Users
-from twisted_kv.transport import protocol
+from twisted_kv.transport import peer_messages, protocol
 from twisted_kv.transport.tls import Identity
 
 VERBS = {
@@ -219,11 +219,13 @@ def test_plain_calls_have_the_caller_of_the_client() -> None:
 
 
 def hello(gid: int, node: int) -> bytes:
-    return protocol.HELLO.encode(protocol.Hello("group" if gid else "controller", gid, node, "i", "raft", "member"))
+    return peer_messages.HELLO.encode(
+        peer_messages.Hello("group" if gid else "controller", gid, node, "i", "raft", "member")
+    )
 
 
 def step(gid: int, node: int) -> bytes:
-    return protocol.STEP.encode(protocol.PeerStep(gid, node, 0, "i", 1, b"x"))
+    return peer_messages.STEP.encode(peer_messages.PeerStep(gid, node, 0, "i", 1, b"x"))
 
 
 MESSAGES = [
@@ -231,7 +233,7 @@ MESSAGES = [
     (protocol.PEER_STEP, step, True),
     (
         protocol.PEER_VERDICT,
-        lambda gid, node: protocol.MAJORITY_HASHES.encode(protocol.MajorityHashes(gid, node, 9, (1, 2), ())),
+        lambda gid, node: peer_messages.MAJORITY_HASHES.encode(peer_messages.MajorityHashes(gid, node, 9, (1, 2), ())),
         True,
     ),
     (protocol.SHARD_PULL, lambda gid, node: PULLS.encode(PullRows(0, 1, BEGINNING, 9, True, 300, gid)), False),

@@ -21,7 +21,8 @@ from twisted_kv.operations.admin.compare_replicas import (
     total_content,
 )
 from twisted_kv.state_machine.configuration import GroupEntry, empty_configuration, next_configuration, shard_of
-from twisted_kv.transport.protocol import CTL_QUERY, CopyDigest, Digests
+from twisted_kv.transport.peer_messages import CopyDigest, Digests
+from twisted_kv.transport.protocol import CTL_QUERY
 
 SHARDS = 8
 A, B, C = (CopyDigest(shard, 1, 10, 7 * shard + 1, True) for shard in range(3))

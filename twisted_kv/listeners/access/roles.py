@@ -31,7 +31,7 @@ from twisted_kv.state_machine.controller_commands import (
 from twisted_kv.state_machine.move_commands import DROPS, PULLS
 from twisted_kv.state_machine.operations import OPERATION_NAMES
 from twisted_kv.state_machine.users import ADMIN_PREFIX, ANONYMOUS, PEPPER_BYTES, USER_PREFIX, Users
-from twisted_kv.transport import protocol
+from twisted_kv.transport import peer_messages, protocol
 from twisted_kv.transport.tls import Identity
 
 
@@ -328,17 +328,17 @@ def _server_name(gid: int, node: int) -> tuple[str, str]:
 
 
 def _hello_sender(body: bytes) -> tuple[str, str]:
-    hello = protocol.HELLO.decode(body)
+    hello = peer_messages.HELLO.decode(body)
     return _server_name(hello.gid, hello.node)
 
 
 def _step_sender(body: bytes) -> tuple[str, str]:
-    step = protocol.STEP.decode(body)
+    step = peer_messages.STEP.decode(body)
     return _server_name(step.gid, step.sender)
 
 
 def _verdict_sender(body: bytes) -> tuple[str, str]:
-    majority = protocol.MAJORITY_HASHES.decode(body)
+    majority = peer_messages.MAJORITY_HASHES.decode(body)
     return _server_name(majority.gid, majority.sender)
 
 

@@ -59,13 +59,8 @@ from twisted_kv.state_machine.controller_commands import ConfigurationAnswer
 from twisted_kv.state_machine.keys.expiry import EXPIRY_SPACE
 from twisted_kv.state_machine.rows import MACHINE_SHARD, RowKey, batches_of
 from twisted_kv.state_machine.users import Users
-from twisted_kv.transport.protocol import (
-    ADM_ROWS,
-    ROWS_REQUEST,
-    Cut,
-    CutRows,
-    RowsRequest,
-)
+from twisted_kv.transport.peer_messages import ROWS_REQUEST, RowsRequest
+from twisted_kv.transport.protocol import ADM_ROWS, Cut, CutRows
 
 _KEY, _COPY, _CONFIGURATION, _USERS = "key", "copy", "configuration", "users"
 CHUNK_BYTES: Final = 2 * ROWS_CHUNK_BYTES

@@ -24,7 +24,8 @@ from twisted_kv.interfaces import CallNotAuthorized, INetwork, LostAnswer, NotSe
 from twisted_kv.operations.admin.backup import groups_with_data
 from twisted_kv.state_machine.configuration import Configuration, GroupEntry
 from twisted_kv.state_machine.keys.key_value_hash import MASK, format_hash, hash_items
-from twisted_kv.transport.protocol import ADM_DIGESTS, ANSWERS, DIGESTS_REQUEST, Digests, DigestsRequest
+from twisted_kv.transport.peer_messages import DIGESTS_REQUEST, Digests, DigestsRequest
+from twisted_kv.transport.protocol import ADM_DIGESTS, ANSWERS
 
 ENTRIES_AHEAD_MIN: Final = 8
 ENTRIES_AHEAD_MAX: Final = 1 << 14

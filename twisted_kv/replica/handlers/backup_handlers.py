@@ -22,18 +22,17 @@ from twisted_kv.state_machine.keys.key_table import KEY_SPACE
 from twisted_kv.state_machine.keys.records import numbers_of, value_in
 from twisted_kv.state_machine.revisions import RAISE_REVISIONS
 from twisted_kv.state_machine.rows import Batch
+from twisted_kv.transport.peer_messages import ROWS_REQUEST, RowsRequest
 from twisted_kv.transport.protocol import (
     ADM_CUT,
     ADM_REVISIONS,
     ADM_ROWS,
     CUT_REQUEST,
-    ROWS_REQUEST,
     Busy,
     Cut,
     CutRows,
     ErrorAnswer,
     NotLeading,
-    RowsRequest,
 )
 
 BACKUP_SECONDS_MAX: Final = 600.0

@@ -20,7 +20,8 @@ from twisted_kv.interfaces import Handler, INetwork, LostAnswer, NotSent
 from twisted_kv.replica.handlers.base import HandlerContext, Handlers
 from twisted_kv.replica.log.pending import ReadAbandoned
 from twisted_kv.state_machine.commands import Done, Read
-from twisted_kv.transport.protocol import ANSWERS, INDEX_REQUESTS, PEER_INDEX, IndexRequest, NotLeading
+from twisted_kv.transport.peer_messages import INDEX_REQUESTS, IndexRequest
+from twisted_kv.transport.protocol import ANSWERS, PEER_INDEX, NotLeading
 
 INDEX_SECONDS: Final = 0.5
 APPLY_SECONDS: Final = 0.3

@@ -15,14 +15,8 @@ from twisted_kv.replica.handlers.base import NOT_READY_SECONDS, HandlerContext, 
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.shards.content_hash import ContentHash
 from twisted_kv.state_machine.slices import SLICE_WORK
-from twisted_kv.transport.protocol import (
-    ADM_DIGESTS,
-    DIGESTS_REQUEST,
-    PEER_DIGESTS,
-    Busy,
-    CopyDigest,
-    Digests,
-)
+from twisted_kv.transport.peer_messages import DIGESTS_REQUEST, CopyDigest, Digests
+from twisted_kv.transport.protocol import ADM_DIGESTS, PEER_DIGESTS, Busy
 
 HASH_WORK: Final = SLICE_WORK // 8
 """The size of a slice. It is small, because a write can wait for one slice at each of its steps."""

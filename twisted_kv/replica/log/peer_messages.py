@@ -19,7 +19,8 @@ from twisted_kv.consensus.types import NodeID
 from twisted_kv.replica.log.entries_in_transit import EntriesInTransit
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.feature_level import LEVEL_MIN
-from twisted_kv.transport.protocol import PEER_STEP, STEP, PeerStep
+from twisted_kv.transport.peer_messages import STEP, PeerStep
+from twisted_kv.transport.protocol import PEER_STEP
 
 _log: Final = Logger(__name__)
 _HEARTBEAT_TYPES: Final = frozenset({raft.Heartbeat, raft.HeartbeatAck, paxos.Heartbeat, paxos.HeartbeatAck})

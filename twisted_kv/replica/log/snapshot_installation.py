@@ -27,7 +27,8 @@ from twisted_kv.replica.log.loading import load_state
 from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.log.snapshots import is_of_later_term
 from twisted_kv.replica.member_parts import MemberParts
-from twisted_kv.transport.protocol import PEER_ROWS, ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
+from twisted_kv.transport.peer_messages import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
+from twisted_kv.transport.protocol import PEER_ROWS
 
 _log: Final = Logger(__name__)
 ROWS_TIMEOUT_SECONDS: Final = 5.0

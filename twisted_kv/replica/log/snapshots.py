@@ -29,7 +29,7 @@ from twisted_kv.replica.log.retention import SentChunk
 from twisted_kv.replica.stats import Stats
 from twisted_kv.state_machine.rows import Batch, RowKey
 from twisted_kv.state_machine.runs import Run
-from twisted_kv.transport.protocol import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
+from twisted_kv.transport.peer_messages import ROWS_ANSWER, ROWS_REQUEST, RowsAnswer, RowsRequest
 
 _log: Final = Logger(__name__)
 SNAPSHOT_SECONDS_MAX: Final = 120.0

@@ -28,7 +28,8 @@ from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.members import PAIR, Members, Membership, formed_members
-from twisted_kv.transport.protocol import CTL_QUERY, Hello
+from twisted_kv.transport.peer_messages import Hello
+from twisted_kv.transport.protocol import CTL_QUERY
 
 _log: Final = Logger(__name__)
 ASK_SECONDS: Final = 0.1

@@ -27,7 +27,8 @@ from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
-from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, INDEX_REQUESTS, PEER_INDEX, Hello, IndexRequest
+from twisted_kv.transport.peer_messages import INDEX_REQUESTS, Hello, IndexRequest
+from twisted_kv.transport.protocol import ANSWERS, CTL_QUERY, PEER_INDEX
 
 log: Final = Logger(__name__)
 READ_SECONDS: Final = 2.0

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from twisted_kv.consensus.quorum import is_quorum
 from twisted_kv.state_machine.members import Members, Relation
-from twisted_kv.transport.protocol import Hello
+from twisted_kv.transport.peer_messages import Hello
 
 EXCLUDED_FACT: Final = "excluded"
 """The identity of a group that was recovered without this directory; empty if this directory was recovered since."""

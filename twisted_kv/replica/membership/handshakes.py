@@ -18,7 +18,8 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.fencing import Evidence, Moment, StopReason, must_stop
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.members import CONTROLLERS
-from twisted_kv.transport.protocol import HELLO, PEER_HELLO, Hello
+from twisted_kv.transport.peer_messages import HELLO, Hello
+from twisted_kv.transport.protocol import PEER_HELLO
 
 _log: Final = Logger(__name__)
 CALL_SECONDS: Final = 1.0

@@ -33,7 +33,8 @@ from twisted_kv.replica.recent_commits import CAUGHT_UP_SECONDS
 from twisted_kv.state_machine.commands import GROUP_COMMANDS, SetMembers
 from twisted_kv.state_machine.controller_commands import CONFIGURATION_QUERIES, ConfigurationAnswer, QueryConfiguration
 from twisted_kv.state_machine.members import Members, Relation
-from twisted_kv.transport.protocol import CTL_QUERY, Hello
+from twisted_kv.transport.peer_messages import Hello
+from twisted_kv.transport.protocol import CTL_QUERY
 
 CHECK_SECONDS: Final = 0.5
 LEADERLESS_SECONDS: Final = 1.5

@@ -22,7 +22,7 @@ from twisted_kv.replica.log.log_writer import SAVE_RETRY_SECONDS
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.fencing import StopReason, refusal_of
 from twisted_kv.state_machine.members import REMOVED_FACT, Members, Membership, read_membership
-from twisted_kv.transport.protocol import Phase
+from twisted_kv.transport.peer_messages import Phase
 
 _log: Final = Logger(__name__)
 LEFT: Final = "left"

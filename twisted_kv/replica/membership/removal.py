@@ -17,7 +17,7 @@ from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.replica.membership.handshakes import Handshakes
 from twisted_kv.replica.membership.member_record import MemberRecord
 from twisted_kv.state_machine.members import REMOVED_FACT, Relation
-from twisted_kv.transport.protocol import Hello
+from twisted_kv.transport.peer_messages import Hello
 
 _log: Final = Logger(__name__)
 ASK_SECONDS: Final = 0.5

@@ -30,17 +30,15 @@ from twisted_kv.replica.log.ready_loop import Replica
 from twisted_kv.replica.member_parts import MemberParts
 from twisted_kv.state_machine.commands import Done
 from twisted_kv.state_machine.group.shard_group import GroupMachine
-from twisted_kv.transport.protocol import (
-    ANSWERS,
+from twisted_kv.transport.peer_messages import (
     DIGESTS_REQUEST,
     MAJORITY_HASHES,
-    PEER_DIGESTS,
-    PEER_VERDICT,
     CopyDigest,
     Digests,
     DigestsRequest,
     MajorityHashes,
 )
+from twisted_kv.transport.protocol import ANSWERS, PEER_DIGESTS, PEER_VERDICT
 
 _log: Final = Logger(__name__)
 NEVER: Final = -1

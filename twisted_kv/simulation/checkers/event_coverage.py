@@ -39,7 +39,7 @@ from twisted_kv.state_machine.members import parse_membership
 from twisted_kv.state_machine.move_commands import Drop, Install, PullAnswer, PullRows
 from twisted_kv.state_machine.runs import decode_run
 from twisted_kv.state_machine.users import Users
-from twisted_kv.transport.protocol import ROWS_ANSWER
+from twisted_kv.transport.peer_messages import ROWS_ANSWER
 
 
 class Coverage:

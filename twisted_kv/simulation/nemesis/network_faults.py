@@ -14,7 +14,7 @@ from twisted_kv.simulation.nemesis.plans import STORM, WITHHOLDING, Plan
 from twisted_kv.simulation.world.links import UNRELIABLE, Conditions
 from twisted_kv.simulation.world.name_resolver import LookupFault
 from twisted_kv.simulation.world.world import World, between, one_of, shuffled
-from twisted_kv.transport.protocol import STEP
+from twisted_kv.transport.peer_messages import STEP
 
 _WITHHELD_PURPOSES: Final = tuple(what for what in MESSAGE_PURPOSES if what != "heartbeats")
 """The message purposes that the ``withhold`` fault chooses from."""

@@ -28,7 +28,8 @@ from twisted_kv.state_machine.move_commands import PULLS
 from twisted_kv.state_machine.settings import MACHINE_SETTINGS
 from twisted_kv.state_machine.slices import STEP_WORK
 from twisted_kv.storage.settings import STORAGE_SETTINGS, StorageSettings
-from twisted_kv.transport.protocol import PEER_ROWS, ROWS_REQUEST, SHARD_PULL
+from twisted_kv.transport.peer_messages import ROWS_REQUEST
+from twisted_kv.transport.protocol import PEER_ROWS, SHARD_PULL
 
 
 @dataclass(frozen=True)
