@@ -101,15 +101,15 @@ def test_a_worker_can_limit_how_long_its_failed_jobs_are_kept(node: str) -> None
 def test_failed_jobs_are_shown_and_all_retried(node: str) -> None:
     with Clerk(node) as clerk:
         queue = clerk.queue("shown", attempts_max=1)
-        queue.put("x\x1b", id="bad")
+        assert run(node, "add", "shown", "x\x1b", "--id", "bad", "--priority", "-7")[0] == 0
         queue.put("soon", delay=3600, id="later")
         with suppress(ValueError), queue.next():
             raise ValueError("no \x1b disk")
     header, later, bad, *traceback = run(node, "jobs", "shown", "--long")[1].decode().splitlines()
-    assert re.split("  +", header) == ["id", "state", "attempts", "due or failed at", "worker", "value"]
-    _, failed_at, worker, value = re.split("  +", bad)[2:]
-    assert (worker, value) == (f"{platform.node()}:{os.getpid()}", "x\\x1b")
-    assert 3500 < (datetime.fromisoformat(re.split("  +", later)[3]) - datetime.fromisoformat(failed_at)).seconds < 3700
+    assert re.split("  +", header) == ["id", "state", "priority", "attempts", "due or failed at", "worker", "value"]
+    priority, _, failed_at, worker, value = re.split("  +", bad)[2:]
+    assert (priority, worker, value) == ("-7", f"{platform.node()}:{os.getpid()}", "x\\x1b")
+    assert 3500 < (datetime.fromisoformat(re.split("  +", later)[4]) - datetime.fromisoformat(failed_at)).seconds < 3700
     assert traceback[0] == "    Traceback (most recent call last):" and traceback[-1] == "    ValueError: no \\x1b disk"
     facts = json.loads(run(node, "jobs", "shown", "--state", "failed", "--json")[1])
     assert facts["worker"] == worker and facts["failed_at"] and "raise ValueError" in facts["traceback"]

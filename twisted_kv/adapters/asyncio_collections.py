@@ -73,6 +73,11 @@ class Job(Generic[V, W]):
         return self.wrapped.value
 
     @property
+    def priority(self) -> int:
+        """The priority that the job was added with."""
+        return self.wrapped.priority
+
+    @property
     def attempt(self) -> int:
         """The attempt number, from 1. An earlier worker may have done the work before it failed or died."""
         return self.wrapped.attempt
@@ -140,8 +145,10 @@ class JobQueue(AsyncIterator[Job[V, W]]):
         return JobQueue(lambda: self._make().with_codec(codec))
 
     @copied_from(job_queue.JobQueue.put)
-    async def put(self, value: W, *, delay: Seconds = 0.0, id: str | None = None, timeout: float | None = None) -> str:
-        return await to_future(self._make().put(value, delay=delay, id=id, timeout=timeout))
+    async def put(
+        self, value: W, *, delay: Seconds = 0.0, id: str | None = None, priority: int = 0, timeout: float | None = None
+    ) -> str:
+        return await to_future(self._make().put(value, delay=delay, id=id, priority=priority, timeout=timeout))
 
     count = _as_queue_call(job_queue.JobQueue.count)
     counts = _as_queue_call(job_queue.JobQueue.counts)

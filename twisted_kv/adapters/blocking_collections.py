@@ -85,6 +85,7 @@ class Job(OfClient, Generic[V, W]):
     Attributes:
         id: the job's ID, as returned by ``put``.
         value: the value that was added to the queue.
+        priority: the priority that the job was added with.
         attempt: the attempt number, from 1. An earlier worker may have done the work before it failed or died.
         token: a fencing token that increases with each worker, so that a resource can reject an earlier one.
         lost: an Event that is set when this worker loses the job, meaning another worker may run it.
@@ -94,6 +95,7 @@ class Job(OfClient, Generic[V, W]):
         super().__init__(background, client)
         self.id = wrapped.id
         self.value: V = wrapped.value
+        self.priority = wrapped.priority
         self.attempt = wrapped.attempt
         self.token = wrapped.token
         self.lost = threading.Event()
@@ -176,8 +178,12 @@ class JobQueue(Iterator[Job[V, W]]):
         return JobQueue(self._background, partial(_make_with_codec, self._make, codec))
 
     @copied_from(job_queue.JobQueue.put)
-    def put(self, value: W, *, delay: Seconds = 0.0, id: str | None = None, timeout: float | None = None) -> str:
-        return self._background._call(lambda client: self._make(client).put(value, delay=delay, id=id, timeout=timeout))
+    def put(
+        self, value: W, *, delay: Seconds = 0.0, id: str | None = None, priority: int = 0, timeout: float | None = None
+    ) -> str:
+        return self._background._call(
+            lambda client: self._make(client).put(value, delay=delay, id=id, priority=priority, timeout=timeout)
+        )
 
     count = _as_queue_call(job_queue.JobQueue.count)
     counts = _as_queue_call(job_queue.JobQueue.counts)

@@ -5,12 +5,21 @@ to wait or takes longer than one slice of work, the metrics show the last comple
 """
 
 import time
+from itertools import islice
 from typing import Final
 
 from twisted_kv.replica.member import Member
 from twisted_kv.state_machine.group.shard_group import GroupMachine
 from twisted_kv.state_machine.key_shards import shard_of
-from twisted_kv.state_machine.keys.job_names import COUNTED_KINDS, JobCounts, counts_from, range_by_time, sum_of_counts
+from twisted_kv.state_machine.keys.job_names import (
+    COUNTED_KINDS,
+    JobCounts,
+    counts_from,
+    priority_of,
+    range_by_time,
+    range_of_priority,
+    sum_of_counts,
+)
 from twisted_kv.state_machine.keys.job_partitions import (
     LAYOUT_KEY,
     parse_layout,
@@ -37,7 +46,7 @@ class QueueCounts:
         self._queues_max = queues_max
         self.has_more = False
         self._member = member
-        self._found: dict[str, list[tuple[dict[str, int], str]]] = {}
+        self._found: dict[str, list[tuple[dict[str, int], list[str]]]] = {}
         self._counting: Work[None] | None = None
 
     def read(self) -> dict[str, JobCounts]:
@@ -62,7 +71,7 @@ class QueueCounts:
         self._counting = None
 
     def _count(self, machine: GroupMachine) -> Work[None]:
-        found: dict[str, list[tuple[dict[str, int], str]]] = {}
+        found: dict[str, list[tuple[dict[str, int], list[str]]]] = {}
         copies = {copy.shard: copy for copy in machine.served_copies}
         shards = len(machine.configuration.shards)
         for shard in sorted(copies):
@@ -80,10 +89,21 @@ class QueueCounts:
                         if (copy := copies.get(shard_of(prefix, shards))) is not None:
                             order = yield from _sorted_keys(copy.contents.keys)
                             counted = {kind: order.count(*range_of_kind(prefix, kind)) for kind in COUNTED_KINDS}
-                            parts.append((counted, next(order.range(*range_by_time(prefix)), "")))
-                        yield 3 * STEP_WORK
+                            parts.append((counted, _oldest_keys(order, prefix)))
+                            yield len(parts[-1][1]) * STEP_WORK
+                        yield 2 * STEP_WORK
                 yield STEP_WORK
         self._found, self.has_more = dict([*found.items()][: self._queues_max]), len(found) > self._queues_max
+
+
+def _oldest_keys(order: KeyOrder, prefix: str) -> list[str]:
+    """Return the value key of the oldest job of each priority."""
+    (start, end), found = range_of_kind(prefix, "value"), list[str]()
+    while (key := next(order.range(start, end), None)) is not None:
+        priority = priority_of(key.removeprefix(f"{prefix}value/"))
+        found += islice(order.range(*range_by_time(prefix, priority)), 1)
+        _, start = range_of_priority(prefix, "value", priority)
+    return found
 
 
 def _sorted_keys(keys: KeyTable) -> Work[KeyOrder]:

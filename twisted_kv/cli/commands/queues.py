@@ -22,6 +22,7 @@ from twisted_kv.client.coordination.job_queue import Job
 from twisted_kv.client.coordination.stored_jobs import JOB_STATES, JobState, StoredJob
 from twisted_kv.client.coordination.stored_queue import count_queues
 from twisted_kv.errors import LeaseLost
+from twisted_kv.state_machine.keys.job_names import PRIORITY_MAX
 
 
 @COORDINATION.group()
@@ -79,8 +80,8 @@ async def jobs(
 ) -> int:
     """List the jobs in the queue NAME.
 
-    On a terminal, prints a table that includes each delayed job's due time, and each failed job's time, worker and
-    traceback. Otherwise, each line has the ID, state, attempts, value and last error.
+    On a terminal, prints a table that includes priorities, each delayed job's due time, and each failed job's time,
+    worker and traceback. Otherwise, each line has the ID, state, attempts, value and last error.
 
     \b
     twisted-kv queue jobs images --state failed
@@ -115,10 +116,11 @@ def _write_table(found: Sequence[StoredJob]) -> None:
     for job in found:
         moment = job.failed_at if job.delay is None else time.time() + job.delay
         shown = "-" if moment is None else time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(moment))
-        rows.append(
-            [*map(render.one_line, (job.id, job.state, str(job.attempts), shown, job.worker or "-", job.value))]
-        )
-    header, *lines = render.columns(["id", "state", "attempts", "due or failed at", "worker", "value"], rows)
+        cells = job.id, job.state, str(job.priority), str(job.attempts), shown, job.worker or "-", job.value
+        rows.append([*map(render.one_line, cells)])
+    header, *lines = render.columns(
+        ["id", "state", "priority", "attempts", "due or failed at", "worker", "value"], rows
+    )
     render.write_line(header)
     for job, line in zip(found, lines, strict=True):
         render.write_line(line)
@@ -131,8 +133,15 @@ def _write_table(found: Sequence[StoredJob]) -> None:
 @click.argument("value")
 @click.option("--delay", type=Duration(), metavar="TIME", help="Delay the job by this long: 90, 30m, 12h, 7d.")
 @click.option("--id", "id", metavar="ID", help="Do nothing if a job with this ID was added in the last day.")
+@click.option(
+    "--priority",
+    type=IntegerRange(-PRIORITY_MAX, PRIORITY_MAX),
+    default=0,
+    metavar="N",
+    help="Workers take jobs with a higher priority first (default 0).",
+)
 @pass_connection_options
-def add(options: ConnectionOptions, name: str, value: str, delay: float | None, id: str | None) -> int:
+def add(options: ConnectionOptions, name: str, value: str, delay: float | None, id: str | None, priority: int) -> int:
     """Add a job to the queue NAME, and print its ID.
 
     Use - as VALUE to read standard input: as text if it is valid UTF-8, otherwise as bytes.
@@ -143,7 +152,8 @@ def add(options: ConnectionOptions, name: str, value: str, delay: float | None, 
     content = read_value(value)
 
     async def work(clients: CommandClients) -> int:
-        added = await clients.clerk.queue(name).put(content, delay=delay or 0, id=id, timeout=options.timeout_seconds)
+        put = clients.clerk.queue(name).put
+        added = await put(content, delay=delay or 0, id=id, priority=priority, timeout=options.timeout_seconds)
         _write(options, "id", added)
         return ExitStatus.DONE
 

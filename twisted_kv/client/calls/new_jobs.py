@@ -12,7 +12,7 @@ from twisted_kv.client.calls.router import Router
 from twisted_kv.client.calls.transactions import AnyStep, Enqueue, Increment, Is, Put
 from twisted_kv.common.scheduling.waiting import gather
 from twisted_kv.errors import BadRequest, WrongType, by_name
-from twisted_kv.state_machine.keys.job_names import NUMBER_BITS, job_name
+from twisted_kv.state_machine.keys.job_names import NUMBER_BITS, PRIORITY_MAX, job_name
 from twisted_kv.state_machine.keys.job_partitions import PARTITIONS_MAX, partition_of_id
 from twisted_kv.state_machine.keys.jobs import job_keys
 from twisted_kv.state_machine.keys.leases import TTL_MS_MAX
@@ -24,6 +24,13 @@ def checked_delay(given: Seconds) -> float:
     if (delay := in_seconds(given)) != 0:
         to_ms(delay, "a delay other than 0")
     return delay
+
+
+def checked_priority(given: Any) -> int:
+    """Return a job's priority as a plain int. Raises BadRequest if it is invalid."""
+    if not isinstance(given, int) or isinstance(given, bool) or abs(given) > PRIORITY_MAX:
+        raise BadRequest(f"a priority must be a whole number from {-PRIORITY_MAX} to {PRIORITY_MAX}")
+    return int(given)
 
 
 def checked_id(id: Any) -> str:
@@ -51,6 +58,7 @@ class TrackedEnqueue(Enqueue, frozen=True, kw_only=True):
 
     receipt: Receipt
     partitions: int = 1
+    priority: int = 0
 
 
 async def prepare_jobs(
@@ -158,7 +166,7 @@ class NewJobs:
         partition, delay = self._partition_of(job), checked_delay(job.delay)
         prefix = self._queues[job.queue].prefix(partition)
         self._number += 1 if self._layouts[job.queue].size == 1 else 1 + (partition - self._number - 1) % PARTITIONS_MAX
-        name = job_name(self._now + delay, self._number, job.id)
+        name = job_name(self._now + delay, self._number, job.id, checked_priority(getattr(job, "priority", 0)))
         value, waiting, running, worker = job_keys(prefix, name)
         steps: list[AnyStep] = [Put(value, job.value), Put(running if delay else waiting, "0")]
         if delay:

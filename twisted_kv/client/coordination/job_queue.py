@@ -56,7 +56,7 @@ from twisted_kv.errors import (
     WrongType,
     by_name,
 )
-from twisted_kv.state_machine.keys.job_names import JobCounts, id_of
+from twisted_kv.state_machine.keys.job_names import JobCounts, id_of, priority_of
 from twisted_kv.state_machine.keys.job_partitions import LAYOUT_KEY, NEWER_WORKER_MARK
 from twisted_kv.state_machine.keys.jobs import FinishedJob, FinishJob, NoJob, TakeJob, TakenJob
 from twisted_kv.state_machine.operations import PUT, validate_write
@@ -86,6 +86,7 @@ class Job(Generic[V, W]):
     Attributes:
         id: the job's ID, as returned by ``put``.
         value: the value that was added to the queue.
+        priority: the priority that the job was added with.
         attempt: the attempt number, from 1. An earlier worker may have done the work before it failed or died.
         token: a fencing token that increases with each worker, so that a resource can reject an earlier one.
     """
@@ -93,6 +94,7 @@ class Job(Generic[V, W]):
     def __init__(self, queue: JobQueue, claim: JobClaim, value: Any) -> None:
         self.id = id_of(claim.name)
         self.value: V = value
+        self.priority = priority_of(claim.name)
         self._stored = value
         self.attempt = claim.attempt
         self.token = claim.token
@@ -315,7 +317,7 @@ class JobQueue(Generic[V, W]):
         return self
 
     def put(
-        self, value: W, *, delay: Seconds = 0.0, id: str | None = None, timeout: float | None = None
+        self, value: W, *, delay: Seconds = 0.0, id: str | None = None, priority: int = 0, timeout: float | None = None
     ) -> Deferred[str]:
         """Add a job. Fires with the job's ID once it is stored.
 
@@ -324,12 +326,16 @@ class JobQueue(Generic[V, W]):
             id: an ID that makes the call idempotent. No other job with the same ID is added until 24 hours after the
                 first one was due. An ID longer than 256 characters is used only for deduplication, and the job gets a
                 generated ID.
+            priority: from -100 to 100. Within each partition, workers get the waiting jobs with the highest priority
+                first. A job keeps its priority when it is retried.
         """
         try:
             stored = self._codec.encode(value)
         except WrongType as refusal:
             return fail(refusal)
-        job = TrackedEnqueue(self._name, stored, delay, id, receipt=Receipt(), partitions=self._partitions)
+        job = TrackedEnqueue(
+            self._name, stored, delay, id, priority=priority, receipt=Receipt(), partitions=self._partitions
+        )
         return ensureDeferred(self._put(job, timeout))
 
     def count(self) -> Deferred[int]:
@@ -345,7 +351,7 @@ class JobQueue(Generic[V, W]):
     ) -> Deferred[list[StoredJob]]:
         """Fire with a list of all jobs, or only those in one ``state``: "waiting", "running", "delayed" or "failed".
 
-        Failed jobs are sorted by ID, and the others roughly by the time they were first due, within each
+        Failed jobs are sorted by ID, and the others by priority and then by the time they were first due, within each
         partition. The list is not a consistent snapshot, so it may omit jobs that change state during the call.
 
         Args:
@@ -526,7 +532,7 @@ class JobQueue(Generic[V, W]):
         return found
 
     async def _take(self, prefix: str, first_deadline: float = inf) -> Job | NoJob:
-        """Take the oldest waiting job of a partition, or return NoJob if there is none.
+        """Take the next waiting job of a partition, or return NoJob if there is none.
 
         If the caller stops waiting, the request continues, and any job that it gets is returned to the end of the
         queue. To avoid that where possible, this method first takes over any such request that is still pending.

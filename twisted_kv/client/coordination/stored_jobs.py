@@ -20,12 +20,16 @@ from twisted_kv.errors import by_name
 from twisted_kv.state_machine.keys.growth import from_reserve
 from twisted_kv.state_machine.keys.job_names import (
     COUNTED_KINDS,
+    GENERATED_ID,
     ID_CHARACTERS_MAX,
+    PRIORITIES,
     JobCounts,
     counts_from,
     escaped,
     id_of,
+    priority_of,
     range_by_time,
+    range_of_priority,
     time_part,
 )
 from twisted_kv.state_machine.keys.jobs import job_keys, range_of_kind
@@ -49,7 +53,6 @@ _KINDS_OF_STATES: Final[dict[str, Sequence[str]]] = {
 }
 """Maps each state to the kinds of keys that can list its jobs."""
 JOB_STATES: Final = tuple(_KINDS_OF_STATES)
-GENERATED_ID: Final = re.compile("t[0-9a-f]{23}|[0-9a-f]{16}")
 
 
 class StoredJob(msgspec.Struct, frozen=True):
@@ -64,6 +67,7 @@ class StoredJob(msgspec.Struct, frozen=True):
         error: a failed job's last error. None for other jobs.
         failed_at, worker, traceback: the Unix time of a failed job's last error, the worker's "HOST:PID", and the end
             of the traceback. Each is None if unknown. They are ignored when jobs are compared.
+        priority: the priority that the job was added with.
     """
 
     id: str
@@ -75,9 +79,13 @@ class StoredJob(msgspec.Struct, frozen=True):
     failed_at: float | None = None
     worker: str | None = None
     traceback: str | None = None
+    priority: int = 0
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, StoredJob) and astuple(self)[:6] == astuple(other)[:6]
+        return isinstance(other, StoredJob) and (astuple(self)[:6], self.priority) == (
+            astuple(other)[:6],
+            other.priority,
+        )
 
     def __hash__(self) -> int:
         return hash(astuple(self)[:6])
@@ -173,11 +181,18 @@ class StoredJobs:
     async def counts_and_entries(self, others: Sequence[str]) -> tuple[JobCounts, Sequence[Any]]:
         """Like ``counts``, but read some other keys of the partition in the same request."""
         counting = [_first_keys(*range_of_kind(self._prefix, kind), 0) for kind in COUNTED_KINDS]
-        steps = [_first_keys(*range_by_time(self._prefix), 1), *counting, *[Step(READ_STEP, key) for key in others]]
-        (_, oldest), *rest = await self._read(steps)
+        steps = [_first_keys(*range_by_time(self._prefix, 0), 1), *counting, *[Step(READ_STEP, key) for key in others]]
+        (plain, oldest), *rest = await self._read(steps)
         keys = {kind: count for kind, (count, _) in zip(COUNTED_KINDS, rest, strict=False)}
-        first = Entry(*oldest[0]).key if oldest else ""
+        first = [Entry(*each).key for each in oldest]
+        if plain < keys["waiting"] + keys["running"]:  # some jobs have a priority
+            first = await self._oldest_keys()
         return counts_from(keys, first, self._clerk._router.unix_time()), rest[len(counting) :]
+
+    async def _oldest_keys(self) -> list[str]:
+        """Return the value key of the oldest job of each priority."""
+        found = await self._read([_first_keys(*range_by_time(self._prefix, each), 1) for each in PRIORITIES])
+        return [Entry(*first[0]).key for _, first in found if first]
 
     async def collect(self, state: str, found: dict[str, StoredJob], count: int) -> None:
         """Add jobs in the given state to ``found``, by name, until it contains ``count`` jobs."""
@@ -191,16 +206,26 @@ class StoredJobs:
         for name in filter(None, names):
             if (is_removed := await self._remove(name, known)) is not None:
                 return is_removed
-        if not GENERATED_ID.fullmatch(id):
-            # The ID key has expired if the job has been due for a day. Usually there are no such jobs.
-            start, _ = range_by_time(self._prefix)
-            router = self._clerk._router
-            expired_at = router.unix_time() - router.settings.id_seconds + CLOCK_ERROR_SECONDS
-            end = f"{self._prefix}value/{time_part(expired_at)}"
-            async for key in self._clerk.keys(start, end=end, timeout=self._timeout):
+        for start, end in () if GENERATED_ID.fullmatch(id) else await self._ranges_without_id_keys():
+            async for key in self._clerk.keys(self._prefix, start=start, end=end, timeout=self._timeout):
                 if id_of(name := _name_in(key)) == id and await self._remove(name, None):
                     return True
         return False
+
+    async def _ranges_without_id_keys(self) -> list[tuple[str, str]]:
+        """Return the value keys of the jobs that have been due for a day, whose ID keys have expired, as ranges."""
+        router, prefix = self._clerk._router, self._prefix
+        expired_at = router.unix_time() - router.settings.id_seconds + CLOCK_ERROR_SECONDS
+
+        def old_range(priority: int) -> tuple[str, str]:
+            return range_by_time(prefix, priority)[0], f"{prefix}value/{time_part(expired_at, priority)}"
+
+        ranges = [old_range(0), range_of_priority(prefix, "value", 0), range_of_kind(prefix, "value")]
+        (old, _), (plain, _), (total, _) = await self._read([_first_keys(*each, 0) for each in ranges])
+        if plain == total:
+            return ranges[:1] if old else []
+        firsts = {key: old_range(priority_of(_name_in(key))) for key in await self._oldest_keys()}
+        return [(start, end) for key, (start, end) in firsts.items() if key < end]
 
     async def retry(self, id: str) -> bool:
         """Requeue a failed job. Return whether it existed."""
@@ -208,7 +233,7 @@ class StoredJobs:
         return name is not None and await self._retry(name)
 
     async def retry_all(self) -> int:
-        """Requeue each failed job once, in the order in which they were first due. Return the number requeued."""
+        """Requeue each failed job once, by priority and then by when it was first due. Return the number requeued."""
         start, end = range_of_kind(self._prefix, "failed-value")
         count = 0
         while keys := [
@@ -287,7 +312,7 @@ class StoredJobs:
             values = await for_each_key(keys, lambda key: self._clerk.get(key, None, timeout=self._timeout))
             for key, name in keys.items():
                 if values[key] is not None:
-                    found[name] = msgspec.structs.replace(jobs[name], value=values[key])
+                    found[name] = msgspec.structs.replace(jobs[name], value=values[key], priority=priority_of(name))
             if len(entries) < page_jobs:
                 break
             start, page_jobs = entries[-1].key + "\0", self._page_jobs

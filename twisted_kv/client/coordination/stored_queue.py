@@ -12,11 +12,11 @@ from twisted_kv.client.calls.key_calls import KeyCalls
 from twisted_kv.client.calls.key_scans import KeyScan
 from twisted_kv.client.calls.new_jobs import checked_id
 from twisted_kv.client.calls.queue_layouts import counting
-from twisted_kv.client.coordination.stored_jobs import GENERATED_ID, JOB_STATES, StoredJob, StoredJobs
+from twisted_kv.client.coordination.stored_jobs import JOB_STATES, StoredJob, StoredJobs
 from twisted_kv.common.scheduling.waiting import gather, wait_for_all
 from twisted_kv.errors import BadRequest, KeyTooLong, KVError, NotAuthorized
 from twisted_kv.state_machine.key_ranges import end_of_prefix
-from twisted_kv.state_machine.keys.job_names import JobCounts, sum_of_counts
+from twisted_kv.state_machine.keys.job_names import GENERATED_ID, JobCounts, sum_of_counts
 from twisted_kv.state_machine.keys.job_partitions import (
     PARTITIONS_MAX,
     QueueLayout,
